@@ -260,7 +260,10 @@ class _TaskProcess:
             self._node = node
             kernel = features_of(node).kernel
             functions = {each.endpoint.name: each for each in features_of(node).host.tasks()}
+
+            # The parent needs the boot IDs of our nodes to free their locks if this process dies.
             parent.send(ChildReady(node.id, (kernel.local.boot, *self._early_boots)))
+
             while True:
                 # `receive` blocks, which would stall the node for as long as this child is idle.
                 await trio.lowlevel.wait_readable(parent.socket)
@@ -269,7 +272,8 @@ class _TaskProcess:
                     return
                 function = functions[assignment.name]
                 attempt = LocalAttempt(kernel, function, assignment, parent, is_in_child=True)
-                await self._report(await attempt.run())
+                end = await attempt.run()
+                await self._report(end)
 
     async def _report(self, end: AttemptEnd) -> None:
         """Tell the parent how an attempt ended, once nothing of it is left in a buffer."""

@@ -65,13 +65,14 @@ def open(
     open_node = opener(services, seeds, settings, middleware, observe, client)
 
     def start(entered: OnEntered, done: Callable[[], None]) -> RunningBlock:
+        """Start the node's thread. This runs on entry to the block, in the application's loop."""
         loop = asyncio.get_running_loop()
         manager = open_node(lambda portal, threads: AsyncioFrontEnd(portal, loop, threads))
         return NodeThread(manager, entered, done)
 
     block = AsyncioBlock(
         start,
-        lambda node: front_ends_of(node).node_for_application,
+        convert=lambda node: front_ends_of(node).node_for_application,
         abort=Node.abort_shutdown,
         on_exit=record_exit,
     )

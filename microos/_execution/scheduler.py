@@ -213,11 +213,12 @@ class TrioScheduler:
     def spawn(
         self, function: Callable[[], Awaitable[None]], on_exit: Callable[[], None]
     ) -> BackgroundTask:
+        """Start a task in the node's nursery. `on_exit` is called even if it never starts."""
         task = TrioTask()
 
         def end() -> None:
             on_exit()
-            task.ended.set()
+            task.ended.set()  # `TrioTask.stop` waits for this.
 
         async def run() -> None:
             try:

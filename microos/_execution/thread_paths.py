@@ -120,7 +120,10 @@ class ThreadPaths:
     async def run(
         self, operation: Callable[..., Coroutine[Any, Any, T]], arguments: tuple[Any, ...]
     ) -> T:
-        """Run `operation(path, *arguments)` to completion in the calling thread."""
+        """Run `operation(path, *arguments)` to completion in the calling thread.
+
+        If no path can be borrowed, it runs in the node's thread instead, with None as its `path`.
+        """
         job = current_job.get()
         loan = PathLoan()
         # The portal knows how to handle three unusual callers. It rejects a trio task, which must
@@ -137,9 +140,11 @@ class ThreadPaths:
         # a signal handler, which can strike in the middle of a change to the path's state.
         is_intact = False
         try:
-            is_first_loan_since_visit = pooled.loans == pooled.loans_at_last_visit + 1
-            if is_first_loan_since_visit:
-                pooled.scheduler.run_once(0.0)  # Notice connections that closed while it was idle.
+            # If this is the first loan since `_upkeep` last looked at the path, nobody may have
+            # polled it for a long time. Notice any connections that have closed meanwhile.
+            may_have_been_idle = pooled.loans == pooled.loans_at_last_visit + 1
+            if may_have_been_idle:
+                pooled.scheduler.run_once(0.0)
             if job is not None:  # Cancelling the handler must interrupt its operation.
                 loan.scheduler = pooled.scheduler
                 job.begin(loan)
@@ -153,7 +158,7 @@ class ThreadPaths:
             raise interruption_error(CANCELLED) from None
         finally:
             if job is not None:
-                loan.scheduler = None
+                loan.scheduler = None  # A late cancellation must not hit the next borrower.
                 job.requests.pop(loan, None)
             self._give_back(pooled, is_intact)
         return result

@@ -167,15 +167,21 @@ def leaf_certificate(
     signer = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key())
     # Set an extra high bit so that the serial number, and therefore the certificate, has a fixed
     # length.
+    padded_serial = (1 << SERIAL_BITS) | serial
+
+    # The subject is empty, because only the encrypted name may identify the node. RFC 5280 then
+    # requires that name to be marked as critical.
     certificate = (
-        _certificate_builder(x509.Name([]), _authority_name(id), 1 << SERIAL_BITS | serial)
+        _certificate_builder(
+            subject=x509.Name([]), issuer=_authority_name(id), serial=padded_serial
+        )
         .public_key(key.public_key())
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_usage(signs=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
         .add_extension(signer, critical=False)
         .add_extension(names, critical=True)
-        .sign(authority_key, None)
+        .sign(authority_key, algorithm=None)  # Ed25519 has its hash function built in.
     )
     private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     return certificate.public_bytes(Encoding.PEM), private

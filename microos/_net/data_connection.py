@@ -120,28 +120,37 @@ class DataConnection:
         self.stream = connection.stream
         self.scheduler = scheduler
         self.inbound = inbound
+
         self.is_retired = False
         """Whether new calls must avoid this connection. Its user closes it once it has no calls."""
         self.is_closed = False
         """Set from any thread to stop delivering frames, even before the socket is closed."""
         self.reads = 0
+        """The number of reads that have delivered data."""
         self.is_used = False
         """Whether a frame has been sent since the node's thread last reset this flag."""
+
+        # What it takes to notice that the connection has been dropped, and to resume it.
         self.replay = ReplayBuffer(id, self.node_id, connection.unread, watchdogs.links.clock.now())
         # The acceptor normally sends no keepalives, because the dialer may be a thread that only
         # reads while it makes a call or sends its own keepalive.
         idle_after = IDLE_BEFORE_KEEPALIVE if inbound else CHECK_INTERVAL
         self.watchdog = ConnectionWatchdog(watchdogs, self, idle_after)
+
+        # `start` provides the transport and the callbacks, and describes them.
         self.transport: StreamTransport | None = None
         self._on_frames: Callable[[list[bytes], float], None] = do_nothing
         self._on_store_frames: Callable[[list[bytes], float], None] = do_nothing
         self.has_calls: Callable[[], bool] = lambda: False
         self.drained: Callable[[], None] = do_nothing
         self._on_lost: Callable[[], None] = do_nothing
+
         self._reader = connection.reader
         self._on_closed = on_closed
         self._queued_controls = 0
+        """The number of keepalives and acks that have been due since the backlog began."""
         self._backlog_max = limits.LINK_BULK_BYTES
+        """The number of unwritten bytes above which the connection is closed."""
 
     def start(
         self,
@@ -213,10 +222,13 @@ class DataConnection:
             # The node's thread has only set the flag, because it can't close our transport.
             self.close()
             return
+
         self.reads += 1
         replay = self.replay
-        now = replay.received_at = self.scheduler.now()
+        now = self.scheduler.now()
+        replay.received_at = now
         try:
+            # A replacement stream may start by repeating bytes that we already have.
             if replay.is_switching:
                 data = replay.skip_replayed(data)
             replay.received += len(data)
@@ -230,6 +242,8 @@ class DataConnection:
                     store_bodies.append(body)
                 else:
                     self._receive_control(channel, body)
+
+            # The peer keeps what it has sent until we acknowledge it.
             if replay.received >= replay.ack_due:
                 self._send_control(LinkAck)
             if store_bodies:
@@ -358,9 +372,11 @@ class DataConnections:
         address = links.address_of(node_id)
         if address is None or not self._has_room(node_id):
             return None
-        use = UseData(endpoint, links.random.getrandbits(62))
+
+        use = UseData(endpoint, id=links.random.getrandbits(62))
         deadline = self._clock.now() + DIAL_TIMEOUT * links.timeouts.latency_factor
-        # If a problem affects the link too, it is reported there.
+        # Calls can use the link instead, so a failure is merely counted. If the problem affects the
+        # link too, it is reported there.
         with suppress(*CONNECTION_ERRORS), self._clock.timeout_at(deadline), ExitStack() as cleanup:
             connection, hello = await dial_beside_link(links, node_id, address, cleanup)
             await connection.stream.send_all(link_frame(use))
@@ -368,8 +384,10 @@ class DataConnections:
             # The link may have closed during the handshake, and nothing would then close this
             # connection with it.
             if isinstance(response, DataAccepted) and self._may_add(hello):
-                data = self._add(connection, hello, scheduler, use, inbound=False)
-                return data, response.loop_endpoints
+                data_connection = self._add(connection, hello, scheduler, use, inbound=False)
+                return data_connection, response.loop_endpoints
+
+        # The dial failed, timed out or was rejected, and `cleanup` has reset any connection.
         links.counters["links.data_dials_failed"] += 1
         return None
 
@@ -411,7 +429,7 @@ class DataConnections:
         inbound: bool,
     ) -> DataConnection:
         """Take over an authenticated connection's stream, and start supervising it."""
-        handshake.is_handed_over = True
+        handshake.is_handed_over = True  # Otherwise, the handshake's cleanup would reset it.
         connection = DataConnection(
             handshake,
             hello,

@@ -384,6 +384,7 @@ class HandshakeConnection:
             RemoteProtocolError: If the peer sends anything else.
             trio.BrokenResourceError: If the connection closes first.
         """
+        # One read may bring several frames, so the next one may be waiting already.
         size = 0
         while not self._frames:
             data = await self.stream.receive_some(CHUNK)
@@ -396,8 +397,10 @@ class HandshakeConnection:
                 raise RemoteProtocolError(
                     f"expected a link message, got an oversized frame ({size} bytes so far)"
                 )
+
         channel, body = self._frames.popleft()
-        # Whatever follows the last handshake message counts toward the link's received bytes.
+        # This frame belongs to the handshake. The bytes that remain in `unread` at the end belong
+        # to the link, which starts its count of received bytes with them.
         self.unread -= limits.FRAME_HEADER + len(body)
         if channel is not Channel.LINK:
             raise RemoteProtocolError(

@@ -84,12 +84,17 @@ class PeerLink:
         """The boot ID of the process that dialed, which decides between duplicate connections."""
         self.outbox: FrameQueue | None = None
         """The queue of frames for the peer, or None if this isn't the active link."""
+
         self.received_bye = False
         self.sent_bye = False
         self.ended = False
+        """Whether the reader has exited, at which point `finished` is set too."""
         self.finished = trio.Event()
         self.frames_in = 0
-        use = use or UseLink(links.random.getrandbits(62))
+
+        # The dialer chooses the ID by which either end can resume the connection.
+        if use is None:
+            use = UseLink(id=links.random.getrandbits(62))
         self.replay = ReplayBuffer(use.id, self.node_id, connection.unread, links.clock.now())
         self.watchdog = ConnectionWatchdog(watchdogs, self)
 
@@ -102,6 +107,7 @@ class PeerLink:
         self._reading = self._writing = trio.CancelScope()
         """The scopes of the I/O on the current stream, which are cancelled if it is replaced."""
         self._awake = trio.Event()
+        """Set to wake the writer, which creates a new event each time it goes to sleep."""
         self._idle = False
         """Whether the writer is waiting for data."""
         self._unsent = b"" if self.inbound else link_frame(use)
@@ -111,6 +117,7 @@ class PeerLink:
         self._control: type[LinkKeepalive | LinkAck] | None = None
         """The link message to send ahead of all other frames."""
         self._bye_reason = ""
+        """The reason for the `Bye` to send, or an empty string unless we are closing the link."""
         self._discards_input = False
         self._aborted = False
 
@@ -146,12 +153,14 @@ class PeerLink:
                 except RemoteProtocolError:
                     on_malformed()
                     self.close("protocol", discard=True)
-                    continue  # Closing with unread input would send a reset in place of `Bye`.
+                    # Keep reading, and discarding, until the peer closes or the link stops
+                    # lingering. Closing with unread input would send a reset in place of `Bye`.
+                    continue
                 except (trio.BrokenResourceError, trio.ClosedResourceError):
                     if stream is self.stream:
                         return False
                 if stream is self.stream:
-                    break
+                    break  # The peer has sent `Bye`, or closed the current stream.
         return not self._aborted
 
     async def _read_stream(self, stream: ByteStream, on_frame: OnFrame, on_batch: OnBatch) -> None:
@@ -163,10 +172,12 @@ class PeerLink:
             try:
                 is_bye = self._deliver(frames, on_frame, on_batch)
             finally:
+                # Even if a frame was malformed, those before it have yet to be processed.
                 self._links.after_frames()
             if is_bye:
                 return
-            frames = []
+            frames = []  # If the next read is discarded, these must not be delivered again.
+
             data = await stream.receive_some(self.connection.reader.read_size)
             # Late data from a replaced stream can be ignored, because the peer will replay it.
             if not data or stream is not self.stream:
@@ -174,6 +185,9 @@ class PeerLink:
             replay.received_at = self._clock.now()
             if self._discards_input:
                 continue
+
+            # Count the new bytes, which the peer keeps until we acknowledge them. A replacement
+            # stream may start by repeating some that we already have.
             if replay.is_switching:
                 data = replay.skip_replayed(data)
             replay.received += len(data)
@@ -184,9 +198,13 @@ class PeerLink:
     def _deliver(
         self, frames: list[tuple[Channel, bytes]], on_frame: OnFrame, on_batch: OnBatch
     ) -> bool:
-        """Deliver frames in order, and return whether `Bye` was among them."""
+        """Deliver frames in order, and return whether `Bye` was among them.
+
+        Consecutive RPC or STORE frames go to `on_batch` together. Link messages are handled here,
+        and all other frames go to `on_frame` one at a time.
+        """
         batch: list[bytes] = []
-        batch_channel = _RPC
+        batch_channel = _RPC  # This means nothing while the batch is empty.
         for channel, body in frames:
             # A batch ends where the channel changes, so that no frame overtakes another.
             if batch and channel is not batch_channel:
@@ -196,13 +214,17 @@ class PeerLink:
                 batch_channel = channel
                 batch.append(body)
                 continue
+
             if self._discards_input:  # The previous frame closed this link.
                 return False
             self.frames_in += 1
             if channel is not Channel.LINK:
                 on_frame(channel, body)
-            elif self._receive(body):
-                return True
+            else:
+                is_bye = self._receive(body)
+                if is_bye:
+                    return True
+
         if batch:
             self._deliver_batch(batch_channel, batch, on_batch)
         return False

@@ -227,6 +227,8 @@ class LinkManager:
         queued = 0
         peer = self._peers.get(node_id)
         try:
+            # Without a link, the frames wait in the outbox while we dial. If the node can't be
+            # dialed now, there is no `peer`, and all of them are dropped.
             if peer is None or peer.is_idle:
                 peer = self._start_dial(node_id)
             if peer is not None:
@@ -240,6 +242,7 @@ class LinkManager:
             self._report_error(error)
             if peer is not None and peer.link is not None:
                 peer.link.abort()
+
         if queued < len(bodies):
             self.counters["links.drops"] += len(bodies) - queued
         return queued
@@ -278,13 +281,15 @@ class LinkManager:
         """
         if not self._may_open_connection():
             return DialResult("failed")
+
         result = DialResult("timeout")  # This stands if the deadline interrupts `_connect`.
-        self._dialing += 1
+        self._dialing += 1  # A dial counts toward the limit even before it has a connection.
         try:
             with self.clock.timeout_at(self.clock.now() + timeout):
                 result = await self._connect(address, node_id, stream)
         finally:
             self._dialing -= 1
+
         if result.outcome == "ok":
             self.counters["links.dialed"] += 1
         else:
@@ -436,7 +441,12 @@ class LinkManager:
             await after_handshake()
 
     async def _accept_handshake(self, connection: HandshakeConnection) -> AfterHandshake:
-        """Perform the acceptor's side of the handshake, and report a peer that fails it."""
+        """Perform the acceptor's side of the handshake, and report a peer that fails it.
+
+        Returns:
+            The step that serves the connection or closes it gracefully, or None if the caller
+            should simply drop the connection.
+        """
         source = connection.stream.peer
         head = await connection.first_bytes()
         if not head:
@@ -444,10 +454,11 @@ class LinkManager:
             # balancer's TCP health check.
             self.counters["links.silent"] += 1
             return None
+
         try:
             if self.tls_factory is not None and head.startswith(wire.TLS):
                 await connection.start_tls(self.tls_factory.accept(), self.clock, head)
-                head = await connection.first_bytes()
+                head = await connection.first_bytes()  # The preface follows inside of TLS.
             flags = unpack_first_bytes(head, self.label)
             return await self._respond_to_preface(connection, flags)
         except WrongClusterError:
@@ -456,13 +467,14 @@ class LinkManager:
         except DecryptionError as error:
             self.reports.foreign_connection(source, error.reason)
             if error.reason in ("plain", "other_user"):
+                # The dialer speaks our protocol but hasn't authenticated, so it can read a `Bye`.
                 return self._rejecting(connection, error.reason)
             # The TLS handshake failed. Close gracefully, so that the peer can read our alert.
             return self._closing(connection, b"")
         except RemoteProtocolError:
-            what = describe_foreign(head)
-            self.reports.foreign_connection(source, what)
-            if what == "http":
+            kind = describe_foreign(head)
+            self.reports.foreign_connection(source, kind)
+            if kind == "http":  # Someone has mistaken this for a web port, so tell them.
                 return self._closing(connection, wire.HTTP_RESPONSE, HTTP_TIMEOUT)
             return None
 
@@ -485,11 +497,12 @@ class LinkManager:
 
         self._require_authentication(connection, flags)
         if flags & wire.FLAG_CONTROL:
+            # A command may run for a long time, so it must not be evicted as a pending handshake.
             self._handshakes.pop(connection, None)
             return partial(self._control, connection.stream)
         if flags & wire.FLAG_REACHABILITY:
             if self._on_reachability_test is None:
-                return None
+                return None  # Nobody serves these tests, so the connection is dropped.
             return partial(self._on_reachability_test, connection)
         return await self._respond_to_hello(connection)
 
@@ -517,6 +530,9 @@ class LinkManager:
         hello = await connection.message()
         if not isinstance(hello, Hello):
             raise RemoteProtocolError(f"expected Hello, got {type(hello).__name__}")
+
+        # Most rejections end the handshake here. After a mutual one, we still send our `Hello`, so
+        # that the dialer can detect and report the same problem.
         rejection = self.rejection_reason(hello, connection)
         if rejection:
             self.reports.reject(connection.stream.peer, rejection)
@@ -532,8 +548,9 @@ class LinkManager:
         request = await connection.message()
         if isinstance(request, Bye):
             return None  # The dialer was only testing the address.
-        # Ask again, because the dialer can delay its request until after it has been revoked.
-        rejection = rejection or self.admit(hello, connection.certified_key)
+        if not rejection:
+            # Ask again, because the dialer can delay its request until after it has been revoked.
+            rejection = self.admit(hello, connection.certified_key)
         if not isinstance(request, UseLink | UseData | ResumeRequest):
             raise RemoteProtocolError(f"expected UseLink or Bye, got {type(request).__name__}")
         if rejection:
@@ -639,9 +656,12 @@ class LinkManager:
             # link between our check for an existing link and the call to `_link`.
             if isinstance(response, Bye):
                 return DialResult(f"rejected:{response.reason}")
+            # `_decide` starts a task for the connection, unless `run` has exited.
             is_kept = self._nursery is not None
             return self._decide(connection, response, node_id)
         except TlsError:
+            # In TLS 1.3, the dialer finishes its handshake first, and only learns from a later read
+            # or write that the peer has rejected its certificate.
             self.reports.foreign_connection(address, "unauthenticated")
             return DialResult("rejected:unauthenticated")
         except (trio.BrokenResourceError, trio.ClosedResourceError):
@@ -670,10 +690,17 @@ class LinkManager:
     def _decide(
         self, connection: HandshakeConnection, hello: Hello, node_id: NodeId | None
     ) -> DialResult:
-        """Promote an outbound connection to the link, or close it with `Bye`."""
+        """Promote an outbound connection to the link, or close it with `Bye`.
+
+        The outcome is `ok` whenever the expected node has responded with an acceptable `Hello`,
+        even if we turn out not to need the connection.
+
+        Args:
+            node_id: The node that we meant to reach, or None if any node will do.
+        """
         rejection = self.rejection_reason(hello, connection)
         if not rejection and node_id is not None and hello.node_id != node_id:
-            rejection = "other"
+            rejection = "other"  # A different node is listening at the address.
 
         if rejection:
             bye_reason = rejection
@@ -684,7 +711,7 @@ class LinkManager:
             self.check_alive(hello.node_id)
             bye_reason = "duplicate"
         else:
-            bye_reason = ""
+            bye_reason = ""  # The connection becomes the link.
 
         if self._nursery is None:
             pass  # `run` has exited, so the caller drops the connection.
@@ -692,7 +719,9 @@ class LinkManager:
             reply = link_frame(Bye(bye_reason))
             self._nursery.start_soon(self._close_outbound, connection, reply)
         else:
-            self._nursery.start_soon(self._serve, self._link(connection, hello))
+            link = self._link(connection, hello)
+            self._nursery.start_soon(self._serve, link)
+
         outcome = f"rejected:{rejection}" if rejection else "ok"
         return DialResult(outcome, hello.node_id, hello.boot)
 
@@ -709,6 +738,7 @@ class LinkManager:
     def rejection_reason(self, hello: Hello, connection: HandshakeConnection) -> str:
         """Return the reason to reject a `Hello`, or "" to accept it."""
         me = self.me()
+        # The preface only carried a hash of the label, which two clusters may share.
         if hello.label != me.label:
             self.reports.foreign_connection(connection.stream.peer, "wrong_cluster")
             rejection = "cluster"
@@ -716,7 +746,9 @@ class LinkManager:
             self.reports.foreign_connection(connection.stream.peer, "unauthenticated")
             rejection = "identity"
         elif hello.node_id == me.node_id:
-            # Ask `admit` first, or a stranger could make this node exit by claiming its ID.
+            # We have reached either ourselves or, if the boot ID differs, another process with our
+            # node ID, in which case the newer one exits. Ask `admit` first, or a stranger could
+            # make this node exit by claiming its ID.
             rejection = self.admit(hello, connection.certified_key) or "self"
             if rejection == "self" and hello.boot != me.boot:
                 # The peer's uptime was sampled before ours, so at most one of the two processes
@@ -755,17 +787,25 @@ class LinkManager:
         use: UseLink | None = None,
         confirmed: PeerLink | None = None,
     ) -> PeerLink:
-        """Turn the connection into a link. The caller must then run `_serve`."""
+        """Turn the connection into a link. The caller must then run `_serve`.
+
+        Args:
+            use: The dialer's request, or None if we are the dialer.
+            confirmed: An earlier link that the dialer must have lost; see `Peer.add_link`.
+        """
         link = PeerLink(connection, hello, use, self.watchdogs)
         self._live[link] = None
         peer = self._peer(hello.node_id)
         is_first = peer.link is None
+
         lost = peer.add_link(link, confirmed)
         if lost is not None:
             self.counters["links.lost"] += 1
             self.data.link_lost(lost.node_id, linger=False)
             self.on_diagnostic(LinkLost(lost.node_id, lost.boot, clean=False))
-        # Otherwise, both ends dialed at once, and the layers above already know of a link.
+
+        # If there was a link and it wasn't lost, both ends have dialed at once. The layers above
+        # already know of a link then, and needn't hear about the second connection.
         if is_first or lost is not None:
             self.on_diagnostic(
                 LinkUp(link.node_id, link.boot, link.address, link.inbound, hello.service)
@@ -776,6 +816,7 @@ class LinkManager:
         """Run a link's reader and writer until it closes."""
         if self._nursery is not None:  # None if `run` was cancelled before this task started.
             self._nursery.start_soon(self._write, link)
+
         graceful = False
         try:
             graceful = await link.read(
@@ -786,11 +827,14 @@ class LinkManager:
         except Exception as error:
             self._report_error(error)
         finally:
+            # This also runs on cancellation, which leaves `graceful` false and resets the stream.
             link.finish()
             del self._live[link]
             self._open.pop(link.connection, None)
             if not graceful:
                 link.stream.abort()
+
+        # We don't get here if the node is stopping, because `run` then discards all peers at once.
         self._link_ended(link)
         if graceful:
             await link.stream.aclose()

@@ -42,14 +42,16 @@ class FrameQueue:
 
         The first frame that doesn't fit is dropped, and the rest of `frames` isn't consumed.
         """
+        # Bulk frames have a budget of their own, so that they can't crowd out the others.
         if bulk:
             queue = self._bulk
             free = limits.LINK_BULK_BYTES - self.bulk_bytes
-            count_max = free  # Bulk frames are limited only by their size.
+            count_max = free  # Only their size is limited, and each has at least one byte.
         else:
             queue = self._urgent if urgent else self._normal
             free = limits.LINK_OUTBOX_BYTES - (self.size_bytes - self.bulk_bytes)
             count_max = limits.LINK_OUTBOX_FRAMES - (self._count - len(self._bulk))
+
         accepted = 0
         size = 0
         for frame in frames:
@@ -60,6 +62,7 @@ class FrameQueue:
             queue.append(frame)
             accepted += 1
             size = new_size
+
         self._count += accepted
         self.size_bytes += size
         if bulk:

@@ -64,7 +64,8 @@ class Peer:
 
         Args:
             confirmed: The `confirmed_link` at the time when we responded to the dialer's `Hello`.
-                The dialer had no link after that, so it has lost this one.
+                A dialer only sends `UseLink` if it has no link. It had already used that one, so it
+                must have lost it since.
 
         Returns:
             The previous link if the peer has lost it or has restarted, and None otherwise. The
@@ -92,14 +93,16 @@ class Peer:
         # one is still read until its dialer closes it, so that no frame in flight is lost.
         if link.dialer < old.dialer:
             self._use(link)
-            if old.inbound:
+            if old.inbound:  # The peer dialed the loser, so the peer will close it.
                 old.retire()
             else:
                 old.close("duplicate", discard=False)
         else:
+            # The new connection loses, and is only kept for reading.
             if self.spare is not None:
                 self.spare.retire()
             self.spare = link
+            # The peer may instead have dialed because it has lost the old one, so check that.
             old.abort_unless_responsive()
         return None
 

@@ -104,6 +104,7 @@ class _TcpTest:
         """What a timeout would mean at the current step."""
 
     async def run(self, address: Address) -> TcpResult:
+        """Run the test, and turn each way in which it can fail into an outcome."""
         try:
             with self._links.clock.timeout_at(self._started_at + self._timeout):
                 connection = HandshakeConnection(await self._links.network.dial(address))
@@ -123,6 +124,8 @@ class _TcpTest:
             return TcpResult("unroutable")
         except RemoteProtocolError:
             return TcpResult("other_node")
+
+        # Only a timeout gets here, and its meaning depends on the step that it interrupted.
         return TcpResult(self._outcome_on_timeout)
 
     async def _converse(self, connection: HandshakeConnection) -> TcpResult:
@@ -133,14 +136,16 @@ class _TcpTest:
         hello = await exchange_hellos(
             connection, links.label, links.me(), links.user_credential, wire.FLAG_REACHABILITY
         )
+
         if isinstance(hello, Bye):
             return TcpResult("secret" if hello.reason in _AUTHENTICATION_FAILURES else "reset")
-        is_expected = self._node_id in (None, hello.node_id)
+        is_expected = self._node_id is None or self._node_id == hello.node_id
         if not is_expected or links.rejection_reason(hello, connection):
             return TcpResult("other_node")
 
         if self._request.padding:
-            # Blame the large frame only if it has more time than the small ones needed.
+            # Small frames have passed, so a timeout from here on suggests that the network drops
+            # large packets, provided that the large frame gets more time than they needed.
             elapsed = links.clock.now() - self._started_at
             self._outcome_on_timeout = "mtu" if elapsed < self._timeout / 2 else "slow"
         await connection.stream.send_all(link_frame(self._request))
@@ -165,19 +170,24 @@ async def serve_test(
     source = connection.stream.peer.host.removeprefix("::ffff:")
     try:
         with links.clock.timeout_at(links.clock.now() + SERVE_TIMEOUT):
+            # Admit the tester exactly as we would for a link.
             hello = await connection.message()
             if not isinstance(hello, Hello):
                 raise RemoteProtocolError(f"expected Hello, got {type(hello).__name__}")
-            if rejection := links.rejection_reason(hello, connection):
+            rejection = links.rejection_reason(hello, connection)
+            if rejection:
+                # For a mutual rejection, the tester finds the reason in our own `Hello`.
                 reply = links.me() if rejection in MUTUAL_REJECTIONS else Bye(rejection)
                 await connection.send_and_close(preface + link_frame(reply))
                 return
             await connection.stream.send_all(preface + link_frame(links.me()))
+
             request = await connection.message()
             if not isinstance(request, PathRequest):
                 raise RemoteProtocolError(f"expected PathRequest, got {type(request).__name__}")
             outcome = await dial_back(hello, source) if request.dial_back else ""
-            response = PathResponse(source, outcome, request.padding)
+            # Echo the padding, so that a large frame is tested in both directions.
+            response = PathResponse(source=source, dial_back=outcome, padding=request.padding)
             await connection.send_and_close(link_frame(response))
     except RemoteProtocolError:
         links.reports.foreign(connection.stream.peer, "malformed")

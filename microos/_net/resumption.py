@@ -93,13 +93,17 @@ class ReplayBuffer:
     def __init__(self, id: int, peer_id: NodeId, received: int, now: float) -> None:
         self.id = id
         """A random number that identifies the connection across replacements."""
+
         self.sent = 0
+        """The number of bytes written since the handshake, which is the offset of the next one."""
         self.acknowledged = 0
         """The highest byte count that the peer has reported in a `LinkKeepalive` or `LinkAck`."""
         self.received = received
+        """The number of bytes received since the handshake, not counting replayed duplicates."""
         self.received_at = self.acknowledged_at = now
         self.ack_due = ACK_AFTER_BYTES
         """The value of `received` at which an acknowledgment is due."""
+
         self.start = 0
         """The offset of the oldest byte that can still be replayed."""
         self.is_switching = False
@@ -108,11 +112,13 @@ class ReplayBuffer:
             limits.UNTRUSTED_REPLAY_BYTES if is_untrusted(peer_id) else limits.REPLAY_BYTES
         )
         self._chunks: deque[bytes] = deque()
+        """The output from offset `start` up to `sent`, which `record` keeps below `_size_max`."""
         self._header = b""
         """As much of the offset at the start of a new stream as has arrived."""
         self._skipped = 0
         """The number of replayed bytes that `skip_replayed` has seen on the new stream."""
         self._replaced: list[ByteStream] = []
+        """The earlier streams, which stay open until the peer has switched too."""
 
     def record(self, data: bytes) -> None:
         """Keep data that is about to be written."""
@@ -312,24 +318,32 @@ class ConnectionWatchdog:
         self.connection = connection
         self.has_written = False
         """Whether frames were written since the last keepalive, so the next check sends one."""
+
         self._watchdogs = watchdogs
         self._links = watchdogs.links
         self._clock = watchdogs.links.clock
         self._replay = connection.replay
         self._idle_after = idle_after
+
+        # Keepalives.
         self._awaited: int | None = None
-        """The offset of the outstanding keepalive."""
+        """The offset of the outstanding keepalive, or None if there is none."""
         self._opened_at = self._keepalive_at = self._clock.now()
         self._round_trip = 0.0
         self._sustained_round_trip = 0.0
         """The shorter of the last two round trips, which a single pause doesn't affect."""
+
+        # Dialing a replacement. The attempts are counted anew for each keepalive.
         self._attempts = 0
         self._attempted_at = -inf
         self._dial_at = inf
+        """When the next dial is due, or infinity if none is scheduled."""
         self._cancel_timer: Callable[[], None] = do_nothing
         self._is_dialing = False
         self._is_requesting = False
         """Whether our own `ResumeRequest` is outstanding."""
+
+        # Accepting a replacement, and switching to it.
         self._accepted: dict[int, HandshakeConnection] = {}
         """The replacements that we have accepted, by generation, until the peer commits to one."""
         self._generation = 0
@@ -337,6 +351,7 @@ class ConnectionWatchdog:
         self._stalls: set[tuple[str, int]] = set()
         """The direction and offset of each stall that led to the last replacement we accepted."""
         self._switched_at = -inf
+
         watchdogs.all[self] = None
 
     def stop(self) -> None:
@@ -368,7 +383,7 @@ class ConnectionWatchdog:
         base_wait = timeouts.urgent_keepalive if urgent else timeouts.routine_keepalive
         # Allow two round trips, but within limits, because the last one may have included a pause.
         wait = min(max(base_wait, 2 * self._round_trip), 4 * base_wait)
-        wait = max(wait, self._patience())
+        wait = max(wait, self._patience())  # A consistently slow peer gets longer still.
 
         if self.is_waiting():
             # One keepalive at a time is enough, but this call may bring the dial forward. It keeps
@@ -378,6 +393,7 @@ class ConnectionWatchdog:
             if dial_at < self._dial_at and not self._is_dialing:
                 self._schedule_dial(dial_at)
         elif self in self._watchdogs.all:  # Otherwise, `stop` has been called.
+            # Send a keepalive. An acknowledgment beyond this offset proves that it has arrived.
             self._awaited = self._replay.sent
             self._keepalive_at = self._clock.now()
             self._attempts = 0
@@ -428,6 +444,7 @@ class ConnectionWatchdog:
     async def _dial(self) -> None:
         """Make one attempt to replace the connection, and schedule another if it stays silent."""
         connection = self.connection
+        # Prefer the node's current address to the one that it had when the connection was opened.
         address = self._links.address_of(connection.node_id) or connection.address
         deadline = self._clock.now() + self._watchdogs.dial_timeout
         has_dial_failed = False
@@ -442,6 +459,7 @@ class ConnectionWatchdog:
                 )
                 has_dial_failed = False
                 await self._request(new, hello)
+
         self._is_dialing = False
         self._is_requesting = False
 
@@ -483,7 +501,9 @@ class ConnectionWatchdog:
         if not isinstance(response, ResumeResponse) or request.generation != self._generation:
             return
 
+        # The fourth verdict, `wait`, keeps the old connection, so it needs no action.
         if response.verdict == "resume":
+            # The peer only switches once it reads this; see `_await_commit`.
             new.stream.send_nowait(COMMIT)
             self._switch(new, response.received)
         elif response.verdict == "stalled":
@@ -503,13 +523,14 @@ class ConnectionWatchdog:
     # Accepting a replacement.
 
     async def accept(self, new: HandshakeConnection, request: ResumeRequest) -> bytes:
-        """Take over a new connection, or return the frame that rejects it."""
+        """Take over a new connection and return b"", or return the frame that rejects it."""
         # Our byte counts mean nothing until the reading thread has had a turn. If it is blocked,
         # respond with `wait` before the dialer's own timeout expires.
         verdict: ResumeVerdict = "wait"
         with self._clock.timeout_at(self._clock.now() + self._watchdogs.dial_timeout / 2):
             await self.connection.catch_up()
             verdict = self._verdict(request)
+
         response = link_frame(ResumeResponse(verdict, self._replay.received))
         if verdict == "stalled":
             self._abort_stalled()
@@ -517,8 +538,11 @@ class ConnectionWatchdog:
             return response
 
         # A dialer makes one attempt at a time, so it has given up any earlier one.
-        if abandoned := self._accepted.get(request.generation):
+        abandoned = self._accepted.get(request.generation)
+        if abandoned is not None:
             abandoned.stream.abort()
+
+        # Continue in a task of our own, which sends the response and outlives the handshake.
         self._accepted[request.generation] = new
         new.is_handed_over = True
         self._watchdogs.nursery.start_soon(self._await_commit, new, response, request)
@@ -526,11 +550,14 @@ class ConnectionWatchdog:
 
     def _verdict(self, request: ResumeRequest) -> ResumeVerdict:
         """Decide on a `ResumeRequest`, and abort the connection if it can't be resumed."""
-        # The peer is ahead of us if a replacement was dropped before its `COMMIT` reached us.
-        is_current = 0 <= request.generation - self._generation < limits.REPLACED_STREAMS_MAX
-        if not is_current:
+        # Both ends should have counted the same number of replacements, but the peer is ahead of us
+        # if one was dropped before its `COMMIT` reached us.
+        generations_ahead = request.generation - self._generation
+        if not 0 <= generations_ahead < limits.REPLACED_STREAMS_MAX:
+            # A switch that is under way may still bring the two counts together.
             is_switch_pending = self._is_requesting or bool(self._accepted)
             return "wait" if is_switch_pending else "unknown"
+
         # If both ends have asked, the request of the lower boot ID wins.
         if self._is_requesting and self._links.me().boot < self.connection.boot:
             return "wait"
@@ -538,11 +565,13 @@ class ConnectionWatchdog:
         stalls = self._find_stalls(request)
         if not stalls:
             return "wait"  # The connection is merely slow.
-        # One end has already discarded bytes that the other lacks.
+
+        # The stream can't be resumed if one end has already discarded bytes that the other lacks.
         has_gap = request.start > self._replay.received or self._replay.start > request.received
         if has_gap:
             self.connection.abort()
             return "unknown"
+
         if stalls & self._stalls:
             # The last replacement is stuck at the same byte, so another one wouldn't help.
             has_had_time = self._clock.now() >= self._switched_at + KEEPALIVE_WAIT
@@ -566,6 +595,8 @@ class ConnectionWatchdog:
         We can't switch any earlier, because the dialer may time out before it reads the verdict,
         and would then stay on the old connection.
         """
+        # Note where the old stream is stuck, so that `_verdict` can tell if the new one sticks at
+        # the same byte.
         stalls = self._find_stalls(request)
         should_switch = False
         try:
@@ -576,6 +607,7 @@ class ConnectionWatchdog:
                 # A later replacement may have overtaken this one.
                 should_switch = is_committed and request.generation >= self._generation
         finally:
+            # A newer attempt of the same generation may have taken our entry.
             if self._accepted.get(request.generation) is new:
                 del self._accepted[request.generation]
             if not should_switch:
@@ -585,10 +617,12 @@ class ConnectionWatchdog:
 
         # The dialer has moved on from the replacements whose `COMMIT` we are still waiting for.
         for skipped in range(self._generation, request.generation):
-            if dropped := self._accepted.pop(skipped, None):
+            dropped = self._accepted.pop(skipped, None)
+            if dropped is not None:
                 dropped.stream.abort()
+
         self._stalls = stalls
-        self._generation = request.generation
+        self._generation = request.generation  # Catch up with the dialer. `_switch` adds one.
         self._switch(new, request.received)
 
     # Shared by both ends.

@@ -227,10 +227,12 @@ class SystemListener:
             except OSError as error:
                 if error.errno in _PROPAGATED_ERRNOS:
                     raise
-                # On Linux, accept also returns pending errors of the new connection; see accept(2).
+                # Either the kernel is short of memory, which takes a moment to pass, or this is a
+                # pending error of the new connection, which Linux reports here; see accept(2).
                 backoff = EXHAUSTED_BACKOFF if error.errno in _EXHAUSTED else 0.0
                 await trio.sleep(backoff)
                 continue
+
             if self._admit(sock, source):
                 close_in_children(sock, socket.socket.close)
                 return SystemStream(sock, _address(source))

@@ -78,11 +78,12 @@ class TlsContext:
         self._uri = uri_of(label, name, node)
         self._entropy = entropy
         self._private = private
+
         self._version = -1
-        """The version of the keyring from which `_contexts` was built."""
+        """The version of the keyring from which `_contexts` was built, or -1 before that."""
         self._contexts: dict[bool, ssl.SSLContext] = {}
         """The server's context under True, and the client's under False."""
-        self._current_contexts()
+        self._current_contexts()  # Build them now, rather than during the first handshake.
 
     def dial(self) -> OpenSslSession:
         """Return a client-side session."""
@@ -193,14 +194,18 @@ class OpenSslSession:
             raise RemoteProtocolError(f"TLS read failed: {error}") from error
         if len(data) < RECORD_SIZE:
             return data
+
         # OpenSSL returns one record at a time, and a full-size record is usually followed by more.
+        # Collect as many as fit, so that the caller handles bulk data in fewer, larger pieces.
         parts = [data]
         size = len(data)
         while len(data) == RECORD_SIZE and size + RECORD_SIZE <= size_max:
             try:
                 data = self._ssl.read(RECORD_SIZE)
             except (ssl.SSLError, ValueError):
-                break  # The next call will hit the same error.
+                # Usually, the input has run out. Either way, return what we have, and leave it to
+                # the next call to hit the same error.
+                break
             parts.append(data)
             size += len(data)
         return b"".join(parts)

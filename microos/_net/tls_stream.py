@@ -152,6 +152,7 @@ class TlsStream:
         return cast(PollableStream, self._stream).fileno()
 
     async def receive_some(self, max_bytes: int) -> bytes:
+        """Return up to `max_bytes` of decrypted data, or b"" after the peer's close_notify."""
         waited = False
         while True:
             self._require_open()
@@ -161,6 +162,8 @@ class TlsStream:
                 raise TlsError(str(error)) from error
             if data is not None:
                 break
+
+            # The session doesn't have a complete record yet.
             ciphertext = await self._stream.receive_some(max(max_bytes, CHUNK))
             waited = True
             if not ciphertext:
@@ -169,6 +172,7 @@ class TlsStream:
                     "the connection closed without a TLS close_notify alert"
                 )
             self._session.feed(ciphertext)
+
         if not waited:  # Let other tasks run even if data is always available.
             await trio.lowlevel.checkpoint()
         self._received_end = not data

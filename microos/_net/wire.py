@@ -173,9 +173,11 @@ def unpack_datagram(data: bytes, label: int, keyring: Keyring | None = None) -> 
     _, version, flags, their_label, key_id, sender, counter = _HEAD.unpack_from(data)
     if version != VERSION:
         raise RemoteProtocolError(f"expected protocol version {VERSION}, got {version}")
+
     is_encrypted = bool(flags & FLAG_ENCRYPTED)
     is_contact = bool(flags & FLAG_CONTACT)
     crc_start = len(data) - _CRC.size
+
     # Check the CRC before the label, so that a corrupt label isn't reported as another cluster.
     if not is_encrypted:
         (crc,) = _CRC.unpack_from(data, crc_start)
@@ -183,10 +185,13 @@ def unpack_datagram(data: bytes, label: int, keyring: Keyring | None = None) -> 
             raise RemoteProtocolError("datagram checksum mismatch")
     if their_label != label:
         raise WrongClusterError(f"expected cluster label {label:08x}, got {their_label:08x}")
+
+    # Only an encrypted packet names a key, and boot IDs start at 1.
     has_key_id = key_id != 0
     if is_encrypted != has_key_id or sender == 0:
         raise RemoteProtocolError(f"invalid datagram header (key ID {key_id})")
 
+    # The packet must be encrypted if we have a secret, and can't be read if we don't.
     if keyring is None:
         if is_encrypted:
             raise DecryptionError(
@@ -266,6 +271,7 @@ class FrameReader:
         Raises:
             RemoteProtocolError: If the stream is malformed and must be closed.
         """
+        # If an earlier read ended in the middle of a frame, this data continues it.
         if self._parts:
             self._parts.append(data)
             self._size += len(data)
@@ -282,7 +288,8 @@ class FrameReader:
             if length == body_size and number in CHANNELS:
                 channel, limit = CHANNELS[number]
                 body = data[limits.FRAME_HEADER :]
-                if length <= limit and xxh3(body, length << 16 | number << 8 | flags) == checksum:
+                seed = length << 16 | number << 8 | flags  # Bytes 0–5 of the header.
+                if length <= limit and xxh3(body, seed) == checksum:
                     return [(channel, body)]
         return self._parse(data)
 
@@ -292,7 +299,7 @@ class FrameReader:
         header_size = limits.FRAME_HEADER
         size = len(data)
         start = 0
-        needed = header_size
+        needed = header_size  # The size that the incomplete frame must reach to be worth parsing.
         while (body_start := start + header_size) <= size:
             length, number, flags, checksum = _FRAME.unpack_from(data, start)
             channel, limit = CHANNELS.get(number) or _unknown_channel(number, flags)
@@ -302,17 +309,20 @@ class FrameReader:
                     f"invalid frame length {length} on channel {number}: must be between 1 and "
                     f"{limit} bytes"
                 )
+
             end = body_start + length
-            if size < end:
+            if size < end:  # The body is incomplete.
                 needed = end - start
                 break
             body = data[body_start:end]
-            if xxh3(body, length << 16 | number << 8 | flags) != checksum:
+            seed = length << 16 | number << 8 | flags  # Bytes 0–5 of the header.
+            if xxh3(body, seed) != checksum:
                 raise RemoteProtocolError("frame checksum mismatch")
             if channel is not None:  # A skippable frame on an unknown channel is dropped.
                 frames.append((channel, body))
             start = end
 
+        # Keep the incomplete frame for `feed`, and ask for larger reads if it is a large one.
         has_rest = start < size
         if has_rest or self._parts:  # Otherwise, the buffer was empty and stays empty.
             self._parts = [data[start:]] if has_rest else []

@@ -109,6 +109,8 @@ async def backup(
         events: The event log to include, or None to leave events out.
         buckets: The names of the durable buckets.
     """
+    # Choose the state machines to copy. Durable keys and tasks only exist on nodes that hold the
+    # Raft log, which an observer doesn't.
     has_log = node.log.is_local
     numbers = list(STATE_MACHINES)
     if events is not None:
@@ -121,14 +123,17 @@ async def backup(
         # An observer can't tell whether there are tasks. A restore leaves them as they are.
         log_event(node.telemetry.emit, "warning", "node.backup_lacks_tasks")
 
-    chunks = [encode(BackupHeader(epoch, len(state))), *state]
+    chunks = [encode(BackupHeader(epoch=epoch, state=len(state))), *state]
     if events is not None:
-        chunks += await _event_files(events, room=limits.SNAPSHOT_MAX - sum(map(len, chunks)))
+        room = limits.SNAPSHOT_MAX - sum(map(len, chunks))
+        chunks += await _event_files(events, room=room)
 
+    # Encoding and encrypting a large backup would block the event loop.
     data: bytes = await node.runtime.work(partial(encode_snapshot, mark, chunks))
     if node.keyring is None:
         return data
-    encrypt = partial(node.keyring.encrypt_value, data, node.runtime.entropy(12), _CONTEXT)
+    nonce = node.runtime.entropy(12)
+    encrypt = partial(node.keyring.encrypt_value, data, nonce, _CONTEXT)
     encrypted: bytes = await node.runtime.work(encrypt)
     return encrypted
 
@@ -183,16 +188,21 @@ async def restore(
     try:
         decode = partial(_decode_backup, node.keyring, data, allow_unauthenticated)
         mark, header, chunks = await node.runtime.work(decode)
+
+        # The state machines' chunks come first, and the rest are event files.
+        state_chunks = chunks[: header.state]
         files = [_decode_file(chunk) for chunk in chunks[header.state :]]
         data_by_name = {file.name: file.data for file in files}
         await node.epochs.replace_state(
-            chunks[: header.state],
+            state_chunks,
             after=header.epoch,
             time=mark.time,
             on_replaced=lambda: events.state_machine.receive(data_by_name),
             timeout=timeout,
         )
     except (StorageError, RemoteProtocolError) as error:
+        # The snapshot decoder's advice for a damaged file is meant for a member's own snapshots, so
+        # we give our own.
         problem = str(error)
         if error.reason == "damaged":
             problem = "the file is corrupt; use a different backup"

@@ -56,7 +56,12 @@ class CallStarter:
         options: CallOptions,
         assumed_options: tuple[str, ...],
     ) -> Any:
-        """Return the coroutine or the `Stream` for a call. This runs in the caller's thread."""
+        """Return the coroutine or the `Stream` for a call. This runs in the caller's thread.
+
+        Args:
+            keywords: The keyword arguments for the handler, without the call's options.
+            assumed_options: The names of the keywords that `take_options` assumed to be options.
+        """
         timeout, key, only = options
         front_end = current_front_end.get()
         if front_end is not None and front_end.is_blocking:
@@ -65,9 +70,14 @@ class CallStarter:
             if keywords:
                 wrapped = wrap_iterators((*keywords.values(),), front_end)
                 keywords = dict(zip(keywords, wrapped, strict=True))
+
+        # One argument may be a stream, whose items travel separately from the other values.
         values, stream = contract.without_stream(arguments, keywords)
+        # A contract is shared by all calls to its endpoint, so what is specific to this call goes
+        # into a wrapper. A plain positional call is spared that allocation.
         if keywords or assumed_options or self._has_middleware:
             contract = cast(TypedContract, BoundContract(contract, keywords, assumed_options))
+
         if stream is None and not contract.yields:
             return self._call_unary(contract, values, timeout, key, only)
         return self._call_streaming(contract, values, stream, timeout, key, only)
@@ -107,10 +117,15 @@ class CallStarter:
         key: str | None,
         only: InstanceSelector | None,
     ) -> Any:
-        """Start a call that takes a stream, returns one, or both."""
+        """Start a call that takes a stream, returns one, or both.
+
+        Returns:
+            A `Stream` if the endpoint yields, and otherwise a coroutine for its single result.
+        """
         if timeout is None and contract.timeout is None:
             timeout = math.inf  # `rpc.timeout` doesn't apply to streams.
         path = self._kernel.paths.for_streams(current_front_end.get())
+        # Without a data path of its own, the stream runs in the node's thread.
         scheduler = cast(TaskScheduler, (path or self._kernel.calls).scheduler)
 
         def route(

@@ -125,7 +125,7 @@ def build_features(
     runs until the kernel starts.
     """
     settings = kernel.settings
-    names = [service.name for service in services]
+    service_names = [service.name for service in services]
 
     # Outgoing calls.
     catalog = ServiceCatalog(kernel)
@@ -144,7 +144,7 @@ def build_features(
 
     # Config, locks and accounts, which live in the Raft log. Documents are scoped by the
     # configured name, because none would match the random suffix of a client's runtime name.
-    scopes = [*names, settings.name] if settings.name else names
+    scopes = [*service_names, settings.name] if settings.name else service_names
     resolver = ConfigResolver(kernel, kernel.name, scopes)
     values = DeclaredValues(kernel, resolver, front_ends.application.run_function)
     config = Config(kernel, resolver, values)
@@ -154,7 +154,7 @@ def build_features(
     lease_ages = LeaseAges(kernel, locks)
     sync = Sync(kernel, settings.sync, kernel.name, locks, lease_ages)
     leader_tasks = LeaderTasks(kernel, sync)
-    auth_driver = AuthDriver(kernel, settings.auth, kernel.name, names)
+    auth_driver = AuthDriver(kernel, settings.auth, kernel.name, service_names)
     auth = Auth(kernel, auth_driver)
 
     # The application's handlers, health checks, leader tasks and lifespan hooks.
@@ -206,9 +206,9 @@ def build_features(
     )
 
     # Telemetry.
-    metric_reporter = MetricReporter(kernel, buckets, names)
+    metric_reporter = MetricReporter(kernel, buckets, service_names)
     metrics = Metrics(kernel, metric_reporter)
-    primary_service = names[0] if names else ""
+    primary_service = service_names[0] if service_names else ""
     traces = Traces(kernel, buckets, settings.trace, kernel.name, primary_service, exporters)
     log_levels = LevelOverrides(config, kernel.runtime.clock)
     logs = Logs(kernel, kernel.name, discovery, log_levels)

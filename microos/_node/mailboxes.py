@@ -125,18 +125,26 @@ class Mailboxes:
         self._queues = BucketQueues(
             features.kv, runtime, f"channels.{options.prefix}", options.expiry
         )
+
         self.address = runtime.entropy(ADDRESS_LENGTH // 2).hex()
+        """This process's random address, which is part of its private mailboxes' names."""
         self._subscriptions: list[str] = []
         """The subscriptions to requests. A process that only sends to groups needs none."""
         self._is_known = False
+        """Whether the other processes have learned of those subscriptions."""
+
         self._mailboxes: dict[str, _Mailbox] = {}
         """The mailboxes that aren't empty. `take` changes them, so hold `shared_state.lock`."""
         self._readers: dict[str, trio.lowlevel.ParkingLot] = {}
+        """The tasks that are waiting for a message, by private mailbox."""
         self._fetch_locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
+        """Lets one task at a time fetch a message for each shared mailbox."""
         self._memberships: dict[tuple[str, str], _Membership] = {}
         """The members of each group, under the key from `_membership_key`."""
+
         self._numbers = count(1)
         self._replies: dict[int, trio.MemorySendChannel[MailboxReply]] = {}
+        """Where to deliver the replies to each pending request, by the request's number."""
         self._is_sweeping = False
 
     # Sending.
@@ -180,24 +188,30 @@ class Mailboxes:
         await self._queues.clear()
 
     async def _ask(self, address: str, request: MailboxRequest, action: str) -> list[MailboxReply]:
-        """Send a request, and return the replies of the processes that are still running."""
+        """Send a request, and return the replies of the processes that are still running.
+
+        Args:
+            address: The address of one process, or `EVERYONE`.
+            action: What the request is for, to complete the error message "cannot …".
+        """
         timeout = self._options.timeout
         if address == self.address:
             timeout += ENTRY_MAX  # It is certainly there, but may be busy with many subscriptions.
         else:
             await self._bus.require_cluster(action, timeout)
-        await self._listen()
+        await self._listen()  # The replies arrive on this process's own topic.
 
         topic = self._topic("process", address)
         number = next(self._numbers)
         request = msgspec.structs.replace(request, sender=self.address, number=number)
         send_reply, arrivals = trio.open_memory_channel[MailboxReply](inf)
         self._replies[number] = send_reply
+
         deadline = self._clock.now() + timeout
         replies: list[MailboxReply] = []
         try:
             expected = await self._bus.publish(topic, encode(request))
-            # A process that stops will never reply, so keep counting those that are left.
+            # A process that stops will never reply, so wake up regularly to recount the receivers.
             while len(replies) < min(expected, self._bus.count_receivers(topic)):
                 if self._clock.now() >= deadline:
                     raise UncertainError(
@@ -243,12 +257,12 @@ class Mailboxes:
 
     def _serve(self, request: MailboxRequest) -> None:
         """Carry out a request before the next message is handled, and then reply."""
-        reply = MailboxReply(request.number)
+        reply = MailboxReply(request.number)  # Plain success, unless a case replaces it.
         subscription = None
         match request.action:
             case "send":
                 is_full = not self._put(request.mailbox, request.message)
-                reply = MailboxReply(request.number, is_full)
+                reply = MailboxReply(request.number, is_full=is_full)
             case "add":
                 try:
                     subscription = self._add(request.group, request.mailbox)
@@ -259,6 +273,7 @@ class Mailboxes:
             case "clear":
                 self._clear()
 
+        # Replying has to wait, which this callback can't do, so it happens in a task.
         async def send_reply() -> None:
             if subscription is not None:  # `add` promises that every sender knows of it.
                 await self._bus.wait_known(subscription)
@@ -316,17 +331,20 @@ class Mailboxes:
         message = _decode_group_message(data)
         group, _ = key
         now = self._clock.now()
-        overflowed = []
+
+        overflowed = []  # The mailboxes that have only now started to drop messages.
         for name, expires_at in self._memberships[key].expiry_times.items():
             if expires_at <= now:
-                continue
+                continue  # The membership has expired, and the next sweep will remove it.
             if not is_private(name):
+                # A shared mailbox lives in a bucket, and writing to that needs a task.
                 action = f"send a message for group {group} to channel {name}"
                 self._spawn(action, partial(self._forward, name, message))
                 continue
             is_delivered = self._put(name, message)
             if not is_delivered and self._note_overflow(name):
                 overflowed.append(name)
+
         if overflowed:
             logger.warning(
                 "dropping messages for %d of the channels in group %s, such as %s, which are over "

@@ -128,10 +128,17 @@ class Node(NodeHandle):
         self._kernel = kernel
         self._token = trio.lowlevel.current_trio_token()
 
+        # The front ends, through which the application's threads and event loop reach the node.
         portal = kernel.tasks.portal
-        threads = BlockingFrontEnd(portal, kernel.settings.rpc.threads, kernel.runtime.observe)
+        threads = BlockingFrontEnd(
+            portal, threads=kernel.settings.rpc.threads, observe=kernel.runtime.observe
+        )
         adapter = make_adapter(portal, threads)
         super().__init__(portal, adapter, threads)
+
+        # The kernel was built first, so connect it to them now: it watches whether the
+        # application's loop responds, stops waiting for cleanups once a shutdown is overdue, and
+        # reports the portal's queue.
         kernel.runtime.loop.watch(adapter.ping)
         kernel.shutdown.leases.overdue.on_reached(portal.abandon_cleanups)
         kernel.telemetry.add_queues(self._portal_queues)
@@ -441,6 +448,7 @@ class Node(NodeHandle):
         deadline = clock.now() + timeout
         await self._kernel.readiness.wait_ready(timeout)
 
+        # The node has joined. Next come its features, where None means "nothing to wait for".
         features = self._features
         consumer_groups = None
         worker = None
@@ -462,6 +470,7 @@ class Node(NodeHandle):
                 await features.messages.wait_handlers_known()
 
         # The timeout ends the block silently, so find out whether anything essential is missing.
+        # The access token and the message subscriptions are worth a wait, but not an error.
         not_ready = f"the node is not ready after {timeout:g} s"
         if worker is not None and not worker.has_registered.is_set():
             raise NoQuorumError(
@@ -474,7 +483,8 @@ class Node(NodeHandle):
                 f"{not_ready}: {waiting[0]} has not joined its consumer group; increase the "
                 "timeout, or check the log for warnings"
             )
-        if missing := self._kernel.readiness.missing_data():
+        missing = self._kernel.readiness.missing_data()
+        if missing:
             raise NoQuorumError(
                 f"{not_ready}: {missing}; increase the timeout, or run `microos doctor`",
                 reason="replicas",

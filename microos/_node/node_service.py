@@ -21,10 +21,10 @@ class NodeService(Service):
 
 def node_service(kernel: Kernel, discovery: Discovery) -> Service:
     """Return the built-in service for a node."""
-    # Mark the endpoints as internal. Otherwise, their schemas would push every node's service
-    # record over `limits.BRIEF_MAX`, forcing all nodes to fetch each other's records.
     service = NodeService("microos")
 
+    # Mark the endpoints as internal. Otherwise, their schemas would push every node's service
+    # record over `limits.BRIEF_MAX`, forcing all nodes to fetch each other's records.
     @service.rpc(idempotent=True, internal=True, public=True)
     async def health() -> str:
         """Return the reason why the node isn't ready, or an empty string if it is."""
@@ -40,11 +40,10 @@ def node_service(kernel: Kernel, discovery: Discovery) -> Service:
     async def describe() -> dict[str, dict[str, Any]]:
         """Return the JSON schemas of all listed endpoints in this node's catalog, by service."""
         kernel.access.require_scope("schema", "microos:service:read")
-        return {
-            name: {
-                endpoint: discovery.schema(name, endpoint) for endpoint in discovery.endpoints(name)
-            }
-            for name in discovery.services()
-        }
+        schemas: dict[str, dict[str, Any]] = {}
+        for name in discovery.services():
+            endpoints = discovery.endpoints(name)
+            schemas[name] = {endpoint: discovery.schema(name, endpoint) for endpoint in endpoints}
+        return schemas
 
     return service

@@ -506,11 +506,15 @@ class Authorizer:
         self._observe = observe
         self._may_announce = may_announce
         self.authority = TokenAuthority()
+
+        # The policy, which `replace` changes.
         self._rules: tuple[Rule, ...] = ()
         self.policy = CompiledPolicy()
         self.mode: EnforcementMode = "off"
         self.is_known = is_known
         """Whether this node has loaded the policy. A new node loads it while joining."""
+
+        # How this process authenticates itself.
         self.own: Identity | None = None
         """This service's own account, if it has one. Only trusted nodes ever see its token."""
         self.call_token = ""
@@ -523,6 +527,8 @@ class Authorizer:
         """Whether the first attempt to obtain the account's token has yet to end."""
         self.token_error = ""
         """Why the last attempt to obtain the account's token failed, if it did."""
+
+        # What has to be kept up to date when the policy or a token changes.
         self.guards_data = False
         """Whether any rule covers a data operation. Features check this first as a fast path."""
         self._on_change: list[Callable[[], None]] = []
@@ -605,6 +611,7 @@ class Authorizer:
 
     def _scope_denial(self, operation: str, scope: str) -> _Denial | None:
         """Return why the current actor may not perform an admin operation, or None if it may."""
+        # If we aren't serving anyone else, the caller is this process's own application.
         who = actor.get() or Actor(self.own, self.source, kind="application")
         if self._is_exempt_from_scopes(who):
             return None
@@ -616,15 +623,16 @@ class Authorizer:
             audience = ", ".join(sorted(identity.audience))
             token_error = f"the token is restricted to calls to {audience}"
             identity = None
-        scopes = None if identity is None else identity.scopes
+        scopes = None if identity is None else identity.scopes  # None means unauthenticated.
         if scopes and ADMIN in scopes and operation in _POLICY_EDITS:
             return None  # No rule can lock an administrator out of the policy.
 
         # First, the caller needs the operation's scope, or a more general one.
         resource = COMMAND + operation
         granted: Collection[str] = scopes or ()
-        if who.kind == "console":
+        if who.kind == "console":  # The node's HTTP token may read everything, and change nothing.
             granted = (ADMIN_READ,)
+        # `command_scope` returns the granted scope that suffices, or else the missing one.
         if command_scope(scope, granted) not in granted:
             is_enforced = self.mode == "enforce" or who.always_needs_scope
             return _Denial.for_scope(
@@ -775,11 +783,15 @@ class Authorizer:
         Raises:
             UnauthorizedError: If the call is denied.
         """
+        # A node that has just started can't decide until it has loaded the policy.
         if not self.is_known and not public:
             await in_node(self.authority.load_policy(POLICY_LOAD_TIMEOUT))
         if self.is_known and self.is_token_pending:
             # The handler would otherwise access data as an unauthenticated service.
             await in_node(self.authority.wait_for_token(POLICY_LOAD_TIMEOUT))
+
+        # Authenticate the caller. A token that has been verified before, and is meant for this
+        # call, needs no trip to the node's thread.
         recipient = TokenRecipient(sender, endpoint)
         identity = self.authority.cached_identity(token)
         token_error = ""
@@ -793,6 +805,9 @@ class Authorizer:
         is_allowed = self.check(
             endpoint, source, identity, scope=scope, public=public, token_error=token_error
         )
+
+        # Remember the decision, so that similar calls can skip this method. A denial that isn't
+        # enforced is never cached, because it must be reported each time.
         if is_allowed and is_known and identity is not None:
             if len(admitted) >= limits.DECISIONS_MAX:
                 admitted.clear()
@@ -819,8 +834,11 @@ class Authorizer:
         """
         scopes = None if identity is None else identity.scopes
         if scope is not None and (scopes is None or scope not in scopes):
-            # A declared scope is required in every mode, whatever the rules say.
+            # A declared scope is required in every mode, whatever the rules say, so this raises.
             self._deny(_Denial.for_scope(resource, source, identity, scope, token_error))
+
+        # Then come the rules. Those that deny also match the scopes that the account holds but has
+        # left out of this token.
         if self.mode == "off":
             return True
         held = frozenset() if identity is None else identity.held

@@ -129,13 +129,20 @@ class Keyring:
         from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
         self._salt = label.encode()
-        self._invalid = InvalidTag
+        # The other methods can't see these imports, so keep what they need.
+        self._invalid_tag_error = InvalidTag
         self._cipher: Callable[[bytes], Any] = AESGCM
-        self._derive: Callable[[bytes, bytes], bytes] = lambda key, info: HKDF(
-            SHA256(), limits.KEY_SIZE, self._salt, info
-        ).derive(key)
+
+        def derive(key: bytes, info: bytes) -> bytes:
+            hkdf = HKDF(SHA256(), length=limits.KEY_SIZE, salt=self._salt, info=info)
+            return hkdf.derive(key)
+
+        self._derive = derive
+
         self._keys: dict[int, bytes] = {}
+        """The keys by ID, primary key first."""
         self._ciphers: dict[tuple[int, BootId], Any] = {}
+        """The cached datagram ciphers, by key ID and sender."""
         self.version = 0
         """Incremented by `replace`, to invalidate objects derived from the keys."""
         self._on_change: list[Callable[[], None]] = []
@@ -198,7 +205,7 @@ class Keyring:
         cipher = self._cipher_of(key, sender)
         try:
             payload: bytes = cipher.decrypt(_nonce(counter), ciphertext, head)
-        except self._invalid:
+        except self._invalid_tag_error:
             raise DecryptionError(f"the datagram failed authentication with key {key}") from None
         # Cache the subkey only now, or forged packets could evict those of real senders.
         self._remember((key, sender), cipher)
@@ -236,7 +243,7 @@ class Keyring:
         try:
             cipher = self._cipher(self._derive(self._keys[key], _STORED_VALUE_INFO))
             data: bytes = cipher.decrypt(nonce, ciphertext[13:], encode(context))
-        except (self._invalid, ValueError):
+        except (self._invalid_tag_error, ValueError):
             raise DecryptionError(f"the value failed authentication with key {key}") from None
         if key in self._exposed and not allow_exposed:
             raise DecryptionError(f"key {key} is known to a revoked member", reason="exposed")

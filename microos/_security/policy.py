@@ -120,6 +120,7 @@ class CompiledPolicy:
     """A set of rules, compiled for fast evaluation. Immutable apart from its caches."""
 
     def __init__(self, rules: Iterable[Rule] = ()) -> None:
+        # The highest priority comes first. On a tie, denials do, because False sorts before True.
         self.rules = tuple(
             sorted(rules, key=lambda rule: (-rule.priority, rule.allow, rule.number))
         )
@@ -135,7 +136,7 @@ class CompiledPolicy:
         operations: dict[str, None] = {}
         for rule in self.rules:
             operation, slash, _ = rule.resource.partition("/")
-            if slash:
+            if slash:  # A data operation, as in `kv.write/carts`.
                 operations[operation] = None
             elif operation.startswith(COMMAND):
                 self._has_commands = True
@@ -145,7 +146,9 @@ class CompiledPolicy:
         """Patterns for the data operations that at least one rule covers."""
 
         self._matching: dict[tuple[str, str], tuple[bool, tuple[Rule, ...]]] = {}
+        """Caches `_rules_for`, by resource and source."""
         self._decisions: dict[tuple[object, ...], Decision] = {}
+        """Caches `decide`, by its arguments."""
 
     def decide(
         self,
@@ -187,10 +190,13 @@ class CompiledPolicy:
         for rule in matching:
             if _applies_to_caller(rule, scopes, held):
                 return Decision(rule.allow, str(rule), rule)
+
+        # No rule applies to this caller. A declared scope has already been checked in step 1.
         if public or scope is not None:
             return Decision(True, "no rule matches, and the endpoint's declaration permits access")
         if not has_rules:
             return Decision(True, "no rule covers this operation")
+        # The request is denied. If a token could have changed that, say so.
         if scopes is None and any(rule.allow for rule in matching):
             return Decision(False, "no rule allows unauthenticated access")
         return Decision(False, "no rule allows this operation")

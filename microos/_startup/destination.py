@@ -48,7 +48,7 @@ class Destination:
 
 
 def find_cluster(settings: Settings, *, has_services: bool, is_daemon: bool) -> Destination:
-    """Apply the table above.
+    """Choose the cluster and this process's role, by the table in the module docstring.
 
     Raises:
         SettingsError: If the settings name two clusters, or `node` is malformed.
@@ -58,15 +58,21 @@ def find_cluster(settings: Settings, *, has_services: bool, is_daemon: bool) -> 
     is_meant_as_member = is_daemon or settings.data_dir is not None
     is_script = not has_services and not is_daemon
 
+    # The seeds name the cluster. Unless this process is meant as a member, the nodes that `node`
+    # names are later asked to confirm that it is theirs too.
     if settings.seeds or settings.join_token is not None:
         if is_meant_as_member and not settings.client:
             return Destination(settings)
         witnesses = tuple(node for node in nodes if node not in settings.seeds)
         return Destination(settings, witnesses=witnesses)
 
+    # A client joins what `node` names, or else the node in its data directory. The environment
+    # comes last, because explicit settings take precedence over it.
     if settings.client:
-        return Destination(settings, nodes or _directory(settings) or _named_by_environment())
+        targets = nodes or _directory(settings) or _named_by_environment()
+        return Destination(settings, nodes=targets)
 
+    # `node` names another process, which this one can only join as a client.
     if nodes and not _is_one_of(settings, nodes):
         if is_meant_as_member and not is_script:
             raise SettingsError(
@@ -76,8 +82,9 @@ def find_cluster(settings: Settings, *, has_services: bool, is_daemon: bool) -> 
                     "with client=True or with its address in `seeds`"
                 ]
             )
-        return Destination(settings.replace(client=True), nodes)
+        return Destination(settings.replace(client=True), nodes=nodes)
 
+    # No other node is named, so the data directory decides, if there is one.
     if settings.data_dir is not None:
         _check_relative_path(settings.data_dir)
     return _destination_of_script(settings) if is_script else Destination(settings)

@@ -65,6 +65,9 @@ async def open_through_directory(
 def _find_seeds(nodes: Sequence[str], cluster: str) -> tuple[list[str], Path | None]:
     """Return the addresses to join, and the directory in which one of them was found, if any."""
     addresses = [each for each in nodes if not is_directory(each)]
+
+    # A directory stands for the node that is running in it, so ask there for the address. The first
+    # node that responds becomes the first seed.
     failure = None
     candidates = nodes or _nearby_nodes(cluster)
     for path in filter(is_directory, candidates):
@@ -74,7 +77,10 @@ def _find_seeds(nodes: Sequence[str], cluster: str) -> tuple[list[str], Path | N
         except MicroosError as error:
             failure = error
         else:
-            return list(dict.fromkeys([address, *addresses])), Path(path)
+            seeds = list(dict.fromkeys([address, *addresses]))  # In order, without duplicates.
+            return seeds, Path(path)
+
+    # No directory has a running node.
     if addresses:
         return addresses, None
     if nodes:  # Falling back to the default node could lead to another project's cluster.
@@ -123,6 +129,7 @@ async def check_witnesses(witnesses: Sequence[str], settings: Settings, cluster_
     """
 
     def cluster_of(node: str) -> str:
+        """Return the ID of a node's cluster, or an empty string if the node doesn't respond."""
         with (
             suppress(MicroosError),
             ControlClient(

@@ -39,16 +39,18 @@ def without_application(settings: Settings, keep: Collection[str] = ()) -> Setti
     run = current_test_run()
     if run is None:
         return settings
+
     ignored = {name for name in _inherited(settings, run) if name not in keep}
     if settings.data_dir is not None:
-        # Whoever is using a directory says more than where its path came from, which may be the
-        # application's source code.
-        users = _users_of(settings.data_dir)
-        if any(not is_part_of(run, pid) for pid in users):
+        # A path may lead to the application without being inherited, for example if it is written
+        # in the source code. If the directory is in use, we therefore go by who is using it.
+        user_pids = _users_of(settings.data_dir)
+        if any(not is_part_of(run, pid) for pid in user_pids):
             ignored.add("data_dir")
-        elif users:
+        elif user_pids:  # Only this test run's own processes are using it.
             ignored.discard("data_dir")
 
+    # Reset the ignored settings, and relax those that depend on them.
     defaults = Settings()
     changes: dict[str, Any] = {name: getattr(defaults, name) for name in ignored}
     if "data_dir" in ignored:

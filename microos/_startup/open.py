@@ -224,6 +224,8 @@ def opener(
                 f"{type(service).__name__}; pass each service as a separate argument, and use "
                 "settings=... for settings"
             )
+
+    # Settle the settings. Only a daemon keeps its directory to itself.
     chosen, was_networked = _choose_settings(settings, seeds, client=client)
     destination = find_cluster(chosen, has_services=bool(services), is_daemon=not may_share)
     chosen = destination.settings
@@ -249,6 +251,9 @@ def opener(
         key_store=key_store,
         credential_dir=member_dir or chosen.data_dir,
     )
+
+    # Unless this is a client that must join particular nodes, the settings are complete. If it
+    # knows all of those nodes by address, they simply become its seeds.
     if nodes is None:
         return _open_with(request, chosen)
     if nodes and not any(map(is_directory, nodes)):
@@ -351,6 +356,8 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
     protect_from_interrupts()
 
     async with AsyncExitStack() as stack:
+        # Of the workers that share a directory, only one gets its disk. The others are extra
+        # workers, which keep their files in memory, like a node without a directory.
         disk, siblings = await _enter_directory(
             stack, request.settings, request.services, may_share=request.may_share
         )
@@ -394,6 +401,8 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
             # This runs after the node has stopped, and before the directory is released.
             stack.callback(_keep_in_use_if_code_runs, kernel, disk, siblings)
             clock.run_timers_with(kernel.tasks.spawn)
+
+            # Attach what only a real process has, as opposed to a simulated one.
             features.task_store.is_stray = request.is_stray
             if not current.nodes:
                 _identify_process(node, request.services)
@@ -409,6 +418,7 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
                         await features.host.start()
                     yield node
             finally:
+                # The shutdown can take long, so let a web server start another worker meanwhile.
                 kernel.tasks.spawn(keep_the_site_up)
                 await kernel.shutdown.coordinate()
 
@@ -485,9 +495,11 @@ async def _enter_directory(
     *,
     may_share: bool,
 ) -> tuple[SystemDisk | None, SiblingRegistry | None]:
-    """Return the data directory (if this process locked it) and the workers' shared state.
+    """Lock the data directory, or join the sibling workers that share it, until `stack` unwinds.
 
-    The directory lock and the shared state are released when `stack` unwinds.
+    Returns:
+        The disk, or None if there is no data directory or a sibling has locked it; and the registry
+        of the sibling workers, or None if this process can't have any.
     """
     siblings = None
     disk = None
@@ -504,6 +516,7 @@ async def _enter_directory(
 
     @stack.push_async_callback
     async def release() -> None:
+        # The stack may be unwinding because of a cancellation, which must not skip this.
         with trio.CancelScope(shield=True):
             if disk is not None:
                 await disk.close()
@@ -533,15 +546,25 @@ async def _run_member(
     is_exiting: Callable[[], bool],
     body: Callable[[Kernel], Awaitable[None]],
 ) -> None:
-    """Run a shared directory's member node alongside this process's node until `body` returns."""
+    """Run a shared directory's member node alongside this process's node until `body` returns.
 
-    def observe_once(source: str, event: object) -> None:
+    Args:
+        role: The start of the member's generated name.
+        body: Called with the member's kernel once the member has started.
+    """
+
+    def observe_without_duplicates(source: str, event: object) -> None:
         if source not in ("gossip", "ring"):  # The worker's own node already reports these events.
             observe(source, event)
 
     clock = SystemClock()
     runtime = system(
-        clock, disk, observe_once, data_dir=settings.data_dir, is_shared=True, is_exiting=is_exiting
+        clock,
+        disk,
+        observe_without_duplicates,
+        data_dir=settings.data_dir,
+        is_shared=True,
+        is_exiting=is_exiting,
     )
     async with open_in_runtime(runtime, settings, stop=True, has_socket=True, role=role) as member:
         kernel = features_of(member).kernel
@@ -581,10 +604,19 @@ async def open_in_runtime(  # det: closed by its own `async with`
     """
     settings = with_join_token(settings)
     service = services[0].name if services else ""
+
+    # Read the node's files and bind its ports, which `kernel.close` releases below.
     listen_locally = None
     if has_socket and not settings.client:
         listen_locally = partial(_open_control_socket, runtime, settings)
-    local = await open_local_node(runtime, settings, service, listen_locally, key_store, role)
+    local = await open_local_node(
+        runtime,
+        settings,
+        service=service,
+        listen_locally=listen_locally,
+        key_store=key_store,
+        role=role,
+    )
     kernel = Kernel(local)
     runner = _KernelRunner(kernel, stops_gracefully=stop)
 
@@ -594,6 +626,9 @@ async def open_in_runtime(  # det: closed by its own `async with`
         control = ControlConnections(node, runtime.clock, kernel.access)
         kernel.transport.links.serve_control(control.serve)
         kernel.telemetry.add_queues(control.queues)
+
+        # The node's tasks run in a shielded nursery of the runner's, so that they are still there
+        # for a graceful shutdown if the block is cancelled.
         async with trio.open_nursery() as nursery:
             nursery.start_soon(runner.run_tasks)
             try:
@@ -610,12 +645,15 @@ async def open_in_runtime(  # det: closed by its own `async with`
         # The nursery is our own business, so the application gets its exception back as it was.
         error = _unwrap_error(group)
         if stop:
+            # The block's exception must not hide that the node failed to hand over its data.
             kernel.shutdown.conclude_interrupted()
             if kernel.shutdown.error is not None:
                 report_incomplete_shutdown(kernel.shutdown.error, error)
         raise error from group.__cause__
     finally:
         kernel.close()
+
+    # The block ended normally, but the shutdown may still have been incomplete.
     if stop and kernel.shutdown.error is not None:
         raise kernel.shutdown.error
 
@@ -772,7 +810,7 @@ def _as_open_node(node: Node) -> Iterator[None]:
     recorder = features.kernel.telemetry.recorder
     for_application = front_ends_of(node).node_for_application
     metrics = partial(_metrics_of, node)
-    process = forks.process
+    opening_process = forks.process
 
     current.register_node(for_application)
     process_registry.node_sources.append(metrics)
@@ -782,7 +820,7 @@ def _as_open_node(node: Node) -> Iterator[None]:
         with features.metric_reporter.reporting_process():
             yield
     finally:
-        if process != forks.process and _shares_event_loop(node):
+        if forks.process != opening_process and _shares_event_loop(node):
             # This is a forked child, which must not stop its parent's node.
             forks.exit_child(sys.exception())
         process_registry.node_sources.remove(metrics)

@@ -43,11 +43,13 @@ async def recover_in_runtime(
     """Like `recover`, but use the disk of the given runtime."""
     identity = await load_identity(runtime.disk)
     label = identity.label if identity is not None else ""
-    # The node is never started. It is only constructed so that its subsystems register their
-    # state machines.
+
+    # Open the files as a node would, which requires the label that the directory was created with.
     settings = Settings.local(cluster=label, bind="127.0.0.1:0", data_dir=directory)
     kernel = Kernel(await open_local_node(runtime, settings))
     try:
+        # The node is never started. It is only constructed so that its features register their
+        # state machines with the kernel.
         Node(kernel)
         return await recover_files(
             kernel.local.files,

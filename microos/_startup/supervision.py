@@ -63,10 +63,12 @@ async def _watch(kernel: Kernel, replace: Callable[[], object]) -> None:
 
     async def wait_left() -> None:
         await kernel.shutdown.leave_confirmed.wait()
+        # Stop the whole server, because a new worker would join the cluster again.
         if not app_server.stop_server():
             replace_because("the node has left the cluster, but no server can be told to stop")
         nursery.cancel_scope.cancel()
 
+    # Wait for a departure and a failure concurrently. Whichever comes first ends the other wait.
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(wait_left)
@@ -75,6 +77,7 @@ async def _watch(kernel: Kernel, replace: Callable[[], object]) -> None:
             nursery.cancel_scope.cancel()
     except* trio.Cancelled:
         # Without a shutdown, only an exception in another of the node's tasks cancels this one.
-        if kernel.members.shutdown_started_at == inf:
+        is_shutting_down = kernel.members.shutdown_started_at != inf
+        if not is_shutting_down:
             replace_because("one of the node's tasks has raised an exception")
         raise

@@ -83,6 +83,7 @@ async def load_identity(disk: Disk) -> DirectoryIdentity | None:
     data = await read_small(disk, IDENTITY)
     if data is None:
         return None
+
     try:
         identity = _decode_identity(data)
     except RemoteProtocolError as error:
@@ -91,6 +92,7 @@ async def load_identity(disk: Disk) -> DirectoryIdentity | None:
             "file, or use an empty data directory to start as a new node",
             file=IDENTITY,
         ) from error
+
     if identity.format != FORMAT:
         raise StorageError(
             f"the data directory uses format version {identity.format}, but this release of "
@@ -192,23 +194,25 @@ async def write_temporary(
     Raises:
         OSError: If writing fails, in which case the temporary file is removed to free its space.
     """
+    temporary_name = name + TEMPORARY_SUFFIX
     try:
-        file = await disk.open(name + TEMPORARY_SUFFIX, create=True)
+        file = await disk.open(temporary_name, create=True)
         try:
             await file.resize(0)  # A crash may have left an earlier temporary file behind.
-            if allocated:
+            if allocated > 0:
                 await file.resize(allocated, allocate=True)
             offset = 0
             for part in parts:
                 await file.write([part], offset)
                 offset += len(part)
             await file.sync()
-        except BaseException:
+        except BaseException:  # The caller won't get the file, so it couldn't close it.
             await file.close()
             raise
     except OSError:
+        # The removal may fail too, but the original error is the one to report.
         with suppress(OSError):
-            await disk.remove(name + TEMPORARY_SUFFIX)
+            await disk.remove(temporary_name)
         raise
     return file
 
@@ -263,7 +267,10 @@ def wrap_os_errors(what: str) -> Iterator[None]:
 
 
 def storage_error(error: OSError, what: str) -> StorageError:
-    """Convert an `OSError` that occurred while accessing `what` to a `StorageError`."""
+    """Convert an `OSError` that occurred while accessing `what` to a `StorageError`.
+
+    Its reason is `full` if a resource has run out, so that a retry may succeed, or else `failed`.
+    """
     if error.errno in (errno.EMFILE, errno.ENFILE):
         # As with a full disk, nothing was written and a retry may succeed.
         return StorageError(

@@ -391,9 +391,11 @@ def _after_power_loss(
         length = random.randrange(len(change.data) + 1)
         return [_WriteOp(change.offset, change.data[:length])]
 
+    # With `holes` or `extended`, each sector survives independently of the others.
     surviving: list[_WriteOp | _ResizeOp] = []
     if fate == "extended":
-        # The new file size may have been persisted even though the data was lost.
+        # The new file size may have been persisted even though the data was lost. An empty write at
+        # the end extends the file with zeros.
         surviving.append(_WriteOp(change.offset + len(change.data), b""))
     sectors = _sectors(change.offset, change.data)
     surviving += [sector for sector in sectors if random.random() < 0.5]

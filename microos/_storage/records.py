@@ -190,24 +190,26 @@ def read_segment(data: bytes, salt: int) -> SegmentContents:
         O(bytes used). After an invalid record, every subsequent 8-byte offset is examined.
     """
     batches: list[WalBatch] = []
-    records: list[WalRecord] = []
+    records: list[WalRecord] = []  # Those of the batch that isn't complete yet.
     offset = HEADER_SIZE  # The start of the next record.
     end = HEADER_SIZE  # The end of the last complete batch.
     while (parsed := _record(data, offset, salt)) is not None:
         record, number, is_last = parsed
-        if number != len(batches) + 1:
+        if number != len(batches) + 1:  # Batches are consecutive, so this record is out of place.
             break
         records.append(record)
         offset += _size(len(record.payload))
         if is_last:
-            batches.append(WalBatch(number, end, offset, tuple(records)))
+            batches.append(WalBatch(number, start=end, end=offset, records=tuple(records)))
             records.clear()
             end = offset
 
     # If only zeros follow the last valid record, the segment is intact or ends between two records
     # of a torn batch. Anything else needs an explanation.
     used = max(end, len(data.rstrip(b"\0")))
-    is_corrupt = used > offset and not _is_torn(data, offset, used, len(batches) + 1, salt)
+    has_invalid_data = used > offset
+    next_number = len(batches) + 1
+    is_corrupt = has_invalid_data and not _is_torn(data, offset, used, next_number, salt)
     corrupt_at = offset if is_corrupt else None
     return SegmentContents(tuple(batches), end, used, corrupt_at)
 

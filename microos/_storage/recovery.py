@@ -166,6 +166,7 @@ def _read(
         if header is None or segment_name(header.sequence) != name:
             raise _corruption_error(name, 0, "a segment header")
         _check_owner(header, identity, name)
+        # At this point, `seal` is still that of the previous segment, which this one must name.
         if previous is not None:
             _check_succession(previous, seal, header)
 
@@ -303,10 +304,12 @@ class _LogState:
             missing = segment_name(max(first_segment - 1, 1))
             raise _corruption_error(missing, 0, f"entry {snapshot_index + 1}")
 
+        # If the snapshot is ahead of every entry, the log continues from the snapshot instead.
         if entries and entries[-1].index < snapshot_index:
             entries = []
         last_index = entries[-1].index if entries else snapshot_index
         last_term = entries[-1].term if entries else snapshot_term
+
         # A term is persisted no later than its first entry. If it is missing, its vote may be too.
         if last_term > self._hard_state.term:
             expected = f"the hard state of term {last_term}"

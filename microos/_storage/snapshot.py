@@ -100,12 +100,13 @@ def decode_snapshot(data: bytes, name: str = "snapshot") -> tuple[SnapshotMark, 
         CorruptionError: If the file is incomplete or corrupt, or, with reason `foreign`, if it has
             a different format version.
     """
+    # Check the header's CRC before its fields, so that damage isn't mistaken for another version.
     end = len(data) - TRAILER_SIZE
     head = data[: _HEAD.size]
     if end < HEAD_SIZE or data[_HEAD.size : HEAD_SIZE] != _CRC.pack(crc32(head)):
         raise _corruption_error(name, 0, "an intact header")
-    magic, version, size, _, index, _ = _HEAD.unpack(head)
-    if (magic, size) != (MAGIC, HEAD_SIZE):
+    magic, version, header_size, _, index, _ = _HEAD.unpack(head)
+    if magic != MAGIC or header_size != HEAD_SIZE:
         raise _corruption_error(name, 0, "a snapshot header")
     if version != VERSION:
         raise CorruptionError(
@@ -113,6 +114,8 @@ def decode_snapshot(data: bytes, name: str = "snapshot") -> tuple[SnapshotMark, 
             f"version {VERSION}; run the release that created the file",
             reason="foreign",
         )
+
+    # The first chunk is the mark, which must agree with the header. The rest are the state.
     payloads = _payloads(data, name)
     if not payloads:
         raise _corruption_error(name, end, "a snapshot mark")
@@ -228,7 +231,7 @@ def _coalesce(pieces: Iterable[bytes]) -> Iterator[bytes]:
 
 def _payloads(data: bytes, name: str) -> list[bytes]:
     """Validate the trailer, chunks and file checksum, and return the payloads."""
-    end = len(data) - TRAILER_SIZE
+    end = len(data) - TRAILER_SIZE  # Where the chunks end and the trailer starts.
     trailer = data[end : -_CRC.size]
     if data[-_CRC.size :] != _CRC.pack(crc32(trailer)):
         raise _corruption_error(name, end, "an intact trailer")
@@ -239,14 +242,15 @@ def _payloads(data: bytes, name: str) -> list[bytes]:
     payloads: list[bytes] = []
     offset = HEAD_SIZE
     while offset < end:
-        payload = _payload(data, offset, end, len(payloads))
+        payload = _payload(data, offset, end, number=len(payloads))
         if payload is None:
             raise _corruption_error(name, offset, "an intact chunk")
         payloads.append(payload)
         offset += _CHUNK.size + len(payload) + _padding(payload)
     if offset != end or len(payloads) != count:
         raise _corruption_error(name, end, f"{count} chunks up to the trailer")
-    # The chunk checksums don't cover the padding.
+
+    # The chunk checksums don't cover the padding, so the file has a checksum of its own.
     if file_hash != xxhash.xxh3_64_intdigest(memoryview(data)[:end]):
         raise _corruption_error(name, end, "a matching file checksum")
     return payloads

@@ -316,22 +316,29 @@ def _lock(path: Path, directory: int) -> tuple[int, bool]:
     """Acquire the directory's lock file, and return its descriptor and `predecessor_ended`.
 
     The file holds two lines about its latest holder: the PID, for the error message of the next
-    process, and the `lock_fingerprint`.
+    process, and the `lock_fingerprint`. `predecessor_ended` is true only if we can prove that the
+    previous holder no longer runs any code.
     """
     try:
         lock = os.open(LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600, dir_fd=directory)
     except OSError as error:
         raise _unusable(path, error) from error
+
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+        # The lock is ours. Read the previous holder's fingerprint before we overwrite it.
         fingerprint = lock_fingerprint(lock)
         _, _, last_fingerprint = os.pread(lock, LOCK_SIZE, 0).partition(b"\n")
         os.truncate(lock, 0)
         os.pwrite(lock, f"{os.getpid()}\n".encode() + fingerprint, 0)
+
+        # Getting the lock only proves something if the predecessor held this very file, and hasn't
+        # left threads behind (`keep_in_use`). An empty fingerprint proves nothing.
         is_same_lock = bool(fingerprint) and fingerprint == last_fingerprint
         predecessor_ended = is_same_lock and _is_unused(directory)
         return lock, predecessor_ended
-    except BlockingIOError as error:
+    except BlockingIOError as error:  # Another process holds the lock.
         pid, _, _ = os.pread(lock, LOCK_SIZE, 0).partition(b"\n")
         holder = pid.decode("ascii", "replace")
         user = f"process {holder}" if holder else "another process"

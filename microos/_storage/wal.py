@@ -115,6 +115,7 @@ class WriteAheadLog:
         self._identity = identity
         self._segment_bytes = segment_bytes
         self._reserve = min(RESERVE, segment_bytes // 8)
+        """The bytes at the end of each segment that only hard states and marks may use."""
         self._lock = trio.Lock()
         self._failed = ""
         """Why writes are rejected, or an empty string if the log is usable."""
@@ -129,6 +130,8 @@ class WriteAheadLog:
 
         self._highest: dict[int, Index] = {}
         """The highest entry index in each segment, in ascending segment order."""
+
+        # The current segment. These are placeholders until `_start` has opened or created one.
         self._sequence = 0
         self._salt = 0
         self._number = 1
@@ -136,7 +139,9 @@ class WriteAheadLog:
         self._last_crc = 0
         """CRC of the last batch."""
         self._offset = HEADER_SIZE
+        """Where the next batch goes. Everything before it is durable."""
         self._size = 0
+        """The preallocated size of the file."""
 
     @staticmethod
     async def open(
@@ -160,9 +165,11 @@ class WriteAheadLog:
             raise CorruptionError(
                 "the Raft log was quarantined but no new identity was saved; repeat the quarantine"
             )
+
         wal = WriteAheadLog(disk, identity, segment_bytes)
         with wrap_os_errors("the Raft log"):
             names = await disk.names()
+            # Read and validate everything first, so that a corrupt log is left untouched.
             logs = [name for name in names if name.startswith(PREFIX) and name.endswith(SUFFIX)]
             segments = {name: await read_file(disk, name) for name in logs}
             recovered = recover(segments, identity)
@@ -207,7 +214,9 @@ class WriteAheadLog:
         async with self._lock:
             with self._fail_until_repaired():
                 if self._mark is None or mark.index > self._mark.index:
-                    await self._append([WalRecord(RecordKind.MARK, encode(mark))], small=True)
+                    await self._append(
+                        [WalRecord(RecordKind.MARK, encode(mark))], may_use_reserve=True
+                    )
                     self._mark = mark
                 for sequence in self._covered(mark):
                     # Delete segments one at a time, oldest first, so that a crash can't leave a gap
@@ -237,7 +246,7 @@ class WriteAheadLog:
         async with self._lock:
             if self._file is not None and not self._failed and self._hard_state != self._written:
                 with suppress(StorageError), self._fail_until_repaired():
-                    await self._append([], small=True)
+                    await self._append([], may_use_reserve=True)
             self._failed = self._failed or "it was closed"
             await self._close_file()
 
@@ -260,12 +269,15 @@ class WriteAheadLog:
             # The commit index may refer to entries that never reached the disk.
             current = HardState(current.term, current.vote, previous.commit)
         self._hard_state = current
+
+        # Raft needs only entries, terms and votes to be durable. A new commit index can wait for
+        # the next write.
         has_new_term_or_vote = (current.term, current.vote) != (previous.term, previous.vote)
         if not (records or has_new_term_or_vote):
             return
 
         try:
-            await self._append(records, small=not records)
+            await self._append(records, may_use_reserve=not records)
         except StorageError:
             # Roll back, or a retry would see no change in the vote and skip the write.
             self._hard_state = previous
@@ -285,21 +297,29 @@ class WriteAheadLog:
                 last = max(self._highest[self._sequence], batch.entries[-1].index)
                 self._highest[self._sequence] = last
 
-    async def _append(self, records: Sequence[WalRecord], *, small: bool) -> None:
-        """Write one batch and sync it. Only `small` batches may use the reserved space."""
+    async def _append(self, records: Sequence[WalRecord], *, may_use_reserve: bool) -> None:
+        """Write and sync one batch, which also carries the hard state if that has changed.
+
+        Args:
+            may_use_reserve: Whether the batch holds only hard states and marks, which must still
+                fit when a full disk prevents a new segment.
+        """
         hard_state = self._hard_state
         if hard_state != self._written:
             records = [*records, hard_state_record(hard_state)]
         if not records:
             return
+
+        # Move on to a new segment if the batch doesn't fit. The seal must always have room.
         batch = encode_batch(records, self._number, self._salt)
         limit = self._size - SEAL_SIZE
-        if not small:
+        if not may_use_reserve:
             limit -= self._reserve
         if self._offset + len(batch) > limit:
             await self._roll(len(batch))
             # The new segment has its own salt and batch numbers.
             batch = encode_batch(records, self._number, self._salt)
+
         assert self._file is not None
         await self._file.write([batch], self._offset, sync=True)
         self._offset += len(batch)
@@ -376,6 +396,7 @@ class WriteAheadLog:
         try:
             yield
         except StorageError as error:
+            # `full` comes from preparing the next segment, which leaves the current one intact.
             if error.reason != "full":
                 self._failed = str(error)
             raise
@@ -387,7 +408,7 @@ class WriteAheadLog:
                 f"{self._failed}; the write was not acknowledged",
                 reason="failed",
             ) from error
-        except BaseException:
+        except BaseException:  # After a cancellation, the write may or may not have happened.
             self._failed = "a write was interrupted"
             raise
 
@@ -426,14 +447,17 @@ class WriteAheadLog:
     async def _start(self, recovered: RecoveredLog, segments: Mapping[str, bytes]) -> None:
         """Repair the log's tail, make the recovered data durable, and prepare for writing."""
         names = await self._disk.names()
-        tail = recovered.tail
+        tail = recovered.tail  # None if there are no segments yet.
         if tail is None and any(name.startswith("snap-") for name in names):
             raise CorruptionError(
                 "the data directory contains snapshots, but its write-ahead log files are missing"
             )
+
+        # A segment that still has its temporary name never became part of the log.
         for name in names:
             if name.startswith(PREFIX) and name.endswith(TEMPORARY_SUFFIX):
                 await self._disk.remove(name)
+
         self._hard_state = self._written = recovered.hard_state
         self._mark = recovered.mark
         self._highest = dict(recovered.highest)
@@ -442,6 +466,7 @@ class WriteAheadLog:
         # If an earlier directory fsync failed, a visible directory entry may not be durable yet.
         await self._disk.sync()
 
+        # Writing needs a segment that isn't sealed.
         if tail is None:
             first = await self._prepare_segment(sequence=1, previous=0, room=0)
             await self._use_segment(first)
@@ -450,6 +475,7 @@ class WriteAheadLog:
             new = await self._prepare_segment(tail.sequence + 1, tail.seal, room=0)
             await self._close_file()
             await self._use_segment(new)
+
         await drop_others(self._disk, self._mark)
 
     async def _resume_segment(self, tail: WalTail, data: bytes) -> None:
@@ -471,13 +497,15 @@ class WriteAheadLog:
         outcome is that the WAL is quarantined on the next start.
         """
         name = segment_name(tail.sequence)
-        if tail.used > tail.end:
+        has_torn_write = tail.used > tail.end
+        if has_torn_write:
             await self._save_torn_tail(tail.sequence, data[: tail.used])
             try:
                 file = await write_temporary(self._disk, name, [data[: tail.end]], tail.size)
             except OSError as error:
                 if error.errno != errno.ENOSPC:
                     raise
+                # There is no room for a copy, so fall through to the repair in place.
             else:
                 await self._disk.rename(name + TEMPORARY_SUFFIX, name)
                 return file
@@ -486,8 +514,9 @@ class WriteAheadLog:
         # from the page cache although it never reached the disk.
         file = await self._disk.open(name)
         self._file = file  # Ensures that the file is closed if the write below fails.
-        rewritten = [data[tail.last_start : tail.end], bytes(tail.used - tail.end)]
-        await file.write(rewritten, tail.last_start, sync=True)
+        last_batch = data[tail.last_start : tail.end]
+        zeros = bytes(tail.used - tail.end)  # These erase the torn write, if there is one.
+        await file.write([last_batch, zeros], tail.last_start, sync=True)
         return file
 
     async def _save_torn_tail(self, sequence: int, data: bytes) -> None:

@@ -278,6 +278,7 @@ class Metric(Generic[S]):
         self._defaults = dict(labels) if isinstance(labels, Mapping) else {}
         self._series: dict[tuple[str, ...], S] = {}
 
+        # If the name is taken, the registry keeps the earlier metric and returns that.
         registered = registry._add(self)
         if registered is not self:
             if type(registered) is not type(self) or registered.label_names != self.label_names:
@@ -290,11 +291,12 @@ class Metric(Generic[S]):
 
         # If every label has a default, that series is exported even before its first update.
         if len(self._defaults) == len(labels):
-            self.labels()
+            self.labels()  # This creates the series.
 
     def _check_declaration(
         self, name: str, help: str, labels: Sequence[str] | Mapping[str, object]
     ) -> None:
+        """Reject mixed-up arguments, and names that Prometheus wouldn't accept."""
         if not isinstance(help, str):
             raise TypeError(
                 f"metric {name!r}: expected a help string as the second argument, got {help!r}; "

@@ -72,6 +72,7 @@ def _gc_family(name: str, statistic: str, help: str) -> MetricFamily:
 
 
 def _system_families() -> Iterator[MetricFamily]:
+    """Yield the gauges that come from the operating system, as far as it provides them."""
     files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     usage = platform.process_usage()
     open_files = platform.open_descriptors()

@@ -262,7 +262,10 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        """End the span, buffer it, and decide whether its trace is worth storing."""
         # Every operation passes through here, so the common case calls as little as it can.
+
+        # Make the parent current again. There is no token if the span was never entered.
         if self._token is not None:
             if external_tracer is not None:
                 external_tracer.leave(self._other_token)
@@ -274,14 +277,16 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
 
         trace = self.trace
         recorder = trace.recorder
-        took = self.duration = recorder.now() - self.started
+        took = recorder.now() - self.started
+        self.duration = took
         if error is not None:
             self.set_error(error)
         recorder.new.append(self)
         if len(recorder.new) >= BLOCK_SIZE:
             recorder.complete_block()
 
-        # The end of this process's root span decides whether the trace is stored.
+        # The end of this process's root span decides whether the trace is stored. That is the span
+        # whose parent is the remote caller's span, or 0 if there is no caller.
         is_root = self.parent == trace.parent
         if is_root:
             if trace.propagated:
@@ -420,18 +425,22 @@ class SpanRecorder:
     ) -> None:
         self.now = now
         self._wall = wall
-        self.synchronize()
+        self.synchronize()  # This sets `clock_offset`.
+
         self._random = random
         self._ids = count(random.getrandbits(54) * IDS_PER_SPAN, IDS_PER_SPAN)
         """The span ID generator. A counter suffices, as IDs need only be unique per trace."""
         self._sampled_below = int(settings.sample * (SAMPLE_MASK + 1))
+        """A new trace is sampled if the last seven bytes of its ID are less than this."""
         self.slow = settings.slow
+        """The duration of a root span, in seconds, from which its trace is retained."""
         self.node = ""
         """The node's name."""
         self.service = ""
         """The node's first service, to which all spans except handler spans are attributed."""
         self.requests: SpanDurations | None = None
         """The node's histogram of incoming HTTP requests (`trace/_web.py`)."""
+
         self.new: list[RecordedSpan] = []
         """The block that finished spans are currently appended to."""
         self._blocks: deque[Block] = deque(maxlen=limits.SPANS_MAX // BLOCK_SIZE - 1)
@@ -440,6 +449,8 @@ class SpanRecorder:
         """The spans of retained traces, by trace ID, until `trace/_traces.py` picks them up."""
         self.dropped = 0
         """The number of traces that were dropped because of the rate limit or a full queue."""
+
+        # The token bucket that limits how many traces are retained per second.
         self._rate = settings.rate
         self._allowed = float(BURST if settings.rate else 0)
         """The tokens in the bucket as of `_counted_at`, which is negative during an overdraft."""
@@ -483,6 +494,7 @@ class SpanRecorder:
     ) -> RecordedSpan:
         """Start a span for an incoming request, in a new trace if it has no parent."""
         if parent is None:
+            # The trace starts here, so we choose its ID, and with it whether it is sampled.
             random_bits = self._random.getrandbits(128)
             trace_id = random_bits.to_bytes(16)
             is_sampled = (random_bits & SAMPLE_MASK) < self._sampled_below
@@ -498,6 +510,7 @@ class SpanRecorder:
                 self.clock_offset,
                 parent.random_flag,
             )
+        # Sharing the trace's parent is what marks this span as the root in this process.
         span_id = next(self._ids)
         return RecordedSpan(trace, trace.parent, kind, name, fields, durations, span_id, self.now())
 
@@ -512,7 +525,7 @@ class SpanRecorder:
             metadata: The call's metadata, which may contain headers to propagate.
         """
         propagated = propagated_headers(metadata) if metadata else EMPTY
-        if len(caller) != _caller.size:
+        if len(caller) != _caller.size:  # An ordinary traced call passes with one comparison.
             if len(caller) < _caller.size:  # There is no trace to continue.
                 return self.received("handler", name, None, durations=durations)
             # The context of an event is followed by its headers.
@@ -523,8 +536,9 @@ class SpanRecorder:
         trace_id, parent_id, flags = _caller.unpack(caller)
         now = self.now()
         is_sampled = (flags & SAMPLED) != 0
+        random_flag = flags & RANDOM
         trace = LocalTrace(
-            self, trace_id, parent_id, is_sampled, propagated, self.clock_offset, flags & RANDOM
+            self, trace_id, parent_id, is_sampled, propagated, self.clock_offset, random_flag
         )
         span_id = next(self._ids)
         return RecordedSpan(trace, parent_id, "handler", name, EMPTY, durations, span_id, now)
@@ -556,8 +570,10 @@ class SpanRecorder:
         now = self.now()
         trace_id = span.trace.id.hex()
         kind = _kind_of_trace(span)
+
         queued = self.retained.get(trace_id)
         if queued is None:
+            # A trace that isn't queued yet costs a token. First, refill the bucket.
             self._allowed = min(BURST, self._allowed + (now - self._counted_at) * self._rate)
             self._counted_at = now
             needed = self._tokens_needed(span, kind, now, is_sample=is_sample)
@@ -569,9 +585,11 @@ class SpanRecorder:
             # Hold on to the spans, because a busy node may evict them soon.
             self.retained[trace_id] = self._find([trace_id])[-limits.TRACE_SPANS_MAX :]
         elif len(queued) < limits.TRACE_SPANS_MAX:
+            # The trace has already been paid for, so this span simply joins it.
             queued.append(span)
 
-        if not is_sample:  # Traces of this kind are familiar now.
+        # Traces of this kind are familiar now, so for a while they can't overdraw the bucket.
+        if not is_sample:
             if len(self._retained_at) >= limits.TRACES_WAITING:
                 self._retained_at = {}
             self._retained_at[kind] = now
@@ -647,7 +665,7 @@ class SpanRecorder:
         """Convert a span to a `Span`, and yield it followed by one span per call attempt."""
         trace = span.trace
         service = self.service
-        if span.kind == "handler":
+        if span.kind == "handler":  # A node may run several services. The name is SERVICE.ENDPOINT.
             service = span.name.rpartition(".")[0]
         span_id = f"{span.id:016x}"
         yield Span(
@@ -667,9 +685,17 @@ class SpanRecorder:
             rejected=_is_rejection(span.error, is_failure=span.is_failure),
         )
 
+        # To save time, a call whose first attempt succeeds only records the node that responded.
+        # Reconstruct that attempt, which has the same timing as the call.
         attempts = span.attempts
-        if span.node:  # A first attempt that succeeds isn't recorded, because it matches its call.
-            first = CallAttempt(span.id + 1, span.node, span.started, span.duration, error="")
+        if span.node:
+            first = CallAttempt(
+                id=span.id + 1,
+                node=span.node,
+                started=span.started,
+                duration=span.duration,
+                error="",
+            )
             attempts = (first, *attempts)
         for attempt in attempts:
             yield Span(

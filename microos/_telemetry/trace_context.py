@@ -82,7 +82,8 @@ def extract_parent(headers: Mapping[str, str]) -> RemoteParent | None:
     """
     text = headers.get("traceparent")
     if text is None:
-        return _b3_parent(headers)
+        return _b3_parent(headers)  # The client may be using Zipkin's headers instead.
+
     match = re.fullmatch(PARENT, text.strip(" \t"))
     if match is None:
         return None
@@ -92,6 +93,7 @@ def extract_parent(headers: Mapping[str, str]) -> RemoteParent | None:
         return None
     if _is_zero(trace_id) or _is_zero(span_id):
         return None
+
     bits = int(flags, 16)
     return RemoteParent(
         trace=bytes.fromhex(trace_id),

@@ -71,11 +71,17 @@ def _omit_middle(linked: list[tuple[str, BaseException]]) -> list[tuple[str, Bas
 def _flatten(
     error: BaseException, heading: str, seen: list[BaseException]
 ) -> list[tuple[str, BaseException]]:
-    """List an exception's causes, itself and its group members, each with its heading."""
+    """List an exception's causes, itself and its group members, each with its heading.
+
+    Args:
+        heading: The text to print before the earliest exception of this chain.
+        seen: The exceptions visited so far, to which this adds, because a chain may be circular.
+    """
     if len(seen) >= EXCEPTIONS_VISITED or any(each is error for each in seen):
         return []
     seen.append(error)
 
+    # As in Python's own tracebacks, an explicit cause takes precedence over the context.
     earlier = error.__cause__
     link = CAUSE
     if earlier is None and not error.__suppress_context__:

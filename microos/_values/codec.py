@@ -64,13 +64,15 @@ def codec_of(hint: Any, where: str) -> Codec[Any]:
         hash(hint)
     except TypeError:  # An annotation is unhashable, so the hint can't be a cache key.
         build = _cached_codec.__wrapped__
+
     try:
         # Include the repr in the cache key, because unions compare equal regardless of member order
         # but pydantic is sensitive to that order.
         spelling = None if type(hint) is type else repr(hint)
         return build(hint, spelling)
     except (TypeError, NameError) as error:
-        problem = " ".join(str(error).split())
+        # The libraries have no error codes, so go by the message to choose the best advice.
+        problem = " ".join(str(error).split())  # On a single line.
         remedy = SUPPORTED
         if "unions" in problem:
             remedy = "union members must be pydantic models or msgspec Structs with tag=True"
@@ -114,6 +116,8 @@ class Codec(Generic[T]):
         shapes = list(self.shape.walk())
         self._has_models = any(shape.is_pydantic for shape in shapes)
         self.excluded_fields = _excluded_fields(shapes)
+
+        # Choose the library that validates the type.
         self._pydantic = _pydantic_validator(hint, self.shape)
         """The pydantic validator, or None if msgspec validates this type."""
         if self._pydantic is None:
@@ -122,12 +126,16 @@ class Codec(Generic[T]):
             has_validators = self._pydantic.may_change
         self._may_change = has_validators or any(has_post_init(shape.cls) for shape in shapes)
         """Whether decoding runs validators, which may return something other than their input."""
+
+        # Work out which shortcuts are safe for its values.
         self.is_primitive = self._pydantic is None and all(map(_is_primitive, shapes))
         """Whether msgspec can encode the values directly, without running application code."""
         self._scalar = hint if hint in PRIMITIVES else None
         """The declared type, if it is a scalar whose instances need no validation."""
         self._may_have_tags = self.shape.cls not in (str, bytes, int, bool)
         """Whether the MessagePack form can contain tags. If not, we skip scanning it for them."""
+
+        # msgspec can parse and validate in a single pass, with a decoder for each format.
         if self._pydantic is None:
             if not self.is_primitive and hint is not Any:
                 _msgspec_schemas([hint], "validation")  # Raises for unsupported nested types.
@@ -252,6 +260,8 @@ class Codec(Generic[T]):
                 may_need_escaping = self._may_have_tags and MARKER in data
                 if not may_need_escaping:
                     return data
+
+        # The general path has two steps: convert the value to plain data, and then pack that.
         writer = ValueWriter(format, _write_model, allows_substitutes=allows_substitutes)
         try:
             plain = writer.write(value, self.shape)
@@ -293,8 +303,11 @@ class Codec(Generic[T]):
         """
         is_json = format == "json"
         try:
+            # JSON needs tags even for some scalars, such as bytes. A search for the tags' marker
+            # tells whether this particular value may contain any.
             may_have_tags = (is_json or self._may_have_tags) and not is_foreign
             has_tags = may_have_tags and MARKER in bytes(data)
+
             # In the common case, msgspec parses and validates in a single pass. Otherwise, we need
             # the plain data as an intermediate step.
             if self._pydantic is None and not has_tags and format != "document":
@@ -310,6 +323,7 @@ class Codec(Generic[T]):
             with suppress(*DECODE_ERRORS):
                 plain = msgspec.json.decode(data) if is_json else msgspec.msgpack.decode(data)
             raise redact_error(error, plain) from None
+
         return self.convert(plain, format, has_tags=has_tags)
 
     def convert(
@@ -392,9 +406,11 @@ def _pydantic_validator(hint: Any, shape: Shape) -> Any:
                 "attrs classes, msgspec.Meta, init=False fields or SQLModel tables)"
             )
         return None
+
     has_models = any(part.is_pydantic for part in shape.walk(into_models=False))
     if "pydantic" not in required and not has_models:
-        return None
+        return None  # Nothing involves pydantic, so don't even import it.
+
     try:
         from microos._values.pydantic_support import PydanticValidator
     except ImportError:
@@ -402,6 +418,7 @@ def _pydantic_validator(hint: Any, shape: Shape) -> Any:
     try:
         return PydanticValidator(hint, shape)
     except TypeError:
+        # If pydantic was merely our preference, msgspec can still take over.
         if "pydantic" in required or shape.is_pydantic:
             raise
         return None  # For example, pydantic rejects `typing.TypedDict` on Python 3.11.
@@ -460,7 +477,8 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
     """
     writer = ValueWriter(format, _write_model)
     marked_maps = collect_unset_maps(plain, [])
-    omitted = _fields_at_default(marked_maps)
+    omitted = _fields_at_default(marked_maps)  # Each is the `id` of its map, and its key.
+
     # Each pass omits fewer fields than the one before, so the loop terminates.
     while True:
         try:
@@ -472,8 +490,11 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
             try:
                 value = validate(resolve_tags(plain))
             except (InvalidValueError, *DECODE_ERRORS):
-                raise error from None
+                raise error from None  # Omitting fields wasn't the problem.
             omitted = set()
+
+        # Each omitted field has received our own default. If that is always what the sender had, we
+        # are done. Otherwise, try again, and omit only those for which it is.
         models = list(_marked_models(plain, value, writer)) if marked_maps else []
         restored = _restored_fields(models, omitted, writer)
         if restored == omitted:
@@ -522,11 +543,15 @@ def _marked_models(plain: Any, value: Any, writer: ValueWriter) -> Iterator[_Mar
         return
     if shape.is_model and type(plain) is dict and UNSET in plain:
         yield plain, value
+
+    # A tag is a map with one entry, which wraps the actual data, so look inside.
     if is_tag(plain):
         ((tag_name, plain),) = plain.items()
         if tag_name == PREFIX + "dict" and isinstance(value, Mapping):
             value = list(value.items())  # This tag contains a list of key-value pairs.
 
+    # Pair each part of the data with what it was decoded to. Only a nonempty container can hold
+    # further models.
     if type(plain) is dict:
         children = _match_map_entries(plain, value, shape)
     elif type(plain) is list:

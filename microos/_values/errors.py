@@ -69,7 +69,12 @@ def _normalize(text: str) -> str:
 
 
 def redact_error(error: Exception, plain: Any = None) -> InvalidValueError:
-    """Convert a msgspec error or a validator's exception to an error with the value redacted."""
+    """Convert a msgspec error or a validator's exception to an error with the value redacted.
+
+    Args:
+        plain: The data that failed validation, whose words are removed from custom messages.
+    """
+    # Validators often use `assert`, whose message is worth keeping.
     if isinstance(error, AssertionError) and str(error):
         return InvalidValueError(redact_input(str(error), plain))
     if not isinstance(error, msgspec.DecodeError):
@@ -86,7 +91,7 @@ def redact_error(error: Exception, plain: Any = None) -> InvalidValueError:
         inner_path = cause.path.removeprefix("$")
 
     problem, path, is_key = _split_location(message)
-    problem = _QUOTES_INPUT.sub(r"\1", problem)
+    problem = _QUOTES_INPUT.sub(r"\1", problem)  # Cut "Invalid value 'x'" off before the value.
     if cause is not None and not inner_path:  # A custom message from `__post_init__`.
         problem = redact_input(problem, plain)
     if is_key:

@@ -45,6 +45,7 @@ class PydanticValidator:
     """
 
     def __init__(self, hint: Any, shape: Shape) -> None:
+        # Reject an unusable type now, rather than when its first value is sent.
         try:
             self._adapter = pydantic.TypeAdapter[Any](hint)
             self._adapter.rebuild(raise_errors=True)
@@ -53,16 +54,20 @@ class PydanticValidator:
                 if model.is_pydantic:
                     _check_fields(model)
         except (pydantic.PydanticUserError, NameError, pydantic_core.SchemaError) as error:
+            # Our own message quotes this one, so keep only its first line.
             raise TypeError(str(error).partition("\n")[0].rstrip(".")) from None
 
+        # A SQLModel table skips validation everywhere except in `model_validate`.
         validator = self._adapter.validator
         self._validate = hint.model_validate if shape.is_table else validator.validate_python
+
         schemas = list(_nodes(self._adapter.core_schema))
         self._is_strict = any(schema.get("strict") is True for schema in schemas)
         self.may_change = self._is_strict or any(map(_may_change, schemas))
         """Whether a valid value might change in a round trip."""
         self._field_names = _names_and_keys_of_fields(shape)
         """The names that may appear in the path of an error, as opposed to dict keys."""
+
         # A field whose only alias is an `AliasPath` is serialized under its field name.
         has_paths = any(isinstance(schema.get("validation_alias"), list) for schema in schemas)
         self._options: dict[str, Any] = {"by_name": True} if has_paths else {}

@@ -86,9 +86,12 @@ class Shape:
         self._allows_none = cls is NoneType
         self.hint: Any = None
         """The type hint of a custom shape."""
+
+        # These defaults hold except for pydantic's classes; see `_ShapeBuilder._model`.
         self.is_pydantic = False
         """Whether this is a pydantic model or a pydantic dataclass."""
         self.is_model = False
+        """Whether this is a pydantic model, as opposed to a pydantic dataclass."""
         self.is_root_model = False
         self.is_table = False
         """Whether this is a SQLModel table class, which validates only in `model_validate`."""
@@ -96,6 +99,7 @@ class Shape:
         """The model's fields that have a `field_serializer`, or `WHOLE_MODEL` for all of them."""
         self.instance_of = cls
         """The class for `isinstance` checks, without type arguments: `Page` for `Page[Item]`."""
+
         self.requires: set[str] = set()
         """The libraries (`pydantic` or `msgspec`) required to validate this type."""
 
@@ -208,6 +212,7 @@ class _ShapeBuilder:
 
     def shape(self, hint: Any) -> Shape:
         """Return the shape of a hint. This handles `typing`'s constructs, and delegates types."""
+        # For `list[int]`, these are `list` and `(int,)`. A plain class is its own origin.
         origin = get_origin(hint) or hint
         arguments = get_args(hint)
         if hint is None:
@@ -224,11 +229,13 @@ class _ShapeBuilder:
             return self._annotated(hint, arguments[0], arguments[1:])
         if origin in (Union, UnionType):
             return union_of(map(self.shape, arguments))
-        if origin is Literal:
-            kinds = dict.fromkeys(map(type, arguments))
-            return union_of(Shape("scalar", kind) for kind in kinds)
+        if origin is Literal:  # Only the types of the values matter for serialization.
+            classes = dict.fromkeys(map(type, arguments))
+            return union_of(Shape("scalar", cls) for cls in classes)
         if hasattr(hint, "__supertype__"):  # A NewType.
             return self.shape(hint.__supertype__)
+
+        # We recognize these classes by name, because they are private and pydantic is optional.
         if type(hint).__name__ == "PydanticRecursiveRef":
             return self._recursive_generic(hint.type_ref)
         if type(origin).__name__.endswith("SpecialForm"):
@@ -298,6 +305,8 @@ class _ShapeBuilder:
         return shape
 
     def _class(self, hint: Any, cls: Any, arguments: tuple[Any, ...]) -> Shape:
+        """Return the shape of a class, given its type arguments."""
+        # Collections come last, because a TypedDict is also a dict, and a NamedTuple a tuple.
         if hasattr(cls, "__pydantic_validator__"):
             return self._model(hint, cls, arguments)
         if hasattr(cls, "__get_pydantic_core_schema__"):
@@ -314,8 +323,8 @@ class _ShapeBuilder:
         if issubclass(cls, tuple) and has_fixed_length:
             return Shape("tuple", cls, parts)
         if issubclass(cls, Mapping):
-            padded = [*parts, ANY, ANY]
-            return Shape("dict", cls, padded[:2])
+            key_shape, item_shape, *_ = [*parts, ANY, ANY]
+            return Shape("dict", cls, [key_shape, item_shape])
         if _is_standard_collection(cls):
             return Shape("list", cls, parts[:1] or [ANY])
         return self._custom(hint, cls)
@@ -323,11 +332,17 @@ class _ShapeBuilder:
     def _record(
         self, hint: Any, cls: Any, arguments: tuple[Any, ...], keys: Mapping[str, str]
     ) -> Shape:
-        """Return the shape of a class with fields that isn't pydantic's."""
+        """Return the shape of a class with fields that isn't pydantic's.
+
+        Args:
+            keys: Maps each attribute name to the key under which it is serialized.
+        """
         runtime_class = dict if issubclass(cls, dict) else cls  # A TypedDict's values are dicts.
         shape = Shape("record", runtime_class)
-        self._named.append((hint, shape))
+        self._named.append((hint, shape))  # Before the fields, which may refer to this record.
+
         try:
+            # `localns` lets a class that was defined in a function refer to itself.
             hints = get_type_hints(cls, localns={cls.__name__: cls}, include_extras=True)
         except (NameError, TypeError):
             hints = {}  # The validator reports unresolvable hints in declared types.
@@ -341,6 +356,7 @@ class _ShapeBuilder:
                 )
             inner = self.shape(_substitute(hints.get(name, Any), variables))
             shape.fields[key] = RecordField(name, key, inner)
+
         if issubclass(cls, tuple):  # A NamedTuple is encoded by position.
             shape.kind = "tuple"
             shape.parts = [field.shape for field in shape.fields.values()]
@@ -352,8 +368,9 @@ class _ShapeBuilder:
         """Return the shape of a pydantic model or a pydantic dataclass."""
         shape = Shape("record", cls)
         shape.is_pydantic = True
-        self._named.append((hint, shape))
-        shape.is_model = hasattr(cls, "model_validate")
+        self._named.append((hint, shape))  # Before the fields, which may refer to this model.
+
+        shape.is_model = hasattr(cls, "model_validate")  # A pydantic dataclass lacks this method.
         if shape.is_model:
             cls.model_rebuild(raise_errors=False)  # Resolve any forward references.
             shape.is_table = bool(cls.model_config.get("table"))
@@ -365,6 +382,7 @@ class _ShapeBuilder:
         variables = _type_variables(cls, arguments)
         for name, info in cls.__pydantic_fields__.items():
             annotation = _substitute(info.annotation, variables)
+            # pydantic has split `Annotated` apart, but its metadata may affect serialization.
             if info.metadata:
                 annotation = Annotated[annotation, *info.metadata]
             key = _validation_key(name, info) if config.get("validate_by_alias", True) else name

@@ -73,6 +73,7 @@ class ValueWriter:
             shape = shape.parts[0]
         kind = shape.kind
         cls = type(value)
+
         # This comes first, because a custom serializer also applies to primitives.
         if kind == "custom" and value is not None:
             return self._custom(value, shape, is_ambiguous)
@@ -87,6 +88,7 @@ class ValueWriter:
             return self._dict(value, *shape.parts)
         if kind in ("list", "tuple") and (cls is list or _is_array(value)):
             return self._array(value, shape, is_ambiguous)
+
         # What remains is a scalar, has no declared type, or doesn't match it. We write a mismatched
         # value as what it is, and leave it to the validator to convert or reject it.
         if isinstance(value, SCALARS):
@@ -130,7 +132,7 @@ class ValueWriter:
         are tagged if the reader couldn't otherwise tell what they stand for.
         """
         match value:
-            case Enum():
+            case Enum():  # This comes first, because a member may also be a `str` or an `int`.
                 return self.write(value.value, ANY)
             case str():
                 return str.__str__(value)  # Bypass any `__str__` that the subclass defines.
@@ -157,6 +159,7 @@ class ValueWriter:
                 text = value.isoformat()
             case timedelta():
                 tag_name = "timedelta"
+                # msgspec formats the ISO 8601 duration for us, given an exact `timedelta`.
                 without_subclass = timedelta(value.days, value.seconds, value.microseconds)
                 text = msgspec.to_builtins(without_subclass)
             case Decimal():
@@ -194,6 +197,7 @@ class ValueWriter:
         ]
         items = [write(item, item_shape) for item in value.values()]
 
+        # MessagePack accepts any primitive as a key, whereas the other formats only accept strings.
         key_types = set(map(type, keys))
         if self._format == "msgpack":
             is_expressible = key_types <= _VERBATIM
@@ -225,6 +229,8 @@ class ValueWriter:
                 if key in fields:
                     plain[key] = self.write(item, fields[key].shape)
             return plain
+
+        # The caller may have passed something else in place of the record.
         if not is_instance(value, shape):
             if shape.is_root_model:  # The value is the bare root.
                 return self.write(value, fields["root"].shape)
@@ -232,6 +238,7 @@ class ValueWriter:
         if shape.is_pydantic:
             return self._model(value, shape)
 
+        # This is a dataclass, an attrs class or a Struct. Fields without a value are left out.
         for key, field in fields.items():
             item = getattr(value, field.name, msgspec.UNSET)
             if item is not msgspec.UNSET:
@@ -246,17 +253,20 @@ class ValueWriter:
             raise SubstituteError(f"expected a record, got {type(value).__name__}")
         if isinstance(value, Mapping):
             # Undeclared keys are kept for now. The codec validates the result, which removes them.
-            shapes = {}
+            shapes = {}  # The mapping may use either a field's name or its alias.
             for field in fields:
                 shapes[field.name] = field.shape
                 shapes[field.key] = field.shape
             return _escape_keys(
                 {key: self.write(item, shapes.get(key, ANY)) for key, item in value.items()}
             )
-        # A named tuple is an array too, but its items can be read as attributes.
+
+        # An array has no fields to look up, so we leave it to the validator. A named tuple is the
+        # exception, because its items can be read as attributes.
         if _is_array(value) and not hasattr(value, "_fields"):
             return self.write(value, ANY)
 
+        # Treat anything else as an ORM object, and read just the declared fields from it.
         plain = {}
         for field in fields:
             item = getattr(value, field.key, _MISSING)
@@ -270,13 +280,15 @@ class ValueWriter:
 
     def _model(self, value: Any, shape: Shape) -> Any:
         """Convert an instance of a pydantic model or a pydantic dataclass."""
-        # pydantic only serializes the parts for which the model defines a serializer.
+        # We write the fields ourselves, except for those that have a custom serializer, which
+        # `shape.serialized` lists. pydantic converts those for us.
         dumped: Any = {}
         if shape.serialized:
             from microos._values.pydantic_support import dump_model
 
             dumped = dump_model(shape.cls, value, shape.serialized, self._write_dumped)
-        if shape.is_root_model:
+
+        if shape.is_root_model:  # It is encoded as its root, without a map of its own.
             if shape.serialized:
                 return dumped
             return self.write(value.root, shape.fields["root"].shape)
@@ -289,12 +301,13 @@ class ValueWriter:
             keys_by_name = {field.name: key for key, field in shape.fields.items()}
             plain = {keys_by_name.get(name, name): item for name, item in dumped.items()}
         else:
-            return dumped
+            return dumped  # The model's serializer has turned it into something other than a map.
         if not shape.is_model:  # A dataclass has no `model_extra` or `model_fields_set`.
             return plain
 
         if shape.cls.model_config.get("extra") == "allow":
             plain |= self._extra_fields(value)
+        # Tell the reader which fields were never set, so that it can restore `model_fields_set`.
         unset = _unset_fields(value, shape, plain)
         if unset:
             plain[UNSET] = unset
@@ -448,7 +461,11 @@ def differences(
     Each path is paired with a flag. The flag is true if the difference is inside an object that had
     already been validated, which means that the round trip corrupted the value. It is false if a
     validator merely normalized the input.
+
+    Args:
+        is_validated: Whether `before` is part of such an already validated object.
     """
+    # First, settle the cases that need no look inside the value.
     if shape.kind == "union":
         shape = member_for(before, shape) or ANY
     if before is after:
@@ -467,6 +484,7 @@ def differences(
         yield path, True  # It was decoded as a different member of a union.
         return
 
+    # Both are records or collections of the declared type, so compare them part by part.
     if shape.kind == "record":
         # The validators of such a record already ran when it was constructed.
         is_validated |= shape.is_pydantic or has_post_init(shape.cls)
@@ -475,9 +493,10 @@ def differences(
         parts = _fields_to_compare(before, after, shape)
     elif len(before) == len(after):
         parts = _items_to_compare(before, after, shape)
-    else:
+    else:  # Items were added or removed, so they can't be paired up.
         yield path, is_validated
         return
+
     for old, new, part_shape, step in parts:
         # Most parts are equal primitives, which don't need a recursive call.
         if type(old) not in _VERBATIM or old != new:

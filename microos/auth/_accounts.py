@@ -161,7 +161,9 @@ class Accounts(Handle):
         account = StoredAccount(require_name(name), is_user=user)
         account = with_properties(account, scopes, login_scopes, redirects, metadata)
         self._state_machine.authorize_creation(account, self._access)
+
         if secret is None:
+            # The marker tells `_with_secret` that this is random, and needs no slow password hash.
             secret = passwords.GeneratedSecret(self._driver.new_secret())
         account = await self._with_secret(account, secret)
         await self._log.submit(CreateAccount(self._log.audit_context(), account), timeout)
@@ -203,6 +205,8 @@ class Accounts(Handle):
         """
         self._driver.require_readable("account.update", ADMIN)
         current = self._stored(name)
+
+        # Build the whole new account from the current one and the changes.
         if scopes is None:
             scopes = current.scopes
         if login_scopes is None:
@@ -219,6 +223,7 @@ class Accounts(Handle):
         if is_administrator(current) and not is_administrator(account):
             self._require_other_admin(current.name)
 
+        # Existing tokens must not keep any access that this change takes away.
         lost_scopes = {*current.scopes} - {*account.scopes}
         lost_login_scopes = {*current.login_scopes} - {*account.login_scopes}
         ends_tokens = bool(secret is not None or disabled or lost_scopes or lost_login_scopes)
@@ -359,6 +364,7 @@ def with_properties(
         check_scope_name(scope)
     for redirect in redirects:
         check_redirect(redirect)
+
     changed = msgspec.structs.replace(
         account,
         scopes=tuple(sorted(set(scopes))),

@@ -81,10 +81,13 @@ class Auth(Handle):
         self._issuer = driver.issuer
         self._secrets = driver.secrets
         self._own_token = driver.own_token
+
         self.accounts = Accounts(kernel, driver)
         self.policy = AccessPolicy(kernel, driver, self.accounts)
         self.logins = Logins(kernel, driver, self.accounts)
         self.cluster = ClusterCredentials(kernel)
+
+        # These need the cluster's secrets, so an untrusted client forwards them to a member.
         self._revoke = MemberOperation(
             kernel,
             "auth.revoke",
@@ -134,10 +137,11 @@ class Auth(Handle):
         require_str("name", name)
         require_list("scopes", scopes)
         require_list("audience", audience)
-        if ttl is not None and not ttl >= 1.0:
-            raise ValueError(f"ttl must be at least 1 s, got {ttl!r}")
         if ttl is None:
             ttl = self._kernel.settings.auth.token_ttl
+        elif not ttl >= 1.0:  # Unlike `ttl < 1.0`, this also rejects NaN.
+            raise ValueError(f"ttl must be at least 1 s, got {ttl!r}")
+
         request = IssueRequest(
             AccountCredentials(name, secret, self._secrets.client_address(address), is_user=user),
             scopes=None if scopes is None else tuple(scopes),
@@ -219,7 +223,10 @@ class Auth(Handle):
 
     async def _revoke_here(self, request: RevokeRequest, timeout: float) -> bool:
         """Revoke a token, and return whether it was valid."""
+        # Authenticate the OAuth client that is asking. Without one, the application itself is, and
+        # may revoke any token.
         client = None if request.client is None else await self._secrets.identify(request.client)
+
         provider = self._issuer.provider
         if provider is not None and provider.is_issuer_of(request.token):
             raise RejectedError(
@@ -230,6 +237,8 @@ class Auth(Handle):
         target = await self._revocation_target(request.token)
         if target is None:
             return False
+
+        # Only an administrator may revoke a token that was issued to another client.
         if client is not None and client != target.client:
             requester = self._state_machine.accounts.get(client)
             # The scope alone isn't enough, because anyone can claim to be a public client.
@@ -239,6 +248,7 @@ class Auth(Handle):
                     f"the token was issued to {target.client!r}, not to {client!r}",
                     reason="unauthorized_client",
                 )
+
         command = RevokeAccess(self._log.audit_context(client or ""), target.id, target.account)
         await self._log.submit(command, timeout)
         return True

@@ -167,8 +167,10 @@ class _HandlerPool:
         Raises:
             OverloadedError: If every thread is running a handler whose deadline has long passed.
         """
+        # The list may still include handlers that have ended, so its length is an upper bound.
         if len(self._abandoned) < self._size:
             return
+
         # Prune the list in place, because the calls in progress hold its `append` method.
         self._abandoned[:] = [job for job in self._abandoned if not job.ended.is_set()]
         cutoff = trio.current_time() - STUCK_AFTER
@@ -289,6 +291,7 @@ class BlockingFrontEnd(FrontEnd):
         """
         self.check_thread(coroutine)
         job = current_job.get()
+        # A thread can't be cancelled, so a cancelled handler is stopped at its next operation.
         if job is not None and job.is_abandoned:
             coroutine.close()
             raise interruption_error(CANCELLED)
@@ -299,6 +302,7 @@ class BlockingFrontEnd(FrontEnd):
         ended.acquire()
         request = self._portal.send(coroutine, ended.release)
         if job is not None:
+            # From here on, cancelling the handler also cancels this request.
             job.begin(request)
         try:
             if not shared_state.wait_unlocked(ended.acquire, timeout=timeout):
@@ -309,6 +313,7 @@ class BlockingFrontEnd(FrontEnd):
         finally:
             if job is not None:
                 del job.requests[request]
+
         value = request.result()
         return self.wrap(value) if isinstance(value, Handle) else value
 
@@ -395,9 +400,9 @@ async def _run_in_thread(
         current_job.set(job)
         try:
             return job.run(partial(_exit_if_forked, function)), None
-        # Return the error instead of raising it, because trio would set its `__traceback__`, which
-        # fails if the exception is a frozen dataclass.
         except Exception as error:
+            # Return the error instead of raising it, because trio would set its `__traceback__`,
+            # which fails if the exception is a frozen dataclass.
             return None, error
         except BaseException as error:  # A `BaseException` would crash the node.
             raise RuntimeError(f"a function running in a worker thread raised {error!r}") from error
@@ -406,13 +411,14 @@ async def _run_in_thread(
         value, error = await trio.to_thread.run_sync(run, abandon_on_cancel=True, limiter=limiter)
     except trio.Cancelled:
         job.abandon()
-        _abandoned.set(job)
+        _abandoned.set(job)  # This lets `after_abandoned` defer this task's cleanup.
         on_abandoned(job)
         raise
     finally:
         # An abandoned function may still be running, so its job ends the activity by itself.
         if not job.is_abandoned:
             job.end_activity()
+
     if error is None:
         return value
     try:
@@ -425,29 +431,32 @@ class ThreadBlock(HeldBlock):
     """Keeps one of the node's context managers open during a `with` block."""
 
     def __enter__(self) -> Any:
+        """Have the node's thread enter the context manager, and block until it has."""
         if trio.lowlevel.in_trio_run():
             raise RuntimeError(
                 "the blocking API would block this event loop; use microos.open instead, or open "
                 "the node in a worker thread"
             )
+
         self._process = forks.process
         self._updates: SimpleQueue[tuple[Any, Callable[[], None]] | None] = SimpleQueue()
         """Receives the context manager's value and exit function, then None once it has exited."""
         self._held = self._start(
             lambda value, end: self._updates.put((value, end)), lambda: self._updates.put(None)
         )
-        held = self._held
+
         job = current_job.get()
         entered = self._wait_for_entry(job)
         if entered is None:
-            held.result()  # This raises whatever kept the context manager from being entered.
+            self._held.result()  # This raises whatever kept the context manager from being entered.
             raise AssertionError(
                 "the context manager exited before it was entered, without raising an exception"
             )
         if job is not None and job.is_abandoned:  # The cancellation may have raced with entry.
-            held.cancel()
+            self._held.cancel()
             self._updates.get()  # Wait until the context manager has exited.
             raise interruption_error(CANCELLED)
+
         self._value, self._end = entered
         return self._convert(self._value)
 
