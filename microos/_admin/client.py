@@ -118,10 +118,13 @@ class ControlClient(AbstractContextManager["ControlClient"]):
         self._token = token
         self._last_id = 0
         self._replies: deque[ControlMessage] = deque()
+        """The messages that have been received, but not read yet."""
         self._reader = FrameReader()
         self._assembler = MessageAssembler()
         self._head: bytes | None = b""
         """The first bytes received, or None once there were enough to look for a preface."""
+
+        # Authenticate the node before anything is sent that could contain a credential.
         plain = _connect(address, cluster, timeout, has_secret=secret is not None)
         self._socket: socket.socket | TlsSocket = plain
         if plain.family != socket.AF_UNIX:  # `_connect` has checked the owner of a Unix socket.
@@ -133,6 +136,8 @@ class ControlClient(AbstractContextManager["ControlClient"]):
             except MicroosError:
                 plain.close()
                 raise
+
+        # The preface tells the node that this is a control connection, not another node's link.
         self._send(wire.pack_preface(label_hash(cluster), wire.FLAG_CONTROL))
 
     def _challenge_node(self, plain: socket.socket, label: int) -> None:
@@ -148,11 +153,13 @@ class ControlClient(AbstractContextManager["ControlClient"]):
         credential = UserCredential.of_this_process()
         nonce = credential.nonce()
         try:
+            # The proofs cover both addresses, so they are worthless on any other connection.
             binding = bind_channel(plain.getsockname(), plain.getpeername())
             plain.sendall(wire.pack_preface(label, wire.FLAG_USER) + nonce)
             flags = wire.unpack_preface(receive(wire.PREFACE_SIZE), label)
             if not flags & wire.FLAG_USER:  # The node expects the cluster secret instead.
                 raise _rejection_error(self.address, "plain")
+
             credential.refresh()  # Only now, so that a node with a secret causes no files.
             node_nonce = receive(NONCE_SIZE)
             node_proof = receive(PROOF_SIZE)
@@ -353,6 +360,8 @@ def _connect(address: str, cluster: str, timeout: float, *, has_secret: bool) ->
         if os.path.exists(path) and not os.path.isdir(path):
             return _connect_locally(path, timeout)
         return _connect_to_directory(path, timeout)
+
+    # Without a secret, first try the Unix sockets of the local nodes at this address.
     if not has_secret:
         for path in sockets(cluster, address):
             with suppress(UnavailableError):
@@ -432,6 +441,7 @@ def _connect_locally(path: Path, timeout: float) -> socket.socket:
             "accessible only to the user running the node, so other users need --node "
             "HOST:PORT and the cluster secret"
         ) from error
+
     if not is_trusted:
         connected.close()
         raise UnauthorizedError(
@@ -494,6 +504,7 @@ def _reason_of(body: bytes) -> str:
 
 
 def _rejection_error(address: str, reason: str) -> MicroosError:
+    """Return the error for a failed handshake, with the remedy that suits its `reason`."""
     if reason == "other_user":
         return UnauthorizedError(
             f"the node at {address} seems to belong to another user, so nothing was sent to it: "
@@ -507,7 +518,7 @@ def _rejection_error(address: str, reason: str) -> MicroosError:
             "correct label with --cluster LABEL",
             reason="cluster",
         )
-    if reason == "plain":
+    if reason == "plain":  # We connected without TLS to a node that has a secret.
         return UnauthorizedError(
             f"the node at {address} requires the cluster secret; pass --secret-file FILE or set "
             "MICROOS_SECRET, or run the command without --node as the user running the node",

@@ -76,6 +76,8 @@ class TrafficSummary:
         traffic = ClusterTraffic(reports, period, is_live=is_live)
         self.reports = reports
         self.idle = traffic.empty_series()
+        """A series without any calls, which stands in for a key that the groups below lack."""
+
         self.kinds = {kind: traffic.of_kind(kind) for kind in ("rpc", "kv", "commit")}
         self.services = traffic.group_by(traffic_keys.by_service)
         self.routes = traffic.group_by(traffic_keys.by_route)
@@ -93,6 +95,7 @@ class TrafficSummary:
             for (caller, service), calls in traffic.group_by(traffic_keys.by_edge).items()
         ]
         self.cpu = {name: traffic.cpu(name) for name in reports.nodes}
+
         self._precompute_totals()
 
     def _precompute_totals(self) -> None:
@@ -170,6 +173,7 @@ class ClusterView:
         if view.node not in _caches:
             _caches[view.node] = _TrafficCache()
         cache = _caches[view.node]
+
         failures: list[MicroosError] = []
 
         async def read_findings() -> None:
@@ -190,6 +194,7 @@ class ClusterView:
             nursery.start_soon(read, read_findings)
         if failures:
             raise failures[0]
+
         view.last_reports = cache.last_reports
         caller.missing = view.traffic.reports.missing
         return view

@@ -46,6 +46,7 @@ async def apply_edits(
         versions = features_of(node).config_edits.stored_history(path)
     except UnauthorizedError:
         return edited, None  # A caller who can't read the value can only replace it.
+
     latest = max(versions, default=None)
     if base_version and base_version not in versions:
         raise RejectedError(
@@ -53,10 +54,11 @@ async def apply_edits(
             "document and repeat the edit"
         )
     if latest is None:
-        return edited, None
+        return edited, None  # Nothing is stored yet, so there is nothing to preserve.
 
     def merge() -> bytes:
         if base_version is None:
+            # An unedited copy of an earlier version restores that version, with its types.
             copied = _copied_version(versions, edited)
             if copied is not None:
                 return copied
@@ -171,6 +173,7 @@ def _merge_pairs(stored: list[Any], edited: dict[str, Any]) -> list[Any]:
     stored_keys = {}
     stored_values = {}
     for key, value in stored:
+        # Convert a map with just this key, because JSON treats keys differently from values.
         (shown_key,) = to_jsonable({resolve_tags(key): None})
         stored_keys[shown_key] = key
         stored_values[shown_key] = value
@@ -181,6 +184,7 @@ def _merge_pairs(stored: list[Any], edited: dict[str, Any]) -> list[Any]:
         )
 
     first_key = next(iter(stored_keys.values()), "")
+    # The stored value that each edited one descends from, even if its key has been renamed.
     origins = stored_values | _renamed(stored_values, edited)
     merged = []
     for shown_key, item in edited.items():
@@ -216,9 +220,9 @@ def _merge_items(stored: list[Any], edited: list[Any]) -> list[Any]:
     for index, item in enumerate(edited):
         origin = origins.get(index)
         if origin is None:
-            merged.append(_stored_form(item))
+            merged.append(_stored_form(item))  # The item is new.
         elif old_json[origin] == new_json[index]:
-            merged.append(stored[origin])
+            merged.append(stored[origin])  # It is unedited, so it keeps its types and secrets.
         else:
             merged.append(_merge(stored[origin], item))
     return merged

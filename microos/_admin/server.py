@@ -170,9 +170,10 @@ class ControlConnection:
             )
 
         async def send_item(item: Any) -> None:
-            await self._send(ResponseFrame(call.id, None, 0, _encode(operation, item), MORE))
+            body = _encode(operation, item)
+            await self._send(ResponseFrame(call.id, load=None, size=0, body=body, metadata=MORE))
 
-        timeout = max(call.budget_ms, 1) / 1000
+        timeout = max(call.budget_ms, 1) / 1000  # In seconds, and never zero.
         caller = self._new_caller(timeout=timeout, token=call.token, send=send_item)
         return _RunningRequest(operation, decode_arguments(call.body), caller)
 

@@ -18,7 +18,8 @@ from typing import Any
 def export_lazily(namespace: dict[str, Any]) -> None:
     """Install `__getattr__` and `__dir__` in the calling package, to load its `__all__` lazily."""
     package = namespace["__name__"]
-    package_code = sys._getframe(1).f_code  # It includes the imports that weren't executed.
+    # The caller's bytecode includes the imports under `TYPE_CHECKING`, although they never ran.
+    package_code = sys._getframe(1).f_code
 
     def __getattr__(name: str) -> object:
         if name not in namespace["__all__"]:
@@ -28,9 +29,11 @@ def export_lazily(namespace: dict[str, Any]) -> None:
             if (package == "microos" and name in PUBLIC_MODULES) or path in INTEGRATIONS:
                 return import_module(path)
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
-        module, original = _imports(package_code)[name]
+
+        # Perform the deferred import. The package may export the object under another name.
+        module, original_name = _imports(package_code)[name]
         try:
-            value = getattr(import_module(module), original)
+            value = getattr(import_module(module), original_name)
         except ImportError as error:
             return _unavailable(f"{package}.{name}", error)
         namespace[name] = value  # Python only calls `__getattr__` for names that are missing.

@@ -62,8 +62,11 @@ def parse_url(url: str) -> KafkaUrl:
         user, _, password = login.partition(":")
         options["security.protocol"] = f"SASL_{transport}"
         options |= {"sasl.username": unquote(user), "sasl.password": unquote(password)}
+
+    # The query comes last, so that it can override the defaults and the security protocol.
     options |= _parse_query(query)
-    # librdkafka accepts this option under two names, and its own default is Kerberos.
+    # Default to PLAIN, because librdkafka's own default is Kerberos. It accepts both
+    # `sasl.mechanism` and `sasl.mechanisms`, so the user may have set either.
     if "sasl.username" in options and "sasl.mechanisms" not in options:
         options.setdefault("sasl.mechanism", "PLAIN")
     _check_security(scheme, options)

@@ -99,6 +99,7 @@ class TaskPool:
         """Run a job in a fresh context, waking workers for the queued jobs whenever it blocks."""
         context = Context()
         running = job(scope, *arguments)
+
         # This loop does what `await` does, but it runs each step in the job's context, and gets to
         # act whenever the job is about to block.
         step: Any = running.send
@@ -108,10 +109,12 @@ class TaskPool:
                 message = context.run(step, value)
             except StopIteration:
                 return
+
             # The job may block for a long time, so every queued job needs a worker of its own.
             while self._starting < len(self._jobs):
                 self._wake_worker()
             try:
+                # Pass the job's request to trio, and on the next step pass the result to the job.
                 value = yield message
                 step = running.send
             # trio throws an exception into a job that awaits a non-trio awaitable.

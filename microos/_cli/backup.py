@@ -22,22 +22,22 @@ RESTORE_TIMEOUT = 30.0
 def backup(target: CommandTarget, file: Path, **options: Any) -> None:
     # The file is only replaced once the new backup is complete and durable, so that a failure can't
     # destroy an earlier one.
-    part = file.with_name(f"{file.name}.part")
+    partial_file = file.with_name(f"{file.name}.part")
     size = 0
     try:
-        with open(part, "wb", opener=_open_private) as written, target.client() as client:
+        with open(partial_file, "wb", opener=_open_private) as output, target.client() as client:
             with client.stream("backup", **options) as pieces:
                 for piece in pieces:
-                    written.write(piece)
+                    output.write(piece)
                     size += len(piece)
-            written.flush()
-            sync_file(written.fileno())
-        part.replace(file)
+            output.flush()
+            sync_file(output.fileno())
+        partial_file.replace(file)
     except OSError as error:
         raise StorageError(f"cannot write {file}: {error.strerror}") from error
     finally:
-        with suppress(OSError):
-            part.unlink()
+        with suppress(OSError):  # After a success, it has already been renamed.
+            partial_file.unlink()
     target.show({"file": str(file), "bytes": size}, f"{file}: {size} bytes")
 
 

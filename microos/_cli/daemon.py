@@ -78,6 +78,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run `microos-node` and exit with one of the codes in `_cli/exits.py`."""
     if arguments is None:
         arguments = sys.argv[1:]
+
+    # `recover` has a parser of its own, which gets all arguments but the subcommand itself.
     index = _find_subcommand(arguments, "recover")
     if index is not None:
         from microos._cli import recover  # Deferred because importing trio is slow.
@@ -91,7 +93,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except MicroosError as error:
         sys.exit(report_error("microos-node", error))
     if options.print_settings:
-        if code := print_settings("microos-node", settings):
+        code = print_settings("microos-node", settings)
+        if code != 0:
             sys.exit(code)
         return
 
@@ -101,9 +104,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
         settings, options.log_file, as_json=options.json_log, level=logging.WARNING, fields=fields
     )
     try:
-        code = _run(settings, options.service, options.db, options.http, stdout)
+        code = _run(
+            settings,
+            services=options.service,
+            databases=options.db,
+            http=options.http,
+            stdout=stdout,
+        )
     finally:
-        uninstall()
+        uninstall()  # Undo `start_logging`.
     atexit.register(gc.freeze)  # Collecting every module takes longer than stopping the node.
     sys.exit(code)
 
@@ -339,14 +348,15 @@ def _run(
     from microos._startup.open import opener
 
     def queues() -> tuple[QueueStatistics, ...]:
+        """Describe the queue of log lines, for the node's statistics."""
         log = stdout.sender
         return (QueueStatistics("log", log.queued, log.capacity, "drop_newest", log.dropped),)
 
     async def on_open(node: Node) -> None:
         features_of(node).kernel.telemetry.add_queues(queues)
-        for name, release in services:
-            if "://" not in release:
-                node.discovery.announce(name, version=release)
+        for name, version_or_url in services:
+            if "://" not in version_or_url:  # Those with a URL are opened with the node, below.
+                node.discovery.announce(name, version=version_or_url)
         for name, url in databases:
             await _serve_database(node, name, url)
 
@@ -356,7 +366,13 @@ def _run(
         server = http_server(http)
         with requests.from_signals():
             open_node = opener(
-                external, (), settings, middleware=(), observe=None, client=False, may_share=False
+                external,
+                seeds=(),
+                settings=settings,
+                middleware=(),
+                observe=None,
+                client=False,
+                may_share=False,
             )
             return trio.run(serve, open_node(same_loop_adapter), requests, server, on_open)
     except MicroosError as error:
@@ -416,20 +432,24 @@ async def serve(
 
     stopper = _NodeStopper(requests, cancels_open=cancels_open)
     stopper.follow_requests()
+    # With `cancels_open`, the stopper cancels this scope to interrupt the startup.
     with stopper.opening:
         async with manager as node:
             stopper.node = node
             await on_open(node)
             stopper.apply_requests()  # An abort that came before the node was open had no effect.
+
             # Keep the HTTP server running during the handover, so that liveness requests continue
             # to succeed.
             async with _serving_http(server, node), trio.open_nursery() as nursery:
                 nursery.start_soon(stopper.stop_on_failure, node)
                 nursery.start_soon(stopper.stop_on_leave, node)
                 await stopper.stopping.wait()
+
                 await features_of(node).kernel.shutdown.coordinate()
                 await features_of(node).kernel.shutdown.stop()
                 nursery.cancel_scope.cancel()
+
     if stopper.has_failed:
         return 1
     log_node_event(record("info", "node.left", {}))

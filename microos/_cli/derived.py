@@ -219,14 +219,17 @@ class _CommandParameter:
         }
         if self.cli.complete:
             settings["shell_complete"] = getattr(completion, self.cli.complete)
+
         if self._parameter.is_positional:
-            nargs = -1 if self._is_repeated else 1
+            nargs = -1 if self._is_repeated else 1  # To click, -1 means any number of values.
             metavar = self._argument_metavar()
             return click.Argument([self.name], nargs=nargs, metavar=metavar, **settings)
 
         flag = self.cli.flag or f"--{self.name.replace('_', '-')}"
         if self._type is bool:
             return click.Option([flag, self.name], is_flag=True, help=self._parameter.help)
+
+        # Unless we set a placeholder for the help text, click derives one from the type.
         if self.cli.metavar or self._is_mapping:
             settings["metavar"] = self.metavar
         elif self._type is int:

@@ -125,8 +125,11 @@ def main(arguments: Sequence[str]) -> int:
         supervisor = _DevSupervisor(options.console_port)
     except MicroosError as error:
         return report_error(PROGRAM, error)
+
     if options.no_reload:
         return supervisor.run()
+
+    # The supervisor occupies this thread, so another one watches the files for changes.
     stop = threading.Event()
     watcher = threading.Thread(target=supervisor.watch, args=(stop,), name="microos-watch")
     watcher.start()
@@ -274,8 +277,11 @@ class _DevSupervisor(Supervisor):
         self._started_at = time.monotonic()
         self._has_colors = os.isatty(1) and not os.environ.get("NO_COLOR")
         self._listeners: dict[int | str, socket.socket] = {}
+        """The apps' listening sockets, by port or, for an app that asks for port 0, by target."""
         self._urls: dict[str, str] = {}
+        """The URL of each app, by its label."""
         self._changes = SimpleQueue[set[str]]()
+        """The paths of changed files, as the watcher's thread reports them."""
         self._waiting: list[Worker] = []
         """The workers that have imported their code, and wait for permission to start."""
         self._current: list[Worker] = []
@@ -285,17 +291,19 @@ class _DevSupervisor(Supervisor):
         self._has_cluster = False
         """Whether the cluster has ever been ready."""
 
+        # `_free_port` prefers the port that it is given, and 0 stands for any port.
         self._address = f"{HOST}:{_free_port(_previous_port())}"
         if console_port is None:
             console_port = _free_port(CONSOLE_PORT)
         elif console_port == 0:
             console_port = _free_port(0)
         self._console = Address(HOST, console_port)
+
         self._set_environment()  # This comes first, because all settings are loaded from it.
         self._cluster = self._new_cluster_worker()
         multiprocessing.set_forkserver_preload(["microos._cli.preload"])
         super().__init__([self._cluster])
-        self._replace(self._new_workers())
+        self._replace(self._new_workers())  # Begin the first generation.
 
     def _new_cluster_worker(self) -> Worker:
         settings = Settings.load(
@@ -341,6 +349,7 @@ class _DevSupervisor(Supervisor):
         project = read_project()
         settings = Settings.load()
         labels = _labels([*project.services, *(app.app for app in project.apps)])
+
         workers = []
         for target in project.services:
             process = ServiceProcess([target], settings, _start_logging, waits_for_schedules=True)
@@ -356,6 +365,8 @@ class _DevSupervisor(Supervisor):
             listeners[key] = listener
             label = labels[app.app]
             urls[label] = f"http://{HOST}:{listener.getsockname()[1]}"
+
+            # All of an app's workers accept connections from the same socket.
             serve = partial(_serve_app, app.app, listener, settings)
             for number in range(1, app.workers + 1):
                 name = f"{label}.{number}" if app.workers > 1 else label

@@ -29,15 +29,18 @@ from microos.trace._instrumentation import instrument
 
 def serve_app(target: str, listener: socket.socket, settings: Settings, link: WorkerLink) -> int:
     """Serve an ASGI or WSGI application or, if it can't be imported, the reason why."""
-    listener.set_inheritable(False)
+    listener.set_inheritable(False)  # The app's subprocesses must not keep the port open.
+
     on_serving: Callable[[], None]
-    startup: list[Callable[[], object]] = []
+    postponed_calls: list[Callable[[], object]] = []
     try:
         # The Django app would open its node on import, while the previous generation still runs.
-        with postponing_worker_calls(startup):
+        with postponing_worker_calls(postponed_calls):
             app = _load(target, settings)
-        on_serving = threading.Thread(target=_report_when_ready, args=(link,), daemon=True).start
+        reporter = threading.Thread(target=_report_when_ready, args=(link,), daemon=True)
+        on_serving = reporter.start
     except (SettingsError, TargetImportError) as error:
+        # Serve the error in place of the app, so that requests fail instead of waiting.
         if isinstance(error, SettingsError):
             reason = "\n".join(error.errors) + "\n"
         else:
@@ -45,13 +48,15 @@ def serve_app(target: str, listener: socket.socket, settings: Settings, link: Wo
         app = partial(_respond_with_error, reason.encode(errors="replace"))
         sys.stderr.write(reason)
         on_serving = partial(link.report, "broken")
-        startup.clear()
+        postponed_calls.clear()
 
+    # The supervisor lets us start once the cluster is ready and the previous generation is gone.
     link.report("imported")
     link.may_start.wait()
-    for function in startup:
+    for function in postponed_calls:
         with suppress(Exception):  # `_report_when_ready` tries again, and reports the failure.
             function()
+
     serve = _serve_asgi if _is_asgi(app) else _serve_wsgi
     return serve(app, listener, settings.shutdown.grace_period, on_serving)
 
@@ -96,6 +101,7 @@ async def _respond_with_error(body: bytes, scope: Any, receive: Any, send: Any) 
 def _serve_asgi(
     app: Any, listener: socket.socket, grace_period: float, on_serving: Callable[[], None]
 ) -> int:
+    """Serve `app` with uvicorn until a stop signal arrives, and return the exit code."""
     import uvicorn  # Only these workers need it.
 
     class Server(uvicorn.Server):
@@ -106,11 +112,13 @@ def _serve_asgi(
     config = uvicorn.Config(
         app,
         interface="asgi3",
-        log_config=None,
+        log_config=None,  # Leave the process's logging configuration alone.
         timeout_graceful_shutdown=grace_period,  # type: ignore[arg-type]
     )
     server = Server(config)
-    # uvicorn raises the signal again when it returns, which would kill a `blocking.lazy` node.
+
+    # When uvicorn has shut down, it restores the previous signal handlers and raises the signal
+    # again. The default handler would kill the process before a `blocking.lazy` node has closed.
     with signal_handlers(dict.fromkeys(STOP_SIGNALS, server.handle_exit)):
         server.run([listener])
     return 0 if server.started else 1

@@ -106,13 +106,14 @@ def hold(
     """
     options |= {"host": os.uname().nodename, "pid": os.getpid()}
     with client.stream("lock", name=name, **without_defaults("lock", options)) as stream:
-        for grant in stream:
+        # The stream's only item is the grant. The lock is then held until the stream ends.
+        grant = next(iter(stream), None)
+        if grant is not None:
             if ttl := options.get("ttl"):
                 # An unresponsive node can't report that the lock was lost, so make the heartbeat
-                # timeout shorter than the lock's TTL.
-                stream.heartbeat_timeout = min(
-                    HEARTBEAT_TIMEOUT, max(2 * HEARTBEAT_INTERVAL, ttl / 2)
-                )
+                # timeout shorter than the lock's TTL, but long enough for two heartbeats.
+                timeout = max(2 * HEARTBEAT_INTERVAL, ttl / 2)
+                stream.heartbeat_timeout = min(HEARTBEAT_TIMEOUT, timeout)
             if as_json:
                 click.echo(json_text(grant), err=True)
             return _run(command, {"MICROOS_FENCING_TOKEN": str(grant["token"])}, stream)
@@ -143,13 +144,17 @@ def _run(command: Sequence[str], variables: dict[str, str], stream: ControlStrea
             return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
         for number in early_signals:
             process.send_signal(number)
+
+        # While we wait, another thread terminates the command if the lock is lost.
         watcher = _LockWatcher(stream, process)
         watcher.start()
         code = process.wait()
+
     watcher.release()
     if watcher.loss is not None:
         raise watcher.loss
-    return 128 - code if code < 0 else code  # Like a shell, report signal N as 128 + N.
+    # `Popen` reports death by signal N as -N, and a shell reports it as 128 + N.
+    return 128 - code if code < 0 else code
 
 
 class _LockWatcher(threading.Thread):

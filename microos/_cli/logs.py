@@ -67,6 +67,8 @@ def logs(target: CommandTarget, follow: bool, **query: Any) -> None:
     from microos.log._recent import LogLine, format_line
 
     context = click.get_current_context()
+    # With `--since`, the default limit is the maximum. Only the context knows whether `--limit` was
+    # given.
     if query["since"] is not None and context.params["limit"] is None:
         query["limit"] = LOG_RECENT_MAX
     node_filter = _node_filter(context, target)
@@ -78,6 +80,7 @@ def logs(target: CommandTarget, follow: bool, **query: Any) -> None:
         try:
             page = target.call("logs", **query, on=node_filter, after=last_times)
         except (UnavailableError, RejectedError) as error:
+            # Once following has begun, ride out a restart of the node instead of exiting.
             if is_first_poll or not _is_transient(error):
                 raise
             lines = []
@@ -89,7 +92,7 @@ def logs(target: CommandTarget, follow: bool, **query: Any) -> None:
         for line in lines:
             click.echo(format_line(line, as_json=target.as_json))
             last_times[line.node] = line.time
-        if notices != previous_notices:
+        if notices != previous_notices:  # Don't repeat the same warning on every poll.
             write(notices)
             previous_notices = notices
         if not follow:

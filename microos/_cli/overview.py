@@ -34,9 +34,9 @@ def overview(target: CommandTarget) -> int:
             status = client.call("status")
             problems = [each for each in client.call("doctor") if each["level"] != "info"]
             try:
-                services = len(client.call("services"))
+                service_count = len(client.call("services"))
             except UnauthorizedError:  # Unlike status, the service list requires a token.
-                services = None
+                service_count = None
     except UnavailableError as error:
         if target.as_json:
             raise
@@ -47,9 +47,11 @@ def overview(target: CommandTarget) -> int:
 
     if target.as_json:
         summary = {name: status[name] for name in ("members_alive", "members_dead", "leader")}
-        print_json({**summary, "services": services, "problems": problems})
+        print_json({**summary, "services": service_count, "problems": problems})
         return 0
-    click.echo(escape_for_terminal(f"cluster {target.cluster}: {_describe(status, services)}"))
+
+    description = _describe(status, service_count)
+    click.echo(escape_for_terminal(f"cluster {target.cluster}: {description}"))
     target.render("doctor", problems[:PROBLEMS_MAX])
     if len(problems) > PROBLEMS_MAX:
         click.echo(f"and {len(problems) - PROBLEMS_MAX} more: microos doctor")

@@ -71,6 +71,7 @@ def main(arguments: Sequence[str]) -> int:
         return report_error(
             PROGRAM, SettingsError([f"--data-dir: {options.data_dir} does not exist"])
         )
+
     is_confirmed = options.yes and not options.dry_run
     try:
         # Without confirmation, this only inspects the log, so the user sees it before deciding.
@@ -79,6 +80,8 @@ def main(arguments: Sequence[str]) -> int:
         if options.dry_run:
             _print_lines(["Nothing was changed. Recover the node with the highest term and index."])
             return 0
+
+        # With `--yes`, the first run has already recovered the node. Otherwise, ask and run again.
         if not is_confirmed:
             if sys.stdin is None or not sys.stdin.isatty():
                 sys.stderr.write(f"{PROGRAM}: {WARNING}; pass --yes to confirm\n")

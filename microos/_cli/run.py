@@ -117,13 +117,14 @@ def main(arguments: Sequence[str]) -> int:
     options = parser().parse_intermixed_args(arguments)
     try:
         for target in (*options.targets, *options.middleware):
-            split_target(target)
+            split_target(target)  # Reject a malformed target now, rather than in every worker.
         settings = Settings.load(options.settings, **daemon._settings_from(options))
     except MicroosError as error:
         return report_error(PROGRAM, error)
     if options.print_settings:
         return daemon.print_settings(PROGRAM, settings)
 
+    # The remaining argument is the log file, which only the processes that serve write to.
     start_logging = partial(
         daemon.start_logging, settings, as_json=options.json_log, level=logging.INFO
     )
@@ -136,7 +137,7 @@ def main(arguments: Sequence[str]) -> int:
         http=options.http,
     )
     if options.workers is None:
-        return process(link=None)
+        return process(link=None)  # Serve in this process, without a supervisor.
 
     if options.http is not None:
         # All workers accept from one socket, so the health endpoints respond as long as any of them
@@ -145,6 +146,8 @@ def main(arguments: Sequence[str]) -> int:
             process = replace(process, http=listen(options.http))
         except MicroosError as error:
             return report_error(PROGRAM, error)
+
+    # From here on, this process is the supervisor.
     workers = [Worker(str(number), process) for number in range(1, options.workers + 1)]
     start_logging(daemon.NO_FILE)
     try:
@@ -187,6 +190,7 @@ class ServiceProcess:
             uninstall()
 
     def _serve(self, link: WorkerLink | None) -> int:
+        """Import the services, serve them until the node stops, and return the exit code."""
         # Imported here because a supervisor needs neither trio nor the node.
         import trio
 
@@ -209,6 +213,8 @@ class ServiceProcess:
         on_open = partial(self._on_open, services, front_end, link)
         requests = StopRequests() if link is None else link.requests
 
+        # `exit_soon` starts a timer that kills the process if application code keeps it alive. It
+        # starts on an abort, and otherwise once the node has stopped.
         def exit_soon_if_aborted() -> None:
             if requests.abort:
                 exit_soon()
@@ -224,14 +230,17 @@ class ServiceProcess:
                     exit_soon()
 
         if link is not None:
+            # The supervisor decides when a worker may open its node.
             link.report("imported")
             link.may_start.wait()
+
+        # The node always runs on trio. The adapter determines where the handlers run.
         if front_end == "asyncio":
             return _run_with_asyncio(serve, requests)
         with requests.from_signals():
             if front_end == "trio":
                 return trio.run(serve, same_loop_adapter)
-            return trio.run(serve, lambda portal, threads: threads)
+            return trio.run(serve, lambda portal, threads: threads)  # The "threads" front end.
 
     def _import_services(self) -> list[Service]:
         # Deferred for the reason that `_serve` gives.
@@ -266,10 +275,12 @@ class ServiceProcess:
                 log_node_event(record("info", "service.ready", fields))
             if link is not None:
                 link.report("ready", node.http_token)
+                # After `microos leave`, the supervisor must stop instead of restarting us.
                 await node.wait_left()
                 link.report("left")
 
         if link is not None:
+            # Any worker may get a health request, so each must know about its siblings.
             features_of(node).health_endpoints.unready_workers = lambda: link.unready_workers
             link.report("opened")
         # Waiting here instead would keep a node that never becomes ready from being stopped.
@@ -341,16 +352,19 @@ class _WorkerPool(Supervisor):
             self._stop()
 
     def on_exit(self, worker: Worker, code: int) -> None:
+        """Restart a worker, or stop the pool if none has ever started. Signal N has `code` -N."""
         if self.is_stopping:
             # A stop signal only kills a worker that is still starting, which isn't a failure.
+            # Otherwise, the first worker that fails determines our own exit code.
             if -code not in STOP_SIGNALS and not self.exit_code:
                 self.exit_code = 1 if code < 0 else code
             return
 
         fields: dict[str, Any] = {"worker": worker.name, "reason": describe_exit(code)}
         if not self._is_known_to_start:
+            # No worker has opened its node yet, so a restart would most likely fail the same way.
             log_node_event(record("error", "worker.failed_to_start", fields))
-            self.exit_code = max(code, 1)
+            self.exit_code = max(code, 1)  # Even a signal or a clean exit is a failure here.
             self._stop()
             return
 

@@ -24,6 +24,7 @@ def read_secret(path: str) -> str:
     """
     try:
         with Path(path).open("rb") as file:
+            # Ask the open file, so that the permissions are those of the data that we read.
             mode = os.fstat(file.fileno()).st_mode
             data = file.read(SIZE_MAX)
     except OSError as error:
@@ -33,7 +34,8 @@ def read_secret(path: str) -> str:
                 "path and permissions"
             ]
         ) from error
-    if mode & (stat.S_IRWXG | stat.S_IRWXO):
+
+    if mode & (stat.S_IRWXG | stat.S_IRWXO):  # Any permission for the group or for others.
         raise SettingsError(
             [
                 f"--secret-file: {path} is accessible by other users (mode "

@@ -92,14 +92,16 @@ def _run_worker(
 ) -> None:
     """Set up a new worker process, and exit with the code that `main` returns."""
     os.setsid()  # Leave the terminal's process group, so that Ctrl-C reaches only the supervisor.
-    os.set_inheritable(control.fileno(), False)
+    os.set_inheritable(control.fileno(), False)  # Subprocesses must not keep the pipe open.
     if output is not None:
-        with output:
+        with output:  # Send standard output and standard error to the supervisor.
             os.dup2(output.fileno(), 1)
             os.dup2(output.fileno(), 2)
+
     for number in STOP_SIGNALS:  # Until it serves, a worker has nothing to clean up.
         signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)  # `Supervisor._start` blocked them.
+
     link = WorkerLink(control)
     threading.Thread(target=link.listen, name="microos-supervisor", daemon=True).start()
     try:
@@ -271,26 +273,32 @@ class Supervisor:
             worker.is_ready = False  # Only now, so that `on_exit` can tell how far the worker got.
 
     def _start(self, worker: Worker) -> None:
+        """Start a worker's process, with a control pipe and, optionally, an output pipe."""
         context: Any = multiprocessing.get_context(worker.method)
-        worker.control, control = context.Pipe()
-        worker.output = output = None
+        worker.control, child_control = context.Pipe()
+        worker.output = None
+        child_output = None
         if self.captures_output:
-            worker.output, output = context.Pipe(duplex=False)
-        process = context.Process(target=_run_worker, args=(worker.main, control, output))
+            worker.output, child_output = context.Pipe(duplex=False)
+        process = context.Process(
+            target=_run_worker, args=(worker.main, child_control, child_output)
+        )
+
         # The worker inherits the mask, so an early Ctrl-C can't interrupt its imports.
-        previous = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+        previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
         try:
             process.start()
         finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, previous)
-            # These are the worker's ends. While we hold them too, the pipes can't reach EOF.
-            control.close()
-            if output is not None:
-                output.close()
+            signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+            # While we hold the child's ends too, the pipes can't reach EOF.
+            child_control.close()
+            if child_output is not None:
+                child_output.close()
+
         worker.process = process
         worker.is_stopping = False
         worker.started_at = time.monotonic()
-        worker.start_at = inf
+        worker.start_at = inf  # No further start is due until `restart` schedules one.
 
     def _read_reports(self, worker: Worker, *, is_last: bool) -> None:
         control = worker.control

@@ -101,13 +101,16 @@ class CommandTarget(NamedTuple):
         operation = operations()[name]
         arguments = defaults(name) | arguments
         show = operation.show or render_by_shape
-        message = operation.not_found(result, arguments) if operation.not_found else None
-        if message:
+
+        not_found_message = operation.not_found(result, arguments) if operation.not_found else None
+        if not_found_message:
+            # Scripts still get the result. Unresponsive nodes are named, because they may have the
+            # item.
             if self.as_json:
                 print_json(result)
             if isinstance(result, dict):
                 write(missing_notice(result.get("missing", ())))
-            raise MicroosError(message)
+            raise MicroosError(not_found_message)
 
         if isinstance(show, str):  # The operation declares a template instead of a renderer.
             self.show(result, show.format_map(arguments | result))
@@ -246,8 +249,9 @@ def global_options(*, inert: bool = False) -> list[click.Option]:
 
     def option(*names: str, help: str, metavar: str = "", **settings: Any) -> click.Option:
         if inert:
+            # Drop the type, default and callback too, so that nothing is read or validated.
             settings = {"expose_value": False}
-        if not metavar:
+        if not metavar:  # An option without a placeholder takes no value.
             return click.Option(names, is_flag=True, help=help, **settings)
         return click.Option(names, metavar=metavar, help=help, **settings)
 

@@ -78,7 +78,8 @@ def top(target: CommandTarget, *, once: bool) -> None:
 
 
 def _display(target: CommandTarget, screen: LiveScreen) -> None:
-    sort: int | None = None
+    """Redraw the tables with fresh statistics until `q` is pressed."""
+    sort: int | None = None  # The index of the chosen column, or None for the default order.
     help = f"q quit   1-{len(CALLS) + 1} sort by a column"
     with _full_screen(screen) as read_key:
         while True:
@@ -90,8 +91,9 @@ def _display(target: CommandTarget, screen: LiveScreen) -> None:
                 footer = ["", help]
                 tables = format_tables(statistics, sort, width, height - len(footer))
                 screen.draw([*tables, *footer])
+
                 key = read_key(refresh_at - time.monotonic())
-                if key is None:
+                if key is None:  # No key was pressed before `refresh_at`.
                     break
                 if key == "q":
                     return
@@ -108,16 +110,22 @@ def fetch_statistics(target: CommandTarget) -> dict[str, Any]:
         members = client.call("members")
         registered = [each["service"] for each in client.call("services")]
         reports = msgspec.convert(client.call("history"), TrafficHistory)
+
+    # Live rates come from the newest data points, which are finest in the shortest period.
     traffic = TrafficSummary(reports, PERIODS[0], is_live=True)
     services = dict.fromkeys([*registered, *traffic.services])  # Each name once, in order.
+
+    # A node that sent no report is still listed, with only its name and state.
     nodes = []
     for member in members:
         row = {"name": member["name"], "state": member["state"]}
         report = reports.nodes.get(member["name"])
         if report is not None:
-            row["cpu"] = traffic.cpu[member["name"]][-1]
-            row |= {"memory_bytes": report.memory, "running": sum(report.running.values())}
+            row["cpu"] = traffic.cpu[member["name"]][-1]  # The newest data point.
+            row["memory_bytes"] = report.memory
+            row["running"] = sum(report.running.values())
         nodes.append(row)
+
     return {
         "services": [_row(name, traffic.of_service(name)) for name in services],
         "endpoints": [_row(name, series) for name, series in traffic.endpoints.items()],
@@ -224,7 +232,7 @@ def _full_screen(screen: LiveScreen) -> Iterator[Callable[[float], str | None]]:
     Yields a function that waits for a key press and returns the key, or None on timeout.
     """
     terminal = sys.stdin.fileno()
-    before = termios.tcgetattr(terminal)
+    original_mode = termios.tcgetattr(terminal)
 
     def read_key(timeout: float) -> str | None:
         readable, _, _ = select.select([terminal], [], [], max(0.0, timeout))
@@ -236,7 +244,7 @@ def _full_screen(screen: LiveScreen) -> Iterator[Callable[[float], str | None]]:
     # These signals would otherwise terminate the process without restoring the terminal.
     with signal_handlers({signal.SIGTERM: _exit_on_signal, signal.SIGHUP: _exit_on_signal}):
         try:
-            tty.setcbreak(terminal)
+            tty.setcbreak(terminal)  # Deliver each key immediately, without echoing it.
             # Disable Ctrl-Z, because a suspended process would leave the alternate screen active.
             changed = termios.tcgetattr(terminal)
             changed[tty.CC][termios.VSUSP] = b"\0"
@@ -244,9 +252,9 @@ def _full_screen(screen: LiveScreen) -> Iterator[Callable[[float], str | None]]:
             screen.start()
             yield read_key
         finally:
-            # The terminal may have been closed.
+            # Ctrl-C must not interrupt the cleanup, which fails if the terminal has been closed.
             with signal_handlers({signal.SIGINT: signal.SIG_IGN}), suppress(OSError, termios.error):
-                termios.tcsetattr(terminal, termios.TCSADRAIN, before)
+                termios.tcsetattr(terminal, termios.TCSADRAIN, original_mode)
                 screen.stop()
 
 

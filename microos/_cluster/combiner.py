@@ -156,15 +156,20 @@ class UpdateCombiner(Generic[S]):
             UncertainError: If the write wasn't acknowledged in time. It may have taken effect.
         """
         front_end = current_front_end.get()
-        if front_end is not None:  # This is still the application's thread.
+        if front_end is not None:
+            # This is still the application's thread, so `change` needn't be sent back to it.
             run = run_inline
+
         deadline = scheduler.now() + timeout
         update = _PendingUpdate(change, run, timeout, deadline, scheduler.waiter())
         if front_end is not None and front_end.is_blocking:
+            # A thread's data path runs one operation at a time, so there is nothing to queue.
             await _Batcher(scheduler, target, self._random, _reraise).serve_alone(update)
         else:
             # Only a thread's scheduler is unable to run tasks.
             await self._wait_in_queue(cast(TaskScheduler, scheduler), key, target, update)
+
+        # The outcome is left in `update`. If there is none yet, the deadline has ended the wait.
         if not update.done.is_settled:
             raise _deadline_error(update)
         if update.error is not None:
@@ -181,6 +186,7 @@ class UpdateCombiner(Generic[S]):
         deadline = update.deadline
         capacity = self._capacity_of(scheduler)
         await capacity.acquire(deadline)
+
         # A queue's requests carry the token of its first caller, by which the members authorize
         # them. A caller with another token would be allowed or denied in that one's name.
         token = None if self._request_token is None else self._request_token()
@@ -195,7 +201,7 @@ class UpdateCombiner(Generic[S]):
                 await queue.submit(update)
         finally:
             capacity.release()
-            queue.abandon(update)
+            queue.abandon(update)  # If the update is still queued, it must never be written.
 
     def _capacity_of(self, scheduler: Scheduler) -> WeightedSemaphore:
         capacity = self._capacities.get(scheduler)
@@ -302,7 +308,11 @@ class _Batcher(Generic[S]):
             await target.release()
 
     async def _apply(self, before: S) -> S:
-        """Return the state after the batch. Requeue what is left after `APPLY_MAX` seconds."""
+        """Run the batch's functions in order, and return the resulting state.
+
+        An update that fails keeps its error for later, and leaves the state as it was. Those that
+        haven't run after `APPLY_MAX` seconds are requeued.
+        """
         now = self._scheduler.now
         until = now() + APPLY_MAX
         after = before
@@ -313,7 +323,9 @@ class _Batcher(Generic[S]):
             if update.is_abandoned:
                 continue
             try:
-                changed = await update.run(partial(update.context.run, update.change, after))
+                # Call the function in its caller's context, and in the thread that it belongs to.
+                compute = partial(update.context.run, update.change, after)
+                changed = await update.run(compute)
             except Exception as error:
                 update.error = error
                 continue
@@ -321,6 +333,7 @@ class _Batcher(Generic[S]):
                 # A function's `CancelledError` or `SystemExit` must not end the others' updates.
                 update.error = self._handler_failure(error)
                 continue
+
             # The caller may have given up while its function ran, and has then been told that
             # nothing was written. There must be no `await` between this check and `is_applied`,
             # which makes a caller that gives up later raise `UncertainError` instead.
@@ -411,20 +424,27 @@ class _UpdateQueue(_Batcher[S]):
         conflicts = 0
         while self._take_batch():
             has_conflict = False  # It stays false if `abandon` cancels the attempt.
+            # The scope has no deadline. It only exists for `abandon` to cancel.
             with scheduler.timeout_at(inf) as self._attempt_scope:
                 has_conflict = await self._attempt()
             self._attempt_scope = None
+
             if has_conflict:
+                # Another queue has changed the key, and `_attempt` has requeued the batch.
                 delay = CONFLICT_BACKOFF.jittered_delay(conflicts, self._random)
                 await scheduler.sleep_until(scheduler.now() + delay)
                 conflicts += 1
                 continue
             conflicts = 0
+
             if self._waiting or len(self._batch) > 1:
-                # Yield, so that the callers' follow-up updates can join the next batch.
+                # Yield, so that the callers' follow-up updates can join the next batch. Once isn't
+                # enough, because this task may be scheduled before the callers that it woke.
                 await scheduler.checkpoint()
                 await scheduler.checkpoint()
-        # The task exits a moment later, and an update that joined until then would be left behind.
+
+        # Close now rather than when the task has exited, or an update that joined in between would
+        # be left behind.
         self._close()
 
     def _close(self) -> None:

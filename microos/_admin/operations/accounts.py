@@ -137,6 +137,7 @@ async def create(
         metadata=metadata,
         timeout=timeout,
     )
+    # Only a generated secret is returned, so that a password is never echoed.
     return AccountSecret(name, generated if secret is None else None)
 
 

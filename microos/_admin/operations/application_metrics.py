@@ -108,8 +108,9 @@ def _summarize_metric(report: ClusterReport, key: Any) -> ApplicationMetric:
             totals_by_labels.setdefault(labels, SeriesTotal()).add(series, value)
         instances.append(InstanceValue(instance.instance, instance.node, _value_of(instance_total)))
 
-    largest = sorted(totals_by_labels, key=lambda labels: -totals_by_labels[labels].value)
+    largest_first = sorted(totals_by_labels, key=lambda labels: -totals_by_labels[labels].value)
     return ApplicationMetric(
+        # `key` comes from the report, so the loop has found at least one instance's `metric`.
         name=metric.name,
         kind=metric.kind,
         help=metric.help,
@@ -117,7 +118,7 @@ def _summarize_metric(report: ClusterReport, key: Any) -> ApplicationMetric:
         instances=instances,
         series=[
             LabelledValue(dict(labels), _value_of(totals_by_labels[labels]))
-            for labels in largest[:SERIES_MAX]
+            for labels in largest_first[:SERIES_MAX]
         ],
         series_count=len(totals_by_labels),
     )

@@ -53,6 +53,7 @@ async def call(
 
     started = caller.clock.now()
     account = current_identity()
+
     # A web application that mounts the API may already have started a span for the request.
     parent = caller.headers if current_span() is None else None
     with server_span("POST /calls", parent, endpoint=endpoint) as span:
@@ -70,8 +71,14 @@ async def call(
     if call_span is not None:
         successful_nodes = (attempt.node for attempt in call_span.attempts if not attempt.error)
         responder = call_span.node or next(successful_nodes, "")
-    duration_ms = round(1000 * (caller.clock.now() - started), 3)
-    return CallOutcome(result, is_complete, duration_ms, responder, span.trace.id.hex())
+
+    return CallOutcome(
+        result=result,
+        is_complete=is_complete,
+        duration_ms=round(1000 * (caller.clock.now() - started), 3),
+        node=responder,
+        trace_id=span.trace.id.hex(),
+    )
 
 
 async def _call_and_collect(

@@ -85,6 +85,7 @@ async def members(node: Node, *, all: bool = False, caller: AdminCaller) -> list
         microos members --json
     """
     everyone = node.members()
+    # Gossip's times are on the monotonic clock, whereas heartbeats and outages have Unix times.
     now = caller.clock.now()
     wall_time = caller.clock.wall()
     heartbeats = node.discovery.heartbeats(limit=len(everyone))
@@ -103,6 +104,7 @@ async def members(node: Node, *, all: bool = False, caller: AdminCaller) -> list
             seconds=_seconds_between(member.since, now),
             last_seen=last_seen.get(member.node_id),
         )
+
     # Gossip may have forgotten a voter that is down, or when it went down, but the monitor hasn't.
     for outage in node.monitor.outages():
         if outage.kind == "node":
@@ -323,10 +325,12 @@ def _check_may_leave(node: Node) -> None:
             "wait until `microos status` shows a `voters_may_fail` of at least 1",
             reason="needed",
         )
+
+    # Waiting for replication only helps if the node is ready and has a peer to replicate to.
     if status.members_alive < 2 or not status.ready:
         return
     store = node.kv.statistics()
-    if store.slots and store.under_replicated:
+    if store.slots > 0 and store.under_replicated > 0:
         raise RejectedError(
             f"node {status.name!r} cannot leave now: it may hold the last replica of some keys, "
             f"because {store.under_replicated} slots are under-replicated; wait until `microos "

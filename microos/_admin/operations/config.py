@@ -147,11 +147,13 @@ async def watch(
 
 
 def _show_written(written: Any, _: Arguments) -> Output:
+    """Show a `ConfigWritten`, and warn about whatever may keep the value from taking effect."""
     path = written["path"]
     if written.get("dry_run"):
         yield f"{path} would be set (dry run)"
     else:
         yield f"{path} is at version {written['version']}"
+
     if layer := written.get("overridden_by"):
         yield StderrNotice(
             f"warning: this node's {layer} layer overrides the value; see `microos config sources "
@@ -223,6 +225,7 @@ async def set_value(
         if if_version is None:
             if_version = required_version
 
+    # Validation gets at most half of the time, so that a silent node leaves some for the write.
     check_timeout = min(2 * CHECK_TIMEOUT, caller.timeout / 2)
     errors, missing = await features_of(node).config_edits.check_write(
         path, value, if_version=if_version, secret=secret, timeout=check_timeout
@@ -241,8 +244,10 @@ async def set_value(
         written.version = await node.config.set(
             path, value, if_version=if_version, reason=reason, secret=secret, timeout=timeout
         )
+
     with suppress(MicroosError):  # The account may have write-only access to this value.
         if dry_run:
+            # Nothing was written, so report the version that the write would replace.
             written.version = node.config.read(path, secrets="masked").version
         written.overridden_by = _overriding_layer(node, path)
     return written
@@ -335,14 +340,22 @@ async def diff(
                 f"config {path!r} has no version {version} in the retained history; "
                 "`microos config history` lists the available versions"
             )
-        if values[version] is None:
+        if values[version] is None:  # The path had no value in this version.
             return []
+        # Sort the keys, so that merely reordering them doesn't show up as a change.
         encoded = msgspec.json.encode(to_jsonable(values[version]), order="sorted").decode()
         return msgspec.json.format(encoded).splitlines()
 
-    second = second or max(values, default=first)
-    names = (f"{path} version {first}", f"{path} version {second}")
-    return list(unified_diff(lines(first), lines(second), *names, lineterm=""))
+    if second is None:
+        second = max(values, default=first)  # Without any history, `lines` rejects `first`.
+    differences = unified_diff(
+        lines(first),
+        lines(second),
+        fromfile=f"{path} version {first}",
+        tofile=f"{path} version {second}",
+        lineterm="",
+    )
+    return list(differences)
 
 
 @operation(

@@ -106,12 +106,16 @@ class ClusterSummary(Struct):
 async def summarize(node: Node) -> ClusterSummary:
     """Return the cluster's name, members and health, and the authenticated account."""
     cluster = ClusterView(node)
-    nodes = [NodeState(*each) for each in cluster.states.items()]
+    nodes = [NodeState(name, state) for name, state in cluster.states.items()]
+
     findings = await current_findings(node)
-    kinds = Counter(finding.kind for finding in findings)
+    count_by_kind = Counter(finding.kind for finding in findings)
+    # The most severe findings come first, so `setdefault` keeps each subject's worst level.
     levels: dict[str, dict[str, HealthLevel]] = {}
-    for finding in findings:  # The most severe finding comes first.
-        levels.setdefault(finding.kind, {}).setdefault(finding.subject, level_of(finding))
+    for finding in findings:
+        level_by_subject = levels.setdefault(finding.kind, {})
+        level_by_subject.setdefault(finding.subject, level_of(finding))
+
     return ClusterSummary(
         name=node.cluster,
         address=node.address,
@@ -121,11 +125,11 @@ async def summarize(node: Node) -> ClusterSummary:
         nodes=nodes,
         alerts=AlertCounts(
             overview=len(findings),
-            services=kinds["service"],
-            nodes=kinds["node"],
-            events=kinds["group"],
-            tasks=kinds["task"],
-            locks=kinds["lock"],
+            services=count_by_kind["service"],
+            nodes=count_by_kind["node"],
+            events=count_by_kind["group"],
+            tasks=count_by_kind["task"],
+            locks=count_by_kind["lock"],
         ),
         health=levels,
     )
@@ -196,6 +200,7 @@ class Alert(Struct):
 
 def alert_of(finding: Finding, cluster: ClusterView) -> Alert:
     """Split a finding's problem into a title that is short enough for a headline, and the rest."""
+    # The title ends at the first colon or semicolon. Without either, there are no details.
     title, *details = re.split("[:;] ", finding.problem, maxsplit=1)
     names = {*cluster.states, *cluster.services, finding.subject}
 
@@ -260,24 +265,36 @@ async def overview(node: Node, span: Period = 900, *, caller: AdminCaller) -> Cl
             error_rate_history=calls.error_rates(),
             p99_history=calls.quantiles(0.99),
         ),
-        store=SlotCounts(RING_SLOTS, RING_SLOTS - node.kv.statistics().under_replicated),
-        raft=QuorumSummary(status.leader, status.raft_term, len(status.voters), voters_up),
+        store=SlotCounts(
+            slots=RING_SLOTS, fully_replicated=RING_SLOTS - node.kv.statistics().under_replicated
+        ),
+        raft=QuorumSummary(
+            leader=status.leader,
+            term=status.raft_term,
+            voters=len(status.voters),
+            voters_up=voters_up,
+        ),
         events=await _latest_events(node),
     )
 
 
 async def _latest_events(node: Node) -> list[EventNotice]:
+    """Describe the newest of microos's own events, or none if the caller may not read events."""
     if not features_of(node).kernel.access.has_scope("event.search", "microos:event:read"):
         return []
+
     notices = []
     for event in await node.events.search("microos.**", limit=8, reverse=True):
         kind = event.topic.removeprefix("microos.")
         if kind not in EVENT_MESSAGES:
             continue
+
+        # Both templates are filled in from the event's fields, which a link needs URL-encoded.
         message_template, link_template = EVENT_MESSAGES[kind]
         fields = event.value
         quoted_fields = {name: quote(str(value), safe="") for name, value in fields.items()}
-        is_warning = kind in WARNING_EVENTS or fields.get("health", "passing") != "passing"
+        is_unhealthy = fields.get("health", "passing") != "passing"
+        is_warning = kind in WARNING_EVENTS or is_unhealthy
         notices.append(
             EventNotice(
                 id=event.id,
@@ -351,7 +368,12 @@ async def charts(node: Node, span: Period = 900, *, caller: AdminCaller) -> Clus
         Chart("node.cpu", "ratio", "CPU usage by node", usage),
         Chart("raft.commit", "ms", "Raft commit latency", latency("commit")),
     ]
-    return ClusterCharts(cluster.now - 1000 * span, cluster.now, drawn, annotations_of(cluster))
+    return ClusterCharts(
+        start=cluster.now - 1000 * span,  # `span` is in seconds.
+        to=cluster.now,
+        charts=drawn,
+        annotations=annotations_of(cluster),
+    )
 
 
 def _cpu_series(usage_by_node: Mapping[str, Sequence[float | None]]) -> list[ChartSeries]:

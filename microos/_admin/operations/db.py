@@ -141,6 +141,8 @@ async def search(
         microos db search shop orders 'zip="1010"' --order-by total
     """
     handle = node.db.table(table, database=database)
+
+    # `limit` may exceed the size of a page. An empty cursor starts at the first record.
     remaining = limit
     after = ""
     while remaining > 0:
@@ -152,7 +154,7 @@ async def search(
             yield record
         remaining -= len(page)
         after = page.next
-        if not after:
+        if not after:  # That was the last page.
             return
 
 

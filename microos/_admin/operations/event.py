@@ -272,7 +272,7 @@ async def search(
         microos event search --key o-1
         microos event search order.placed.dlq --reverse
     """
-    for event in await node.events.search(
+    events = await node.events.search(
         topic,
         key=key,
         origin=origin,
@@ -281,7 +281,8 @@ async def search(
         after=after,
         limit=limit,
         reverse=reverse,
-    ):
+    )
+    for event in events:
         yield _make_encodable(event, caller)
 
 
@@ -566,11 +567,12 @@ async def publish_batch(node: Node, events: list[NewEvent], *, caller: AdminCall
     """Publish durable events. They are deduplicated by ID, so the request is safe to retry."""
     from microos._telemetry.span_recorder import span
 
-    published = 0
+    published_count = 0
     # Consecutive events that have these three in common can be published together.
     runs = groupby(events, lambda event: (event.topic, event.content_type, event.traceparent))
     for (topic, content_type, traceparent), group in runs:
         run = list(group)
+
         # An event's own trace context takes precedence over that of the HTTP request.
         parent = caller.headers
         if traceparent:
@@ -586,15 +588,15 @@ async def publish_batch(node: Node, events: list[NewEvent], *, caller: AdminCall
                     content_type=content_type,
                 )
         except (UnavailableError, RejectedError, TypeError, ValueError) as error:
-            if not published:
+            if published_count == 0:
                 raise
             # These errors would tell the client that nothing happened, which is no longer true.
             raise UncertainError(
-                f"only the first {published} of {len(events)} events were published: {error}; "
-                "it is safe to send them all again",
+                f"only the first {published_count} of {len(events)} events were published: "
+                f"{error}; it is safe to send them all again",
                 reason="interrupted",
             ) from error
-        published += len(run)
+        published_count += len(run)
 
 
 class TopicSummary(Struct):

@@ -189,10 +189,11 @@ async def put(
         microos kv put names ann Ann --text
     """
     expected_version = None
-    if if_version:
+    if if_version:  # It is a string, so this includes "0".
         expected_version = int(if_version)
     elif if_absent:
-        expected_version = 0
+        expected_version = 0  # The version of a key that doesn't exist.
+
     version = await node.kv.existing_bucket(bucket).put(
         key,
         value,
@@ -304,9 +305,12 @@ async def move(
     to_engine = destination == "engine"
     source, target = features_of(node).buckets.ends_of_move(bucket, to_engine, durable)
     progress = BucketMove(source, target, overwrite=overwrite, wait=timeout)
-    yield KeysMoved(0, 0)  # The command's timeout applies to its first item.
+
+    # Report progress right away, because the command's timeout applies to its first item.
+    yield KeysMoved(moved=0, conflicts=0)
     while await progress.move_batch():
         yield KeysMoved(progress.outcomes["moved"], progress.outcomes["conflict"])
+
     # A move that has already completed can be repeated, so only a bucket without any keys fails.
     if await progress.is_bucket_unknown():
         raise RejectedError(
@@ -345,16 +349,21 @@ async def summarize(node: Node, span: Period = 900, *, caller: AdminCaller) -> S
     cluster = await ClusterView.with_traffic(caller, span)
     store = node.kv.statistics()
     ring, _ = features_of(node).kernel.ring.current()
-    alive = {member.node_id for member in cluster.members if cluster.states[member.name] == "alive"}
+
+    # Find the replica owners that are down. One whose name is unknown is shown by its ID.
+    alive_ids = {
+        member.node_id for member in cluster.members if cluster.states[member.name] == "alive"
+    }
     names = {member.node_id: member.name for member in node.members() if member.name}
-    down = {owner.node_id for owner in ring.holdings} - alive
-    problems: list[str] = []
+    down_ids = {owner.node_id for owner in ring.holdings} - alive_ids
+
+    problems: list[str] = []  # `buckets.names` appends the error of each engine that fails.
     buckets = await features_of(node).buckets.names(caller.timeout, problems)
     return StoreSummary(
         *rates_of(cluster.traffic.kinds["kv"]),
         slots=limits.RING_SLOTS,
         fully_replicated=limits.RING_SLOTS - store.under_replicated,
-        unavailable=sorted({names.get(each, each) for each in down}),
+        unavailable=sorted({names.get(node_id, node_id) for node_id in down_ids}),
         entries=store.entries,
         memory_bytes=store.bytes_kept,
         memory_limit_bytes=store.bytes_max,
@@ -392,10 +401,12 @@ async def list_keys(
 
     cluster = ClusterView(node)
     ring, _ = features_of(node).kernel.ring.current()
-    members = {
+    replica_by_id = {
         member.node_id: ReplicaState(member.name, member.state.name.lower())
         for member in node.members()
     }
+
+    # A durable bucket's replicas are the voters, with the leader in the role of the primary.
     status = cluster.statistics
     leader_first = sorted(status.voters, key=lambda name: name != status.leader)
     voters = [ReplicaState(name, cluster.states.get(name, "dead")) for name in leader_first]
@@ -407,7 +418,7 @@ async def list_keys(
             return KeyPlacement(key, slot=None, replicas=voters)
         slot = slot_of(seed_of(bucket), key.encode())
         owner_ids = [owner.node_id for owner in ring.current(slot)]
-        replicas = [members[node_id] for node_id in owner_ids if node_id in members]
+        replicas = [replica_by_id[node_id] for node_id in owner_ids if node_id in replica_by_id]
         return KeyPlacement(key, slot, replicas)
 
     page = KeyPage(bucket, [])

@@ -68,20 +68,22 @@ async def hold(
 
     from microos.sync._lock import set_holder
 
-    if elect:
+    if elect:  # The request comes from `microos leader`.
         lock = node.sync.leader(name, ttl=ttl)
     else:
         lock = node.sync.lock(
             name, ttl=ttl, wait=wait, limit=limit, shared=shared, warn_after=warn_after
         )
+    # The lock is listed under the client's process, rather than this node's.
     set_holder(lock, host, pid)
+
     async with lock as lease:
         # Handle cancellation by exiting the block normally, because only a normal exit waits until
         # the lock has been released.
         cancelled = trio.Event()
         caller.on_cancel = cancelled
         yield LockHeld(name, lease.token)
-        await cancelled.wait()
+        await cancelled.wait()  # The client cancels the stream when COMMAND has exited.
 
 
 class LockHolder(Struct):

@@ -61,6 +61,8 @@ class NodeDetail(Struct):
 async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> list[NodeDetail]:
     """Return the role, services and resource usage of every node."""
     cluster = await ClusterView.with_traffic(caller, span)
+
+    # Collect what the ring, the member registry and the health checks know about each node.
     ring, _ = features_of(node).kernel.ring.current()
     zones = {member.node_id: member.zone for member in ring.members}
     slot_counts: Counter[str] = Counter()
@@ -74,7 +76,7 @@ async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> 
     rows: dict[str, NodeDetail] = {}
     for member in cluster.members:
         if member.node_id in revoked:
-            continue
+            continue  # It gets a row of its own at the end.
         row = _describe_member(cluster, member)
         row.zone = zones.get(member.node_id, "")
         row.slots = slot_counts[member.node_id]
@@ -98,6 +100,8 @@ def _describe_member(cluster: ClusterView, member: GossipMember) -> NodeDetail:
         services=[f"{each.service} {each.version}".strip() for each in cluster.served[name]],
         raft_role=_role(cluster, name),
     )
+
+    # The remaining fields stay null unless they apply, or the member has reported them.
     if state != "alive":
         row.since = cluster.since(member)
     cpu_history = cluster.traffic.cpu.get(name)

@@ -68,6 +68,8 @@ def _group_of(instance: Instance) -> TargetGroup | None:
         return None
     if url.scheme not in ("http", "https"):
         return None
+
+    # Prometheus offers `__meta_*` labels to the user's relabeling rules, and then discards them.
     meta = {
         "service": instance.service,
         "version": instance.version,
@@ -80,8 +82,11 @@ def _group_of(instance: Instance) -> TargetGroup | None:
         # One invalid label name would make Prometheus reject the whole response.
         valid_name = re.sub("[^A-Za-z0-9_]", "_", name)
         meta[f"label_{valid_name}"] = value
-    path = instance.labels.get("metrics_path") or f"{url.path.rstrip('/')}/metrics"
     labels = {f"__meta_microos_{name}": value for name, value in meta.items()}
+
+    # The scheme, the target and the path make up the URL that Prometheus scrapes.
+    path = instance.labels.get("metrics_path") or f"{url.path.rstrip('/')}/metrics"
     return TargetGroup(
-        [str(address)], {"__scheme__": url.scheme, "__metrics_path__": path, **labels}
+        targets=[str(address)],
+        labels={"__scheme__": url.scheme, "__metrics_path__": path, **labels},
     )

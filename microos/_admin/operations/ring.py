@@ -107,6 +107,7 @@ async def show(node: Node, *, slots: bool = False) -> RingStatus:
         revision=ring.revision,
         paused=ring.paused,
         under_replicated=node.kv.statistics().under_replicated,
+        # A slot that is moving has both a current and a target replica set.
         joint=sum(len(replica_sets) == 2 for replica_sets in ring.replica_sets),
         members=_current_members(ring, name_of),
         former=_former_owners(ring, name_of),

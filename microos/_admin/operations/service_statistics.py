@@ -299,11 +299,14 @@ async def describe(
             f"there is no service named {name!r}; `microos services` lists the services",
             reason="unknown_endpoint",
         )
+
     traffic = cluster.traffic
     calls = traffic.of_service(name)
     functions = node.discovery.endpoints(name)
     instances = [_instance_traffic(traffic, each) for each in cluster.services[name]]
     endpoints = [_endpoint_traffic(cluster, name, function) for function in functions]
+
+    # A `ServiceDetail` has the fields of the service's summary, plus those that are given here.
     return project(
         ServiceDetail,
         _traffic_of(cluster, name),

@@ -264,10 +264,17 @@ async def call(
     from microos._endpoints.stream import Stream
     from microos.router._selection import select
 
-    only = select(on, version, labels, fallback)
+    selector = select(node=on, version=version, labels=labels, fallback=fallback)
     called = features_of(node).calls.start_json(
-        endpoint, arguments, keywords=keywords, idempotent=idempotent, timeout=timeout, only=only
+        endpoint,
+        arguments,
+        keywords=keywords,
+        idempotent=idempotent,
+        timeout=timeout,
+        only=selector,
     )
+
+    # This operation is always a stream, in which an ordinary endpoint's result is the only item.
     if not isinstance(called, Stream):
         yield msgspec.json.decode(await called)
         return

@@ -104,7 +104,11 @@ async def logs(
     if on:
         on = _member_name(node, on)
     if since is not None:
+        # `after` maps each node to the time from which to read. The caller's own entries take
+        # precedence, because they say how far a previous request got.
         after = {member.name: since for member in node.members()} | dict(after)
+
+    # Wait only half of the time for other nodes, so that a partial result still arrives in time.
     page = await node.logs.read(
         service=service,
         node=on,
@@ -118,7 +122,7 @@ async def logs(
     # A trace's spans may be evicted before its log lines, so resolve an abbreviated trace ID
     # against the log lines.
     if trace:
-        unique_id("trace", trace, (line.trace for line in page.lines))
+        unique_id("trace", trace, (line.trace for line in page.lines))  # Raises if ambiguous.
     return page
 
 
@@ -145,11 +149,15 @@ async def tail_logs(
     from microos.log._logs import newest_times
 
     filters: Any = {"service": service, "on": on, "level": level, "text": text, "trace": trace}
+
+    # `after` maps each node to the time from which to read, and advances with every line.
     start = caller.clock.wall() if since is None else since
     after = {member.name: start for member in node.members()}
     if since is None:
         # Each node stamps its own lines, so our time would skip new ones if its clock is behind.
         after |= await newest_times(node.logs, level, caller.timeout / 2)
+
+    # Poll once a second until the client cancels the stream.
     while True:
         page = await logs(
             node, **filters, after=after, limit=limits.LOG_RECENT_MAX, timeout=caller.timeout
@@ -274,8 +282,11 @@ async def search_traces(
         microos traces --service orders --slower 500ms
         microos traces --text order=o-4711
     """
-    # Any other name is passed on, because the traces of a node outlive it.
+    # Translate a member's ID to its name. Anything else is passed on unchecked, because the traces
+    # of a node outlive it.
     on = next((member.name for member in node.members() if member.node_id == on), on)
+
+    # Wait only half of the time for other nodes, so that a partial result still arrives in time.
     return await node.traces.search(
         service=service,
         node=on,

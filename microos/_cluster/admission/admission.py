@@ -124,12 +124,15 @@ class AdmissionController:
         self._reencryption = reencryption
         self._me = RegisteredMember(local.node_id, local.name, keys.own_key.public, local.address)
         self._tls_factory: TlsSessionFactory | None = None
+        """The TLS context for admission requests, which is created when the first one arrives."""
         self._revoked: dict[NodeId, None] = {}
         """The members whose revocation has already been reported."""
         self._remove_at: dict[NodeId, float] = {}
         """When each absent client without a data directory is due to be removed."""
         self._must_save = False
+        """Whether the keys may have changed since they were last written to disk."""
         self._awake = trio.Event()
+        """Set to make `run` start its next round without waiting for `POLL_INTERVAL`."""
         self.keys = keys
         self.registry = keys.registry
 
@@ -209,6 +212,7 @@ class AdmissionController:
                 f"{how_many} named {name!r}; run `microos cluster list` to see names and IDs",
                 reason="absent",
             )
+
         machine = matches[0]
         if machine.key == self._me.key:
             raise RejectedError(
@@ -279,13 +283,17 @@ class AdmissionController:
         # The secrets are ordered newest first, so the exposed ones are at the end.
         current = self.keys.credentials.cluster
         secrets = current.secrets
-        unexposed = len(secrets) - current.exposed
+        unexposed_count = len(secrets) - current.exposed
         if with_secret:
-            secrets = (self._new_key(), *secrets)[:KEYS_MAX]
-            # A revoked member knows every secret but the new one.
-            unexposed = 1 if revoked else min(unexposed + 1, len(secrets))
-        exposed = len(secrets) - unexposed
+            secrets = (self._new_key(), *secrets)[:KEYS_MAX]  # This may drop the oldest secret.
+            if revoked:
+                unexposed_count = 1  # The revoked member knows every secret but the new one.
+            else:
+                unexposed_count = min(unexposed_count + 1, len(secrets))
+        exposed = len(secrets) - unexposed_count
 
+        # Each member gets the traffic key under its own public key, and the traffic key in turn
+        # unlocks the secrets.
         number = self.registry.key_number + 1
         copies = {
             node_id: encrypt_traffic_key(member, traffic_key, number)
@@ -293,7 +301,13 @@ class AdmissionController:
         }
         nonce = self._runtime.entropy(12)
         encrypted_secrets = encrypt_secrets(secrets, exposed, traffic_key, self._label, nonce)
-        return RotateTrafficKey(self._audit_context(), number, copies, encrypted_secrets, revoked)
+        return RotateTrafficKey(
+            self._audit_context(),
+            number=number,
+            copies=copies,
+            secrets=encrypted_secrets,
+            revoked=revoked,
+        )
 
     def _new_key(self) -> bytes:
         """Generate a random key whose ID doesn't collide with any current key."""
@@ -370,7 +384,7 @@ class AdmissionController:
         token = self.registry.tokens.get(hashlib.sha256(request.token).digest())
         if token is None:
             return "token_unknown"
-        if not token.uses:
+        if token.uses == 0:
             return "token_used"
         if token.has_expired(self.registry.time, self._audit_context()):
             return "token_expired"
@@ -549,15 +563,15 @@ class AdmissionController:
             return await request_admission(
                 self._runtime,
                 address,
-                self._label,
-                self.keys.credentials.private,
-                AdmissionRequest(self._me),
-                trusted,
-                POLL_INTERVAL / 2,
+                label=self._label,
+                private=self.keys.credentials.private,
+                request=AdmissionRequest(self._me),  # A registered key needs no token.
+                trusted=trusted,
+                timeout=POLL_INTERVAL / 2,
             )
         except UnauthorizedError as error:
             # `unauthenticated` means that we don't trust the peer's key yet, which is expected if
-            # the peer joined recently.
+            # the peer joined recently. Any other reason means that this node was rejected.
             if error.reason != "unauthenticated":
                 self.keys.admission_error = str(error)
             return None

@@ -133,7 +133,12 @@ async def obtain_credentials(
         UnavailableError: If the node that issued the token doesn't respond.
     """
     data = await read_small(runtime.disk, FILE)
-    saved = MemberCredentials(runtime.entropy(32)) if data is None else _decode_credentials(data)
+    if data is None:
+        saved = MemberCredentials(private=runtime.entropy(32))  # Not admitted, and not saved yet.
+    else:
+        saved = _decode_credentials(data)
+
+    # A data directory stays in the admission mode with which it was first used.
     is_admitted = saved.cluster.number != 0
     if is_admitted:
         if settings.secret is not None and not uses_tokens(settings):
@@ -149,6 +154,7 @@ async def obtain_credentials(
     # Persist the private key first, so that a retry after a lost response uses the same key.
     await write_small(runtime.disk, FILE, encode(saved))
     me = RegisteredMember(node_id, name, _public_key(saved.private), address)
+    # A client is registered by machine, because all of its worker processes share the key.
     if settings.client:
         me = msgspec.structs.replace(
             me, node_id=machine_id_of(me.key), is_client=True, is_ephemeral=is_ephemeral
@@ -161,17 +167,16 @@ async def obtain_credentials(
             secrets, number=1, traffic=runtime.entropy(32), changes=0, members=(me,)
         )
     else:
+        # The token names the member that issued it, and pins the only key that we accept from it.
         token = parse_token(settings.join_token)
         log_event(runtime.observe, "info", "node.admitting", address=token.address)
+        issuer = parse_address(token.address)
+        request = AdmissionRequest(me, token.secret)
+        trusted_keys = {token.key}
         cluster = await request_admission(
-            runtime,
-            parse_address(token.address),
-            settings.cluster,
-            saved.private,
-            AdmissionRequest(me, token.secret),
-            {token.key},
-            JOIN_TIMEOUT,
+            runtime, issuer, settings.cluster, saved.private, request, trusted_keys, JOIN_TIMEOUT
         )
+
     credentials = MemberCredentials(saved.private, cluster)
     await write_small(runtime.disk, FILE, encode(credentials))
     return credentials
@@ -197,6 +202,8 @@ async def request_admission(
     """Request the cluster's keys from the node at `address`.
 
     Args:
+        label: The cluster label.
+        private: This machine's private key, whose possession the TLS handshake proves.
         trusted: The public keys to accept from that node.
         timeout: The timeout for the whole exchange, in seconds.
 
@@ -212,6 +219,7 @@ async def request_admission(
             await connection.stream.send_all(pack_preface(label_hash(label), FLAG_ADMISSION))
             tls_factory = admission_tls(runtime, label, request.member.node_id, private)
             await connection.start_tls(tls_factory.dial(), runtime.clock)
+
             # Check the key before sending the request, which may contain the token's secret.
             if connection.certified_key not in trusted:
                 raise UnauthorizedError(
@@ -232,7 +240,7 @@ async def request_admission(
 
     match response:
         case AdmissionResponse(secrets=()) if request.member.is_client:
-            return response
+            return response  # A client is admitted without any of the cluster's keys.
         case AdmissionResponse(secrets, exposed=exposed) if are_usable_secrets(secrets, exposed):
             return response
         case Bye(reason) if reason in REJECTIONS:

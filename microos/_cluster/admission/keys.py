@@ -214,13 +214,20 @@ class ClusterKeys(RegisteredKeys):
         """Phase in a new traffic key or, after a revocation, switch to it immediately."""
         old = self.credentials.cluster.traffic
         new = cluster.traffic
+
+        # A revocation exposes all earlier secrets, which are at the end of the list. So there has
+        # been one if our current secret is no longer among the unexposed ones, even if this node
+        # was offline at the time.
         unexposed = cluster.secrets[: len(cluster.secrets) - cluster.exposed]
-        # This also detects a revocation that this node missed while it was offline.
         is_revocation = self.secrets.first not in unexposed
+
         if cluster.secrets != self.credentials.cluster.secrets:
             self.secrets.replace(cluster.secrets, cluster.exposed)
         self.credentials = msgspec.structs.replace(self.credentials, cluster=cluster)
-        if is_revocation or key_id(old) == key_id(new):  # A keyring can't hold an ID twice.
+
+        # The revoked member knows the old key, so it must stop working now. Nor can a keyring hold
+        # two keys with the same ID.
+        if is_revocation or key_id(old) == key_id(new):
             self.traffic.replace((new,))
             return
 

@@ -297,12 +297,13 @@ class MemberRegistry(TypedStateMachine[RegistryCommand, RegistryCommandApplied, 
             if registered.key == member.key and registered.token == digest:
                 return  # This is a retry of a request that already succeeded.
 
+        # If the ID is registered in any other way, `_add` rejects it below.
         token = self.tokens.get(digest)
         if token is None:
             raise _denial("token_unknown", "the join token is unknown to this cluster")
         if token.has_expired(now, command.about):
             raise _denial("token_expired", "the join token has expired")
-        if not token.uses:
+        if token.uses == 0:
             raise _denial("token_used", "the join token has already been used")
         if token.client_only and not member.is_client:
             raise _denial("client_only", "the join token only admits clients")
@@ -333,6 +334,7 @@ class MemberRegistry(TypedStateMachine[RegistryCommand, RegistryCommandApplied, 
         self.members = {entry.node_id: entry for entry in entries}
 
     def _rotate(self, command: RotateTrafficKey) -> None:
+        """Install a new traffic key, and revoke the member that the command names, if any."""
         remaining = self.remaining(without=command.revoked)
         if command.revoked and command.revoked not in self.members:
             raise ConflictError(f"{command.revoked} is not a member", reason="absent")
@@ -350,10 +352,12 @@ class MemberRegistry(TypedStateMachine[RegistryCommand, RegistryCommandApplied, 
             self._log(about, "revoke machine", name, command.revoked)
         else:
             self._log(about, "replace keys")
+
         # This marks every node ID under which the revoked machine's key is registered.
         for node_id, member in self.members.items():
             if _holds_keys(member) and node_id not in remaining:
                 self.members[node_id] = msgspec.structs.replace(member, revoked=_unix_time(about))
+
         self.key_number = command.number
         self.key_time = _unix_time(about)
         self.copies = command.copies

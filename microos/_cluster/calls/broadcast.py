@@ -69,6 +69,8 @@ class ClusterQuery(Generic[T]):
         self._permission = operation, scope
         self._attribute = attribute
         self._redact = redact
+
+        # Every node reports on itself. Members also collect the reports for untrusted clients.
         kernel.calls.serve(endpoint, self._serve, while_draining=while_draining)
         if not kernel.settings.client:
             kernel.gateway.serve(endpoint, self._serve_client)
@@ -96,6 +98,8 @@ class ClusterQuery(Generic[T]):
     ) -> tuple[dict[str, T], tuple[str, ...]]:
         """Like `ask`, but for a trusted node's own background work."""
         decode: Decoder[T] = Decoder(self._of)
+
+        # An admin command is authorized again by each member, from these flags and this token.
         who = actor.get()
         is_command = who is not None and who.is_command and who.kind != "exempt"
         flags = command_flags()
@@ -104,6 +108,7 @@ class ClusterQuery(Generic[T]):
         async def call(member: GossipMember, deadline: float) -> T:
             attempt = partial(self._kernel.calls.attempt, member.node_id, self._endpoint)
             if is_untrusted(member.node_id):
+                # Such a client may neither see the whole request, nor speak for other nodes.
                 response = await attempt(self._redact(body), deadline)
                 return self._attribute(decode(response.body), member)
             # Only members receive the token, so that they can authorize the command again.
@@ -189,14 +194,17 @@ async def scatter_gather(
         with suppress(MicroosError):  # The node is reported as missing in the result.
             responses[member.name] = await call(member, deadline)
 
+    # A node that has left isn't expected to respond, so it doesn't count as missing either.
     listed = listed_members(kernel.members.all())
     members = [member for member in listed if member.state is not MemberState.LEFT]
     if nodes is not None:
         members = [member for member in members if member.node_id in nodes]
+
     async with trio.open_nursery() as nursery:
         for member in members:
             # A dead node is reported as missing, without making the caller wait for it.
             if member.state is not MemberState.DEAD:
                 nursery.start_soon(call_one, member)
+
     missing = {member.name for member in members} - responses.keys()
     return responses, tuple(sorted(missing))

@@ -51,6 +51,8 @@ class WeightedSemaphore:
         """
         if self.try_acquire(units):
             return
+
+        # Join the queue. `release` settles the waiter after it has taken the units on our behalf.
         granted = self._waiter()
         self._waiting[granted] = units
         try:
@@ -65,6 +67,7 @@ class WeightedSemaphore:
                     reason="pending",
                 )
         except BaseException:
+            # Both a timeout and a cancellation end up here.
             self._waiting.pop(granted, None)
             # Return the units if they were granted in the meantime. Otherwise release none, which
             # still wakes the callers that were only blocked by this one.

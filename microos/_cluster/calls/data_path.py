@@ -86,21 +86,25 @@ class PathCallDriver(CallDriver):
     ) -> None:
         super().__init__(
             scheduler=scheduler,
-            send=lambda *_: 0,
+            send=lambda *_: 0,  # A path has no links, so none of the frames would be accepted.
             on_error=on_error,
             name_of=node.name_of,
             request_token=node.request_token,
         )
+
+        # Replace the parts of the base class that assume the node's own thread.
         self._alarm: TimerAlarm = TimerAlarm(
             scheduler, lambda: self._next, self._wake, scheduler.catch_up_max
         )
         self._attempt_streaming = self._stream_here_or_in_node
         self._arriving = node._arriving  # The limit applies to the whole node.
+
         self._node = node
         self._links = links
         self._spawn = spawn
         self._connections: dict[NodeId, PeerConnections] = {}
         self._calls_in_node: dict[NodeThreadCall, Callable[[Outcome], None]] = {}
+        """The calls that the node's thread is making for this path, with their callbacks."""
         self._store_requests_in_node = 0
         self._dial_at: dict[tuple[NodeId, bool], float] = {}
         """When a node may next be dialed for internal (True) or application endpoints.
@@ -137,12 +141,14 @@ class PathCallDriver(CallDriver):
         if self._is_closed:
             done(_not_sent_error())
             return do_nothing
+
         scheduler = self.scheduler
         # Whoever removes this entry ends the call: `deliver`, `cancel` or `close`. All three run
         # in the path's thread, so `done` is called at most once.
         call = NodeThreadCall()
         self._calls_in_node[call] = done
 
+        # These two functions run in the node's thread, and the two after them in the path's.
         def start_in_node() -> None:
             call.cancel = self._node.post(
                 node_id, endpoint, body, deadline, ended_in_node, **options
@@ -193,6 +199,8 @@ class PathCallDriver(CallDriver):
             )
         if self._is_closed:
             raise _not_sent_error()
+
+        # The streams belong to this thread, so a bridge connects them to the node's thread.
         bridge = StreamBridge(self.scheduler, streams)
         if options["metadata"]:
             options["metadata"] = dict(options["metadata"])  # Another thread will read it.
@@ -204,6 +212,7 @@ class PathCallDriver(CallDriver):
                     bridge.streams, node_id, endpoint, *call, **options
                 )
             finally:
+                # The first dial is skipped if there is no link yet, but now there may be one.
                 self._dial_soon(node_id, endpoint)
 
         with closing(bridge):
@@ -214,10 +223,12 @@ class PathCallDriver(CallDriver):
         now = self.scheduler.now()
         key = (node_id, endpoint.startswith(INTERNAL_PREFIX))
         is_too_early = now < self._dial_at.get(key, now)
+        # Data connections are only dialed to nodes with which this node already has a link.
         if is_too_early or not self._links.is_linked(node_id):
             return
         if self._is_closed or self.peer_for(node_id, endpoint) is not None:
             return
+
         # Drop the delays that are over, or the table would keep every node that was ever dialed.
         self._dial_at = {each: until for each, until in self._dial_at.items() if now < until}
         self._dial_at[key] = inf  # No other dial starts until this one has ended.

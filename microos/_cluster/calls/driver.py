@@ -115,28 +115,38 @@ class CallDriver:
         self._on_error = on_error
         self.name_of = name_of
         self.request_token = request_token
+
         self._ids = count(1)
+        """The source of IDs for calls and store requests, which all peers share."""
         self._arriving = ReassemblyTotal()
+        """Accounts for the partly received messages of all peers together."""
         self._peers: dict[NodeId, CallPeer] = {}
         self._attached: dict[CallPeer, None] = {}
         """The peers of data connections."""
+
         self._handlers: dict[str, Handler] = {}
         self._inline: dict[str, InlineHandler] = {}
         self.untrusted_handlers: dict[str, Handler] = {}
         """The only handlers that untrusted clients can reach."""
         self._application_endpoints: dict[str, None] = {}
         """The only endpoints that `node.call`, `microos call` and `POST /calls` can reach."""
+
         self._streams = CallStreams(scheduler, self.post, self._pump)
         self._attempt_streaming: Callable[..., Awaitable[ResponseFrame]] = self._streams.attempt
-        nobody = CallPeer(NodeId(""), self._ids, self._arriving)
+        """Makes a streaming call. A data path replaces this, because it may lack a connection."""
+        nobody = CallPeer(NodeId(""), self._ids, self._arriving)  # For handlers without a caller.
         self.handlers = HandlerSupervisor(
             scheduler, self._streams, self._pump_soon, on_error, nobody
         )
         self.store = StoreChannel(self, self._ids, send, on_error)
+
         self._next = inf
         """When the next call or store request may expire."""
         self._alarm = Alarm(scheduler, lambda: self._next, self._wake)
         self._queue_timeouts = 0
+        """The number of calls that failed while they were still queued, for the statistics."""
+
+        # The consumers of streams pull their items from these two endpoints.
         self.serve_inline(items.ENDPOINT, self._streams.send_items)
         self.serve_inline(items.INTERNAL_ENDPOINT, self._streams.send_items)
 
@@ -239,12 +249,17 @@ class CallDriver:
         """
         if peer is None:
             peer = self.peer_for(node_id, endpoint)
+
+        # A handler's own calls use the next lane, so they never wait for their parent's permit.
         flags |= call_depth.get() << DEPTH_SHIFT
         if self.request_token is not None and not token and endpoint.startswith(INTERNAL_PREFIX):
-            # Another untrusted client could replay the token.
+            # This node is an untrusted client, so members need its token to authorize the request.
+            # Another untrusted client doesn't get the token, which it could replay.
             token = "" if is_untrusted(node_id) else self.request_token()
+
         if peer is None:
-            # Another thread will read the metadata, by which time the caller may have changed it.
+            # This is a data path without a connection to the callee, so the node's thread makes the
+            # call. It reads the metadata later, by which time the caller may have changed it.
             if metadata:
                 metadata = dict(metadata)
             return self._post_in_node(
@@ -274,9 +289,10 @@ class CallDriver:
                 token=token,
             )
         except MicroosError as error:
-            attach_load(error, None)
+            attach_load(error, None)  # The call was never sent, so there is no load report.
             done(error)
             return do_nothing
+
         # Register the call before pumping, which can already deliver its outcome.
         peer.waiting[id] = PendingCall(done, fail_if_peer_dead)
         if on_start is not None:
@@ -346,6 +362,9 @@ class CallDriver:
                 gather=True,
                 fail_if_peer_dead=fail_if_peer_dead,
             )
+
+        # This method isn't a coroutine, so the call is already under way when it returns. If the
+        # wait is cancelled, the waiter cancels the call.
         waiter: OutcomeWaiter = self.scheduler.waiter()
         cancel = self.post(
             node_id,
@@ -385,12 +404,12 @@ class CallDriver:
             self._pump(peer)
 
     def attach(self, data: DataConnection) -> CallPeer:
-        """Start exchanging frames on a data connection."""
+        """Start exchanging frames on a data connection, and return the peer that represents it."""
         peer = CallPeer(data.node_id, self._ids, self._arriving)
         peer.boot = data.boot
         peer.service = data.service
         peer.data = data
-        peer.linked = True
+        peer.linked = True  # The handshake is complete, so no frame has to wait for a dial.
         self._attached[peer] = None
 
         def on_lost() -> None:
@@ -505,8 +524,10 @@ class CallDriver:
         connection = peer.connection
         try:
             while True:
+                # Effects are frames to send and events to deliver, and either may cause more.
                 effects = connection.take()
                 if effects is NO_EFFECTS:
+                    # We are done, unless backpressure has paused work that can now go on.
                     is_paused = connection.is_blocked or peer.deferred
                     if is_paused and self._resume(peer):
                         continue  # Resuming may have produced more effects.
@@ -517,6 +538,7 @@ class CallDriver:
                 except Exception as error:
                     self._on_error("calls", error)
                     connection.end()  # We can't tell which frames were sent.
+
                 for event in effects.events:
                     try:
                         self._deliver(peer, event)
@@ -525,6 +547,8 @@ class CallDriver:
         finally:
             peer.pumping = False
             peer.gathered = 0
+
+        # The effects may have added a call with an earlier deadline, or ended the last one.
         self.wake_by(connection.deadline)
         self.release_if_idle(peer)
 
@@ -589,8 +613,11 @@ class CallDriver:
                     attach_load(event.error, event.load)
                     pending.done(event.error)
             case CallSent():
+                # A streaming call has left the queue, so its results can now be pulled.
                 peer.on_sent.pop(event.id, do_nothing)()
             case CallCancelled():
+                # An incoming call is no longer wanted. It may be deferred or running, and removing
+                # its entry from `scopes` also keeps a handler that hasn't started from doing so.
                 peer.deferred.pop(event.id, None)
                 scope = peer.scopes.pop(event.id, None)
                 if scope is not None:
@@ -650,6 +677,7 @@ class CallDriver:
         endpoint = call.endpoint
         connection = peer.connection
         if call.flags & APPLICATION and endpoint not in self._application_endpoints:
+            # The caller's application chose this name, so it must not reach our own endpoints.
             self._deny(peer, call, "is internal to microos and cannot be called directly")
             return
 
@@ -662,6 +690,7 @@ class CallDriver:
                 self.handlers.accept(peer, call, handler)
             return
 
+        # An ordinary handler may block, so it runs in a worker task.
         inline = self._inline.get(endpoint)
         if inline is None:
             handler = self._handlers.get(endpoint)
@@ -671,6 +700,7 @@ class CallDriver:
                 self.handlers.accept(peer, call, handler)
             return
 
+        # An inline handler runs right here, in the task that reads the link.
         if connection.is_blocked and connection.is_congested(call.id):
             # Another response would only add to the backlog. `_resume` delivers the call again.
             peer.deferred[call.id] = call

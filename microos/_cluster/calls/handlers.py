@@ -116,19 +116,23 @@ class HandlerSupervisor:
         """Run one handler, and send its result or exception to the caller."""
         started = self._scheduler.now()
         has_streams = call.flags & STREAMS
+        # Give up if the call is no longer due to run. A handler from `start` has no call to check.
         if call.id != _NO_CALL and not self._take_over(scope, peer, call, started):
             return
 
+        # Count the handler for the load reports, and record whether a shutdown must wait for it.
         service = call.endpoint.rpartition(".")[0]
         self._running[service] += 1
         self.scopes[scope] = call.endpoint not in self.undrained
-        result: HandlerResult | None = None
+
+        result: HandlerResult | None = None  # It stays None if the handler is cancelled.
         try:
             streams = self._streams.of_handler(peer, call.id) if has_streams else None
             # An admin command doesn't act for its node's service. An untrusted peer can't shed
             # its service by setting the flag.
             is_command = call.flags & COMMAND and not peer.is_untrusted
             source = "" if is_command else peer.service
+            # The arguments are positional because this runs for every call.
             result = await handler(
                 IncomingCall(
                     call.endpoint,
@@ -153,9 +157,11 @@ class HandlerSupervisor:
             if has_streams:
                 peer.streams.pop((FROM_HANDLER, call.id), None)
                 peer.readers.pop(call.id, None)
-            is_awaited = peer.scopes.pop(call.id, None) is not None
+
+            # The driver removes this entry if the caller cancels, times out or disconnects.
+            is_caller_waiting = peer.scopes.pop(call.id, None) is not None
             try:
-                if is_awaited and result is not None:  # Otherwise the call was cancelled.
+                if is_caller_waiting and result is not None:
                     running = self._running[service] + self._running_elsewhere.get(service, 0)
                     self._respond(peer, call.id, result, running, started)
             finally:

@@ -42,14 +42,17 @@ class CallPeer:
         """The peer's boot ID, or None until it is learned from a link or a frame."""
         self.service = ""
         """The peer's primary service."""
+
         self.connection = RpcConnection(ids, arriving)
         self.linked = False
+        """Whether the link or data connection to the peer is established."""
         self.early: list[bytes] = []
         """Frames queued before the link was established. They are never sent if the dial fails."""
         self.store: StoreConnection | None = None
         """The store's requests, or None if there have been none since the link was last lost."""
         self.early_store_frames: list[bytes] = []
         """Like `early`, for the store."""
+
         self.waiting: dict[int, PendingCall] = {}
         """The outgoing calls that have no outcome yet, keyed by call ID."""
         self.scopes: dict[int, Cancellable | None] = {}
@@ -62,11 +65,13 @@ class CallPeer:
         """For each queued streaming call, the callback that starts pulling its results."""
         self.deferred: dict[int, CallArrived] = {}
         """Incoming calls that are deferred until the caller has read enough earlier responses."""
+
         self.other: CallPeer | None = None
         """The opposite end of a loopback connection."""
         self.data: DataConnection | None = None
         """The data connection that carries the frames, or None if they use the link."""
         self.pumping = False
+        """Whether `CallDriver._pump` is running for this peer, and so must not be entered again."""
         self.gathered = 0
         """The number of calls and responses waiting for the next pump."""
 

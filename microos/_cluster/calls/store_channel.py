@@ -64,6 +64,7 @@ class StoreChannel:
         self._ids = ids
         self._send = send
         self.on_error = on_error
+
         self.server: RingServer | None = None
         """Serves the peers' requests, and calls `flush` after a deferred response."""
         self._peer_of: dict[StoreConnection, CallPeer] = {}

@@ -128,11 +128,13 @@ class StoreConnection:
         """The requests without an outcome, by ID. Read-only."""
         self._pending_bytes = 0
         self._queued_requests: dict[int, QueuedEnvelope] = {}
+        """The pending requests that are still in `_small` or `_large`, by ID."""
         self.deadline = inf
         """When to call `wake` next. Read-only."""
         self._deadlines: list[tuple[float, int]] = []
         """A heap of the deadlines and IDs of the requests that an earlier `wake` has seen."""
         self._last_id_in_heap = -1
+        """Requests with greater IDs haven't been added to `_deadlines` yet."""
         self._withdrawn_count = 0
         """The number of queued requests that have failed since the queues were last swept."""
 
@@ -147,12 +149,15 @@ class StoreConnection:
 
         # Frames.
         self._small: deque[QueuedEnvelope] = deque()
+        """The messages that fit into one frame, and are waiting for the window to open."""
         self._large: deque[QueuedEnvelope] = deque()
+        """The messages that must be sent in chunks."""
         self._batch: list[msgspec.Raw] = []
         """The messages in the frame that is being filled."""
         self._room = CHUNK
         """The bytes that still fit into that frame."""
         self._frames: list[bytes] = []
+        """The complete frames that the next `take` returns."""
         self.window = limits.RPC_WINDOW
         """The bytes that may still be sent. Unless it is positive, the owner must `resume`."""
         self._chunks: list[EnvelopeChunk] = []
@@ -164,6 +169,8 @@ class StoreConnection:
         """Start a request. If this raises an exception, `done` won't be called."""
         deadline = send.deadline
         timeout_ms = (deadline - now) * 1000.0
+
+        # Fail right away if the peer has too much outstanding, so that memory stays bounded.
         if self._pending_bytes >= limits.KV_BACKLOG_BYTES:
             self._owner.dropped_count += 1
             self._report(done, RingRequestFailed(send.token, sent=False))
@@ -173,6 +180,7 @@ class StoreConnection:
             return
         if timeout_ms > TIMEOUT_MAX_MS:
             timeout_ms = TIMEOUT_MAX_MS
+
         id = next(self._ids)
         data = encode(RequestEnvelope(id, int(timeout_ms), send.request))  # type: ignore[arg-type]
         size = len(data) + OVERHEAD
@@ -245,9 +253,11 @@ class StoreConnection:
         """Fail the overdue requests.
 
         This is normally rare. But writes continue without a replica that hangs, so that thousands
-        of requests to it pile up, and some expire on every tick. It must not scan them all.
+        of requests to it pile up, and some expire on every tick. Hence the heap, instead of a scan.
         """
         self._add_new_deadlines()
+
+        # Pop entries until the earliest one is a pending request that still has time.
         heap = self._deadlines
         overdue = []
         next_deadline = inf
@@ -264,7 +274,9 @@ class StoreConnection:
                 overdue.append(id)
             else:  # Its deadline has moved, because its response has started to arrive.
                 heappush(heap, (pending.deadline, id))
-        # This comes first, because the callbacks may start requests with earlier deadlines.
+
+        # Set the next wake-up before failing anything, because the callbacks may start requests
+        # with earlier deadlines, which we would otherwise overwrite.
         self.deadline = max(next_deadline, now + TICK)
         self._fail_each(overdue)
 
@@ -354,17 +366,24 @@ class StoreConnection:
     def _receive_chunk(self, chunk: EnvelopeChunk, now: float) -> None:
         """Collect a large message. The peer sends one at a time, so a single buffer suffices."""
         if chunk.offset == 0:
-            self._chunks = []  # The sender has withdrawn any unfinished message.
+            # A new message begins, so the sender has withdrawn any unfinished one.
+            self._chunks = []
         elif not (self._chunks and chunk.follows(self._chunks[-1])):
-            self._chunks = []  # A chunk was lost while the link was replaced, so this times out.
+            # A chunk was lost while the link was replaced. Drop the message, and let its request
+            # time out.
+            self._chunks = []
             return
+
         # A request doesn't time out while its response keeps arriving.
         if not chunk.is_request and chunk.id in self.pending:
             pending = self.pending[chunk.id]
             pending.deadline = max(pending.deadline, now + TRANSFER_IDLE)
+
         self._chunks.append(chunk)
         if not chunk.is_last:
             return
+
+        # The message is complete, so handle it like one that arrived in a single frame.
         data = b"".join([each.data for each in self._chunks])
         self._chunks = []
         envelope = decode_envelope(data)

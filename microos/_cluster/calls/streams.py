@@ -113,13 +113,20 @@ class ItemSender:
         self._sent: list[bytes] = []
         """Items that have been sent but not yet acknowledged."""
         self._waiting: list[bytes] = []
+        """Items that the producer has offered, but that haven't been sent yet."""
         # Each counter has a single writer, because the producer may run in another thread.
-        self._bytes_offered = self._bytes_sent = 0
+        self._bytes_offered = 0
+        self._bytes_sent = 0
+
         self._is_flush_posted = False
+        """Whether a call to `_flush` is already scheduled in the event loop."""
         self._slice_ends = scheduler.now() + TIME_SLICE
+        """When the producer must next pass through the event loop. See `TIME_SLICE`."""
         self._respond: Callable[[bytes], None] | None = None
         """The callback that responds to the consumer's outstanding pull request, if any."""
+
         self._has_ended = False
+        """Whether the producer has called `end`."""
         self._end_is_sent = False
         """Whether the end of the stream has been sent but not yet acknowledged."""
         self._failure: FailureFrame | None = None
@@ -204,6 +211,7 @@ class ItemSender:
         Raises:
             RemoteProtocolError: If `position` is invalid.
         """
+        # The consumer either repeats its last position, or acknowledges everything that we sent.
         unacknowledged = len(self._sent)
         if self._end_is_sent:
             unacknowledged += 1  # The end occupies a position, like an item.
@@ -225,7 +233,9 @@ class ItemSender:
         if self._has_arrived:
             # The stream is complete; only the call's final response remains to be sent.
             return None
-        # Set this before checking for items. `offer` does the opposite, so no item can be missed.
+
+        # Leave `respond` for `_flush` before checking for items. `offer`, which may run in another
+        # thread, adds its item before checking for `respond`, so no item can be missed.
         self._respond = respond
         if not (self._waiting or self._has_ended):
             return None
@@ -298,22 +308,28 @@ class ItemReceiver(Handle, Generic[T]):
         self._of = of
         self._decode: Callable[[Any], T] = decode or Decoder(of)
         self._decoded = 0
+        """The number of items passed to `decode`, so that an error can say which was invalid."""
         self.scheduler = cast(TaskScheduler, scheduler)
         self._slice_ends = 0.0
+        """When the reader must next pass through the event loop. See `TIME_SLICE`."""
         self._idle = idle
         self._at_caller = at_caller
 
         self.received_at: Callable[[], float] = lambda: -inf
         """Returns when a part of a large batch last arrived on a stream from the same producer."""
         self._timeouts = 0
+        """The number of pull requests that have timed out since the last response."""
         self._pull: PullFunction | None = None
         """The function that sends pull requests, or None if the main call isn't in flight."""
         self._end_call: Callable[[MicroosError], None] = do_nothing
         self._is_pulling = False
         self._cancel_request: Callable[[], None] = do_nothing
+        """Cancels the outstanding pull request, or the timer for its retry."""
         self._stop_timer: Callable[[], None] = do_nothing
+        """Cancels the next `_check_progress`."""
 
         self._items: Iterator[msgspec.Raw] = iter(())
+        """The unread items of the current batch."""
         self._batch: bytes | None = None
         """The prefetched batch that follows `_items`, if it has arrived."""
         self._position = 0
@@ -503,6 +519,7 @@ class ItemReceiver(Handle, Generic[T]):
             )
             self._fail(error)
         elif self._pull is not None:
+            # The main call is still in flight, so try again. Each timeout lengthens the next.
             if outcome.reason == "deadline":
                 self._timeouts += 1
             self._cancel_request = self.scheduler.call_at(
@@ -512,10 +529,13 @@ class ItemReceiver(Handle, Generic[T]):
     def _check_progress(self) -> None:
         """Enforce the idle timeout, rescheduling this check while the main call is in flight."""
         now = self.scheduler.now()
+
+        # We only need to see whether this changes, so a prefetched batch can count as one item.
         unread = length_hint(self._items)
         if self._batch is not None:
             unread += 1
         progress = (self._position, unread)
+
         # A reader with nothing to read is waiting for the producer, so it doesn't count as idle.
         if progress != self._seen or not unread:
             self._seen = progress
@@ -529,4 +549,6 @@ class ItemReceiver(Handle, Generic[T]):
             )
             self._end_call(error)
             return
+
+        # Progress is sampled rather than recorded on each read, so check several times per timeout.
         self._stop_timer = self.scheduler.call_at(now + self._idle / 4, self._check_progress)

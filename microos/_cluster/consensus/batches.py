@@ -132,9 +132,11 @@ class BatchWriter(Generic[T, R]):
         request: _BatchedRequest[T, R] = _BatchedRequest(
             items, encoded, self._clock.now() + timeout
         )
+
         # A trusted node has authorized the request itself, so its commands carry no token.
         sender = actor.get() if kernel.local.is_untrusted else None
         target = _BatchTarget(self._clock.now, self._commit, session, sender)
+
         front_end = current_front_end.get()
         try:
             self._requests[request] = None
@@ -146,6 +148,8 @@ class BatchWriter(Generic[T, R]):
                 await kernel.paths.run(self._submit_on, target, request, needs_loop=True)
         finally:
             self._requests.pop(request, None)
+
+        # Both branches leave their result or error in the request, instead of returning it.
         if isinstance(request.outcome, Exception):
             raise request.outcome
         assert request.outcome is not None
@@ -155,19 +159,24 @@ class BatchWriter(Generic[T, R]):
         self, path: DataPath | None, target: _BatchTarget[T, R], request: _BatchedRequest[T, R]
     ) -> None:
         """Commit a request from within an event loop, and set its outcome."""
+        # Without a data path, this is the node's own event loop.
         calls = self._kernel.calls if path is None else path.calls
         scheduler = cast(TaskScheduler, calls.scheduler)
         token = None if target.sender is None else self._kernel.access.request_token()
         key = scheduler, target.session, token
+
+        # If a queue is open, whoever opened it sees to it that this request is committed.
         queue = self._queues.get(key)
         if queue is not None:
             await queue.wait(request)
             if request.has_timed_out:
                 self._timeouts += 1
             return
+
         # This request is the first. It opens a queue, in which later ones wait for it.
         on_idle = partial(self._queues.pop, key)
-        queue = self._queues[key] = _RequestQueue(scheduler, target, self._linger, on_idle)
+        queue = _RequestQueue(scheduler, target, self._linger, on_idle)
+        self._queues[key] = queue
         try:
             if not self._linger:
                 await _yield_once(scheduler)  # Let the rest of a burst arrive.
@@ -208,11 +217,13 @@ class _BatchTarget(msgspec.Struct, Generic[T, R]):
             if len(requests) == 1:
                 requests[0].outcome = error
                 return
+            # A rejection proves that nothing was applied, so each request can be retried alone, and
+            # only the culprit fails. After any other error, a retry could apply it twice.
             for request in requests:
-                # Only a rejection proves that nothing was applied, so nothing else may be repeated.
                 if isinstance(error, RejectedError):
                     await self.commit([request])
                 else:
+                    # Raising an exception changes its traceback, so callers must not share one.
                     request.outcome = copy_error(error)
         else:
             for request, result in zip(requests, results, strict=True):
@@ -278,27 +289,36 @@ class _RequestQueue(Generic[T, R]):
         scheduler = self._scheduler
         while self._waiting:
             started = scheduler.now()
+            # Take as many of the oldest requests as fit into one command.
             batch = next(in_batches(self._waiting, lambda request: request.encoded))
             self._sent = {request: self._waiting.pop(request) for request in batch}
+
             # The scope has no deadline. It only lets `_remove` cancel the command.
             with scheduler.timeout_at(inf) as self._sending:
                 await self._target.commit(batch)
             self._sending = None
+
+            # `commit` has set the outcomes, so wake the callers that are still waiting.
             for waiter in self._sent.values():
                 waiter.settle(None)
             self._sent = {}
+
             backlog = len(self._waiting)
             if backlog or len(batch) > 1:
-                # Yield, so that the callers' follow-up requests can join the next batch.
+                # Yield, so that the callers' follow-up requests can join the next batch. Once isn't
+                # enough, because this task may be scheduled before the callers that it woke.
                 await scheduler.checkpoint()
                 await scheduler.checkpoint()
+
             # Lingering helps if requests trickle in independently. If most callers came straight
             # back, or the next batch is already full, it would only slow them down.
             follow_ups = len(self._waiting) - backlog
             is_trickle = follow_ups < len(batch) / 2 and 0 < backlog < limits.EVENT_BATCH_SIZE
             if self._linger and is_trickle:
                 await scheduler.sleep_until(started + self._linger)
-        # The task exits a moment later, and a request that joined until then would be left behind.
+
+        # Close now rather than when the task has exited, or a request that joined in between would
+        # be left behind.
         self._close()
 
     def _remove(self, request: _BatchedRequest[T, R]) -> None:

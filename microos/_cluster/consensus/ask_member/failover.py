@@ -94,6 +94,7 @@ class MemberAsker:
         self._delays = delays
         self._waits_for_join = waits_for_join
         self._members_max = members_max
+        # The chooser outlives each request, so later ones also avoid a member that has failed.
         self._chooser = MemberChooser(
             self._clock, kernel.runtime.random("ask_member"), FAILED_MEMBER_BACKOFF
         )
@@ -116,9 +117,10 @@ class MemberAsker:
             NoQuorumError: If no member served the request, and nothing has changed.
             UncertainError: If a member may have carried out a request that changes something.
         """
-        excluded: set[NodeId] = set()
+        excluded: set[NodeId] = set()  # With `members_max`, the members that have had their try.
         failures = 0  # Each one lengthens the delay before the next attempt.
         expiries = 0  # Each one gives the next attempt more time.
+
         # Once `change.progress` is set, a failure leaves the block as an `UncertainError`.
         with MultiStepChange() as change:
             while True:
@@ -129,6 +131,7 @@ class MemberAsker:
                 until = min(deadline, self._clock.now() + timeout)
                 try:
                     if member is None:
+                        # Handle this like a failed attempt, because a member may yet appear.
                         raise UnavailableError("no member is reachable")
                     return await attempt(member, until)
                 except MicroosError as error:
@@ -136,13 +139,16 @@ class MemberAsker:
                         raise
                     if self._writes and isinstance(error, UncertainError):
                         change.progress = f"a member may have carried out {self._endpoint}"
+
                     if member is not None:
                         self._avoid(member, excluded)
+
                     retry_at = self._clock.now() + self._delays.delay(failures)
                     if retry_at >= deadline or self._has_tried_enough(prefer, excluded):
                         raise self._no_member_error(error) from error
+
                 failures += 1
-                if self._clock.now() >= until:
+                if self._clock.now() >= until:  # The attempt used up all of its time.
                     expiries += 1
                 await self._clock.sleep_until(retry_at)
 
@@ -211,7 +217,7 @@ async def ask_member(
         endpoint,
         is_final=is_final,
         writes=writes,
-        timeouts=Backoff(attempt_timeout, attempt_timeout),
+        timeouts=Backoff(attempt_timeout, attempt_timeout),  # The timeout never grows.
         members_max=BEST_EFFORT_MEMBERS,
     )
     return await asker.ask(attempt, kernel.runtime.clock.now() + timeout, prefer=prefer)

@@ -66,10 +66,12 @@ class MemberOperation(Generic[Q, R]):
             self._endpoint,
             idempotent=idempotent,
             writes=writes,
-            timeouts=Backoff(ATTEMPT_TIMEOUT, ATTEMPT_TIMEOUT),
+            timeouts=Backoff(ATTEMPT_TIMEOUT, ATTEMPT_TIMEOUT),  # The timeout never grows.
             delays=RETRY_DELAYS,
             waits_for_join=True,
         )
+
+        # Only untrusted clients send the request, and they reach a member through its gateway.
         if not kernel.settings.client:
             kernel.gateway.serve(self._endpoint, self._serve)
 

@@ -101,6 +101,8 @@ class MemberQuery(Generic[Q, R]):
         self._prepare = prepare
         self._wait = wait
         self._keeps_actor = keeps_actor
+
+        # A client never holds the state, so it only asks. Any other node may have to respond.
         if not kernel.settings.client:
             # A draining member may be the only one, as when gunicorn replaces its only worker.
             kernel.calls.serve(endpoint, self._serve, while_draining=True)

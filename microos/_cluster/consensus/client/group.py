@@ -223,16 +223,22 @@ class ClientGroup:
         )
         self._parts = parts
         self._calls = parts.transport.calls
-        self._registry = registry = parts.state_machines
+        registry = parts.state_machines
+        self._registry = registry
+
+        # An observer's way into the group.
         self._begin_log = begin_log
         self._full_snapshot: tuple[FeedSnapshotChunk, list[bytes]] | None = None
         """The full snapshot that this node's log will start from."""
         self._log_after = -inf
         """The earliest time at which this node may try to create a log."""
         self._has_ended = False
+        """Whether this node has become a member of the group, so that waiters must give up."""
+
+        # The replicated state, and the stream that feeds it.
         self._origin = StateOrigin(parts, on_cluster)
         replicated = [each for each in registry.all if each.number not in registry.members_only]
-        self.state_machines = CompositeStateMachine(1, replicated)
+        self.state_machines = CompositeStateMachine(epoch=1, state_machines=replicated)
         self.leader: NodeId | None = None
         self.source: NodeId | None = None
         """The member that this client follows."""
@@ -242,6 +248,8 @@ class ClientGroup:
         self.freshness = Freshness(self._clock, FRESHNESS_INTERVAL, self.stream.timeout)
         self._piggyback: Callable[[Sequence[RaftEntry]], None] = do_nothing
         """Applies entries that the current stream's member sent with a response."""
+
+        # Failing over, and moving to the leader.
         self._next_member: NodeId | None = None
         """The member to follow once the current stream has been cancelled on purpose."""
         self._move_after = -inf
@@ -256,8 +264,11 @@ class ClientGroup:
         """Whether the state is missing, abandoned, or has been corrupted by a faulty member."""
         self.problem = ""
         """The error that caused the most recent failover."""
+
+        # Waiting for progress.
         self._has_state = trio.Event()
         self._applied_moved = trio.lowlevel.ParkingLot()
+        """The tasks that wait for more entries to be applied."""
         self._members_changed = trio.Event()
         self._has_other_members = len(parts.members.with_log()) > 1
         """Whether there is a choice of members to follow. Any thread may read this."""
@@ -266,6 +277,8 @@ class ClientGroup:
         self._in_flight: dict[object, None] = {}
         """The calls to the member, from any thread."""
         self._tokens = ProjectionTokens(parts.access, parts.local.is_untrusted)
+
+        # Sessions that are carried over still refer to the group that this one replaces.
         self.sessions = sessions or SessionManager(parts, self, self.state_machines)
         self.sessions.move(self, self.state_machines)
 
@@ -275,23 +288,26 @@ class ClientGroup:
         """Follow members, failing over as needed, until cancelled or added to the group."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.sessions.run)
-            followed_at = -inf
+            followed_at = -inf  # When the last stream that delivered entries ended.
             while True:
                 self._members_changed = trio.Event()
                 member = self._chooser.choose(self._parts.members.with_log())
                 is_lost = member is None or self._clock.now() >= followed_at + CLUSTER_TIMEOUT
                 if is_lost:
                     # The cluster's members may have lost their data and bootstrapped a new cluster.
+                    # Stop insisting on the old cluster's ID.
                     self._origin.unpin()
                 if member is None:
                     await self._members_changed.wait()
                     continue
+
                 await self._follow_until_failover(member)
                 if self.source is not None:  # The member got as far as sending entries.
                     followed_at = self._clock.now()
                 self._forget_stream()
+
                 if await self._try_to_begin_log():
-                    break
+                    break  # This observer has become a member of the group.
                 await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
             nursery.cancel_scope.cancel()
 
@@ -357,7 +373,8 @@ class ClientGroup:
         """
         # Check the member first. The stream itself has no timeout, because its first message can
         # be very large.
-        checked_at = self._checked_at = self._clock.now()
+        checked_at = self._clock.now()
+        self._checked_at = checked_at
         reply = await self._calls.attempt(member, FRESHNESS, b"", checked_at + self.stream.timeout)
         read_index = decode_index(reply.body)
 
@@ -369,11 +386,20 @@ class ClientGroup:
             at_caller=True,
         )
 
+        # Ask the member to resume after our last entry, unless we need a snapshot. An observer that
+        # has been added to the group needs a full one, from which it starts its log.
         position = position_of(self._origin.cluster, self.state_machines)
         request = replace(position, needs_all=self._is_added, needs_snapshot=self._needs_snapshot)
-        token = self._tokens.requested = self._tokens.current
+
+        # Record the stream's token, so that `_wait_applied` can restart it when the token changes.
+        token = self._tokens.current
+        self._tokens.requested = token
         self.stream = StreamActivity(
-            self._clock, self.stream.timeout, member, feed, is_lagging=self.stream.is_lagging
+            self._clock,
+            self.stream.timeout,
+            member=member,
+            _feed=feed,
+            is_lagging=self.stream.is_lagging,
         )
         context = copy_context()  # Event handlers must not inherit a caller's span or account.
 
@@ -385,6 +411,7 @@ class ClientGroup:
             nursery.start_soon(self._request_feed, member, request, token, feed)
             nursery.start_soon(self._keep_checking_freshness, member, feed)
             try:
+                # The other two tasks stop this one by ending the feed or cancelling the scope.
                 await self._apply(feed, member, token, checked_at, read_index)
             except MicroosError as error:
                 failure = error
@@ -427,18 +454,22 @@ class ClientGroup:
     ) -> None:
         """End the feed as soon as the member fails to confirm that our state is up to date."""
         while True:
-            # Align with whole seconds to coalesce timer wakeups in an idle process.
+            # Align with whole seconds to coalesce timer wakeups in an idle process. `next_second`
+            # rounds up, so start a second early in order not to exceed the interval.
             await self._clock.sleep_until(next_second(self._checked_at + FRESHNESS_INTERVAL - 1.0))
             self._checked_at = self._clock.now()
             if self.source is None:
                 # A snapshot is still being transferred, so the state is already marked stale.
                 continue
             try:
+                # Data that is merely late is no reason to fail over, as long as we gain on it.
                 if self.stream.is_lagging or not await self._check_freshness(member):
                     await self._catch_up(member)
             except MicroosError as error:
                 feed.end(UnavailableError(str(error)))
                 return
+
+            # A busy client moves to the leader, which saves two messages per command.
             commands = self._commands
             self._commands = 0
             may_move = commands >= BUSY_COMMANDS and self._checked_at >= self._move_after
@@ -476,12 +507,16 @@ class ClientGroup:
         stream.is_lagging = True
         self.leader = None
         self.freshness.reset()
+
+        # Repeat the check until one completes within the usual timeout.
         lag = inf  # How many seconds the latest check's index took to arrive.
-        setbacks = 0
+        setbacks = 0  # How many times in a row the lag has grown.
         while lag > self.stream.timeout:
             if setbacks == SETBACKS_MAX:
                 raise UnavailableError(f"this node keeps falling behind; {SLOW_LINK}")
-            started = self._checked_at = self._clock.now()
+
+            started = self._clock.now()
+            self._checked_at = started
             try:
                 reply = await self._calls.attempt(member, FRESHNESS, b"", started + STALL_TIMEOUT)
             except MicroosError:
@@ -491,9 +526,12 @@ class ClientGroup:
                 raise
             await self._wait_applied_unless_stalled(decode_index(reply.body), stream, started)
             self.freshness.confirm(started)
+
             previous_lag = lag
             lag = self._clock.now() - started
             setbacks = setbacks + 1 if lag > previous_lag else 0
+
+        # We have caught up, so report the leader again, and tell the sessions about it.
         stream.is_lagging = False
         self.leader = stream.leader
         self.sessions.notify()
@@ -531,7 +569,9 @@ class ClientGroup:
         """Apply a stream's messages, given the time and result of the check that preceded it."""
         snapshot = _IncomingSnapshot()
         # Each projection is a delta against the previous one on the same stream.
-        expand = partial(expand_projection, {})
+        previous_projections: dict[int, bytes] = {}
+        expand = partial(expand_projection, previous_projections)
+
         async for message in feed:
             self._check_cluster_version()
             self.stream.message_at = self._clock.now()
@@ -540,23 +580,25 @@ class ClientGroup:
                     self._abandon_history(message)
                 case FeedSnapshotChunk(is_last=False):
                     self._add_chunk(snapshot, message.data)
-                case FeedSnapshotChunk():
+                case FeedSnapshotChunk():  # The last chunk.
                     self._add_chunk(snapshot, message.data)
                     if message.mark is not None:
+                        # Only a full snapshot has a mark. It is for our log, not for this state.
                         self._check_full_snapshot(message.mark, snapshot.chunks)
                         self._full_snapshot = message, snapshot.chunks
                         return  # `run` creates the log.
                     if self._has_overtaken(message):
                         snapshot = _IncomingSnapshot()
-                        continue
+                        continue  # Loading it would take the state backward.
                     self._load_snapshot(message, snapshot.chunks, token, expand)
                     snapshot = _IncomingSnapshot()
                 case FeedEntries():
                     self._accept_source(member)
                     self._apply_entries(message.entries)
+                    # Reaching the index of the preceding check makes the state fresh as of then.
                     if self.state_machines.applied >= read_index:
                         self.freshness.confirm(checked_at)
-                    self._update_leader(message.leader or None)
+                    self._update_leader(message.leader or None)  # An empty ID means no leader.
                     if self._is_added:
                         self._report_applied()
                         return  # The next stream asks for a full snapshot.
@@ -601,6 +643,7 @@ class ClientGroup:
     ) -> None:
         """Replace the state with a snapshot or, on an untrusted client, with new projections."""
         self.state_machines.epoch = last_chunk.epoch
+
         # If loading fails halfway, the next stream must not resume from what is left.
         self._needs_snapshot = True
         if self._parts.local.is_untrusted:
@@ -610,6 +653,8 @@ class ClientGroup:
             self.state_machines.restore(chunks)
             events = self.state_machines.restored()
         self._needs_snapshot = False
+
+        # Only now that the state is complete may waiters and features learn of it.
         self._origin.loaded(last_chunk.cluster)
         self._has_state.set()
         for state_machine, event in events:
@@ -698,10 +743,12 @@ class ClientGroup:
         """
         while True:
             started = self._clock.now()
+            # An index only has a meaning within one history, so note which one we ask about.
             history = self._registry.history
             try:
                 index = decode_index(await self._request_read_index(deadline))
             except (UnavailableError, UncertainError) as error:
+                # Try again, perhaps with another member, unless there is no time or no point.
                 if self._clock.now() + RETRY_DELAY >= deadline or self._has_ended:
                     raise NoQuorumError(
                         f"timed out waiting for a quorum to confirm the read: {error}"
@@ -752,6 +799,7 @@ class ClientGroup:
         # Remember the stream, so that a later member isn't blamed for this one's delay.
         following = self._following
         give_up_at = self._clock.now() + self.stream.timeout
+
         # An untrusted client's reads also need the projections for its current token.
         while self.state_machines.applied < index or tokens.loaded != tokens.current:
             if self._has_ended or history != self._registry.history:
@@ -761,6 +809,7 @@ class ClientGroup:
                 self._next_member = self.source
                 tokens.requested = tokens.current
                 self._following.cancel()
+
             with self._clock.timeout_at(min(deadline, give_up_at)) as scope:
                 await self._applied_moved.park()
             if scope.cancelled_caught:
@@ -777,13 +826,17 @@ class ClientGroup:
     def _attempt(self, commit: RemoteCommit) -> None:
         """Send a batch to the member that this node follows, or try later if there is none."""
         batch = commit.batch
+
         # Read the member before the history. The node's thread replaces the history before it
         # follows a new member, so a command of the old history can never be sent to that member.
-        member = commit.member = self.source
+        member = self.source
+        commit.member = member
         commit.following = self._following
         commit.piggyback = self._piggyback
+
         if batch.history != self._registry.history:
-            # The new history may have given the session's ID to another session.
+            # The new history may have given the session's ID to another session, so the batch must
+            # fail. Only a command that opens a session has no such ID.
             if batch.commands[0].session:
                 error = _replaced_after_sending() if commit.is_sent else abandoned_error()
                 batch.finish(error)
@@ -792,11 +845,14 @@ class ClientGroup:
         if member is None:
             self._retry(commit)
             return
-        # Concurrent responses would all carry the same entries, so the stream is cheaper. A data
-        # path couldn't apply them at all.
+
+        # Telling the member what we have applied makes it send the later entries with its response,
+        # and 0 declines them. Concurrent responses would all carry the same entries, so the stream
+        # is cheaper. A data path couldn't apply them at all.
         wants_entries = not (self._in_flight or batch.is_on_path)
         applied = self.state_machines.applied if wants_entries else Index(0)
         body = encode(CommitRequest([encode(each) for each in batch.commands], applied))
+
         commit.give_up_at = self._clock.now() + self.stream.timeout
         until = min(batch.deadline, commit.give_up_at)
         self._in_flight[commit] = None
