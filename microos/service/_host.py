@@ -59,15 +59,21 @@ class ServiceHost:
         self._discovery = discovery
         self._checks = checks
         self._leader_tasks = leader_tasks
+
+        # `async def` functions run in the application's event loop, and `def` ones in threads.
         application = HandlerRunner(front_ends.application, front_ends.node_for_application)
         threads = HandlerRunner(front_ends.threads, front_ends.node_for_threads)
         self._application = application
         self._in_loop = _open_loop_path(kernel, front_ends)
+        """The runner for calls that the application's event loop receives itself, if it can."""
+
         self._lifespans: Lifespans | None = None
         resources = [resource for service in services for resource in service._resources]
         if resources:
             self._lifespans = Lifespans(kernel, resources, application, threads)
+
         self._handlers: dict[str, Handler] = {}
+        """The handlers that are called from the node's thread, by endpoint name."""
         self._loop_handlers: dict[str, Handler] = {}
         """The handlers that may be called from the application's event loop instead."""
         self._loop_batch_runner = _loop_batch_runner(front_ends)
@@ -87,6 +93,7 @@ class ServiceHost:
             access=kernel.access,
             instances=catalog.count_recent,
         )
+
         self._serve(services)
         self._schedule(services, application, threads)
 
@@ -154,6 +161,8 @@ class ServiceHost:
         handlers = self._serve_endpoints(
             services, application=runner, clock=calls.scheduler, middleware=middleware, **options
         )
+
+        # Wrap each handler in the lifespan guard and in tracing, and register it for calls.
         for service in services:
             for endpoint in service._endpoints.values():
                 name = endpoint.name
@@ -288,6 +297,8 @@ class ServiceHost:
                 try:
                     return await handler(call)
                 except RejectedError as error:
+                    # A rejection isn't a failure of the handler, but no caller will hear of it, so
+                    # its trace is kept. A payload that the handler can't accept does count as one.
                     span.keep()
                     is_invalid_payload = origin_of(error) == "request"
                     if is_invalid_payload:

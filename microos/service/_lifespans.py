@@ -156,6 +156,8 @@ class _RunningHook:
             with suppress(AttributeError):  # The exception may be a frozen dataclass.
                 error.add_note(f"in the lifespan hook {self._resource._name}")
         finally:
+            # However the hook has ended, its resource is gone, and neither `start` nor `finish` may
+            # keep waiting for it.
             self._resource._values.pop(handle_of(self._node), None)
             self._settled.set()
             self._ended.set()
@@ -164,6 +166,8 @@ class _RunningHook:
             return
         if not self._has_yielded:
             return  # `start` raises the error.
+
+        # The hook failed after its `yield`, which is too late for `start`, so report it here.
         cause = unwrap_group(self._error)
         self._report(
             f"{type(cause).__name__}: {safe_str(cause)}"[: limits.HANDLER_ERROR_LENGTH],

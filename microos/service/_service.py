@@ -141,6 +141,7 @@ class Service:
                 f"expected a service name of 1 to {limits.SERVICE_NAME_LENGTH} characters, got "
                 f"{name!r}"
             )
+
         self.name: str = name
         """The name by which callers find the service."""
         self.version: str = version
@@ -149,14 +150,19 @@ class Service:
         """The labels that this instance announces."""
         self.adaptive_limit: bool = adaptive_limit
         """Whether the service sheds load when queueing would make calls miss their deadlines."""
+
+        # What the decorators have declared so far.
         self._endpoints: dict[str, Endpoint] = {}
+        """The RPC endpoints, subscribers and tasks, which share one set of function names."""
         self._subscriptions: dict[str, Subscription] = {}
+        """The subscriptions to transient messages, keyed by function name."""
         self._durable: dict[str, DurableSubscription] = {}
         """The durable subscriptions, keyed by function name."""
         self._schedules: list[tuple[Endpoint, CronSchedule]] = []
         self._checks: dict[str, HealthCheck] = {}
         self._leader_tasks: dict[str, LeaderTask] = {}
         self._resources: list[Resource[Any]] = []
+        """The lifespan hooks, in the order in which they start."""
         self._address = Address("", 0)
         """The address of an external service. If empty, the node's own address is announced."""
 
@@ -300,7 +306,7 @@ class Service:
             if scope is not None and public:
                 raise TypeError(f"{self.name}: an endpoint with a scope cannot be public")
             check_scope_name(scope or "")
-            limit = self._rate_limit(rate, burst, shared, wait, rate_key)
+            limit = self._rate_limit(rate, burst=burst, shared=shared, wait=wait, key=rate_key)
             endpoint = Endpoint(
                 self.name,
                 handler,
@@ -334,7 +340,7 @@ class Service:
             raise TypeError(f"{self.name}: rate must be a number, got {rate!r}")
         if burst is None:
             burst = max(1, round(rate / 10))
-        return RateLimit(rate, burst, shared, wait, key)
+        return RateLimit(rate=rate, burst=burst, shared=shared, wait=wait, key=key)
 
     def on(
         self,
@@ -399,6 +405,7 @@ class Service:
         self._check_attempts(attempts)
         if start not in (None, "earliest", "latest"):
             raise ValueError(f'{self.name}: start must be "earliest" or "latest", got {start!r}')
+
         has_durable_options = attempts != ATTEMPTS or not ordered or start is not None
         if has_durable_options and not durable:
             raise TypeError(f"{self.name}: attempts, ordered and start require durable=True")
@@ -417,10 +424,17 @@ class Service:
                     f"{limits.SERVICE_NAME_LENGTH} characters long, got {len(group)}"
                 )
             endpoint.check_signature(is_durable=durable)
+
+            # The endpoint runs the handler, and the subscription says what is delivered to it.
             self._declare(endpoint)
             if durable:
                 self._durable[endpoint.function] = DurableSubscription(
-                    endpoint.name, patterns, group, attempts, ordered, start
+                    name=endpoint.name,
+                    patterns=patterns,
+                    group=group,
+                    attempts=attempts,
+                    ordered=ordered,
+                    start=start,
                 )
             else:
                 subscription = Subscription(endpoint.name, patterns, group)
@@ -579,7 +593,9 @@ class Service:
             ... async def close_books(tick: datetime) -> None:
             ...     print(f"closing the books at {tick}")
         """
-        schedule = CronSchedule(self.name, expression, timezone, overlap, catch_up)
+        schedule = CronSchedule(
+            self.name, expression, timezone=timezone, overlap=overlap, catch_up=catch_up
+        )
         options = TaskOptions(
             name=name,
             attempts=attempts,
@@ -595,8 +611,9 @@ class Service:
 
         def declare(function: H) -> H:
             endpoint = TaskEndpoint(self.name, function, options)
-            others = endpoint.parameters[1:] if takes_tick(endpoint) else endpoint.parameters
-            required = [parameter.name for parameter in others if parameter.required]
+            # The tick is the only argument that a schedule can supply.
+            unsupplied = endpoint.parameters[1:] if takes_tick(endpoint) else endpoint.parameters
+            required = [parameter.name for parameter in unsupplied if parameter.required]
             if required:
                 raise TypeError(
                     f"{endpoint.name}: a schedule has no value for the parameter {required[0]!r}; "
@@ -711,7 +728,13 @@ class Service:
                     "one of the functions"
                 )
             self._checks[name] = HealthCheck(
-                self.name, name, function, every, timeout, critical, fail_after
+                service=self.name,
+                name=name,
+                function=function,
+                every=every,
+                timeout=timeout,
+                critical=critical,
+                fail_after=fail_after,
             )
             return function
 
@@ -767,6 +790,7 @@ class Service:
                 f"service {self.name!r} already defines a leader task named {name!r}; rename one "
                 "of the functions"
             )
+
         self._leader_tasks[name] = LeaderTask(self.name, name, function)
         return function
 

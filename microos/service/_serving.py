@@ -178,6 +178,7 @@ def serve_endpoints(
         entropy: Returns n random bytes, for error IDs.
         middleware: The `handler` middleware, outermost first.
         access: Authorizes incoming calls.
+        settings: Supplies the idle timeout of streams, and whether errors include tracebacks.
         instances: Returns how many instances of a service share its rate limits.
         only: Selects the endpoints.
 
@@ -193,11 +194,16 @@ def serve_endpoints(
                 "node"
             )
         service_names.add(service.name)
+
         boundary = _ErrorBoundary(
-            observe, entropy, settings.remote_traceback, service._passes_errors_through
+            observe,
+            entropy,
+            remote_traceback=settings.remote_traceback,
+            passes_errors_through=service._passes_errors_through,
         )
         # The concurrency limit covers the whole service, whereas each endpoint has its own rate.
         load = ConcurrencyLimiter(service.name, clock) if service.adaptive_limit else None
+
         for endpoint in service._endpoints.values():
             if not only(service, endpoint):
                 continue
@@ -264,11 +270,15 @@ class _EndpointServer:
         self._access = access
         self._limiter = limiter
         self._load = load
+
+        # Whatever is the same for all calls is decided here, to keep `respond` fast.
         self._has_keyed_limit = endpoint.limit is not None and endpoint.limit.key is not None
         self._needs_steps = bool(middleware) or self._has_keyed_limit
+        """Whether something happens between decoding the arguments and running the handler."""
         self._has_streams = endpoint.has_streams
         self._chain = compose(middleware, self._innermost) if middleware else None
         self._outer_node = node if middleware else runner.node
+        """What `current_node()` returns at first. After middleware, `_innermost` switches it."""
         # A task's attempt has a scope of its own, and microos's own services have no node.
         is_isolated = not endpoint.is_task and runner.node is not None
         self._sentry_scope = partial(sentry.isolated, endpoint.name) if is_isolated else nullcontext
@@ -314,8 +324,10 @@ class _EndpointServer:
             # An anonymous call needs no check if we know that nothing could deny it.
             needs_scope = self._endpoint.scope is not None
             must_check = needs_scope or access.mode != "off" or not access.is_known
+        # A handler that this node has started itself has no caller to authorize.
         if must_check and not incoming.is_own:
             identity = await self._admit(incoming)
+        # An admin command must not gain the rights of the service whose node has sent it.
         if incoming.flags & COMMAND and incoming.source:
             self._check_command(identity)
 
@@ -331,6 +343,8 @@ class _EndpointServer:
             identity,
             incoming.caller,  # and `Call.node` is the calling node.
         )
+
+        # Run the handler in the cheapest way that this endpoint allows.
         with call_context(self._outer_node, call), self._sentry_scope():
             try:
                 if self._has_streams or incoming.flags & STREAMS:
@@ -390,6 +404,7 @@ class _EndpointServer:
         access = self._access
         scheduler = self._scheduler
         identity = call.identity
+        # This is the error to raise if the stream is cut off, unless `reauthorize` finds another.
         message = f"{self._name}: the token has expired or was revoked; retry with a new token"
         denial = UnauthorizedError(message, reason="unauthenticated")
 
@@ -411,7 +426,7 @@ class _EndpointServer:
             abort = partial(scheduler.call_threadsafe, scope.cancel)
             access.stream_checks[reauthorize] = None
             try:
-                if identity is None:
+                if identity is None:  # An anonymous call has no token that could be revoked.
                     return await self._run_in_steps(call, incoming)
                 access.streams[abort] = identity.token
                 # The node's thread may have revoked the token since the call was admitted.
@@ -475,11 +490,12 @@ class _EndpointServer:
         adapter = self._runner.adapter
         is_json = bool(incoming.flags & JSON)
         streams = incoming.streams
+        # A generator is wrapped in a function that sends each item as it is yielded.
         function = self._handler
         if streams is not None and endpoint.yields:
             function = _stream_results(endpoint, function, adapter, streams.results, is_json)
 
-        index = endpoint.stream_index
+        index = endpoint.stream_index  # The position of the parameter that receives a stream.
         if streams is None or index is None:
             value = await self._run(call, arguments, function)
         else:
@@ -509,13 +525,17 @@ class _EndpointServer:
         """Run a function through the middleware chain, if there is one."""
         if self._chain is None:
             return function(*arguments)
+
         keywords = {}
         if keyword_only := self._endpoint.keyword_only:
             # Their values are the last arguments, but middleware sees them by name. `_innermost`
             # puts them back.
-            split = -len(keyword_only)
-            keywords = dict(zip(keyword_only, arguments[split:], strict=True))
-            arguments = arguments[:split]
+            first_keyword = -len(keyword_only)
+            keywords = dict(zip(keyword_only, arguments[first_keyword:], strict=True))
+            arguments = arguments[:first_keyword]
+
+        # Middleware may modify this, so it gets a copy of the metadata. The fields are passed by
+        # position, because this runs for every call.
         handler_call = HandlerCall(
             self._name,
             arguments,
@@ -524,7 +544,7 @@ class _EndpointServer:
             call.deadline,
             call.attempt,
             call.reply_metadata,
-            function,
+            function,  # `_innermost` calls this as `_run`.
             call.identity,
             call.node,
             keywords,
@@ -533,6 +553,7 @@ class _EndpointServer:
 
     async def _innermost(self, call: HandlerCall) -> Any:
         """Run the handler at the end of the middleware chain, which may have changed the call."""
+        # Rebuild the handler's context, so that it reflects the middleware's changes.
         current = Call(
             call.caller,
             call.deadline,
@@ -543,6 +564,7 @@ class _EndpointServer:
             call.identity,
             call.node,
         )
+
         keyword_only = self._endpoint.keyword_only
         values = call.arguments
         if keyword_only or call.keywords:
@@ -553,6 +575,7 @@ class _EndpointServer:
                 )
             # `Endpoint.invoke` takes these values last, in the order of their parameters.
             values = (*values, *map(call.keywords.__getitem__, keyword_only))
+
         with call_context(self._runner.node, current):
             return await call._run(*values)
 
@@ -613,6 +636,7 @@ def _bind_function(
     threads: HandlerRunner,
     clock: Clock,
 ) -> Function:
+    """Return a wrapper that runs a declared function in its thread, as if it handled a call."""
     runner = application if iscoroutinefunction(declared.function) else threads
     function = runner.adapter.adapt(runner.decorated(declared.function), is_handler=False)
 
@@ -628,7 +652,10 @@ def _bind_function(
         with call_context(runner.node, call):
             return await function(*arguments)
 
-    return lambda *arguments: in_context(activity_context(), run(*arguments))
+    def run_in_activity_context(*arguments: Any) -> Awaitable[Any]:
+        return in_context(activity_context(), run(*arguments))
+
+    return run_in_activity_context
 
 
 # These functions run in the application's thread. Each has an async and a sync variant.
@@ -707,6 +734,7 @@ def _stream_results(
     post = adapter.post
 
     def send(value: Any) -> Any:
+        """Queue an item, and hold the generator back if the stream has no room for another."""
         item = endpoint.result(value, is_json=is_json)
         if is_json:
             # Stream items must be valid MessagePack, so wrap JSON in a MessagePack binary value.
@@ -764,28 +792,32 @@ class _ErrorBoundary(NamedTuple):
 
     def remote_error(self, called: Endpoint, error: Exception | SystemExit) -> RemoteError:
         """Log a handler's exception, and return a `RemoteError` with the same ID."""
-        id = self.entropy(ID_BYTES).hex()
+        error_id = self.entropy(ID_BYTES).hex()
         endpoint = called.name
         cause = unwrap_group(error)
         text = describe_error(cause, limits.HANDLER_ERROR_LENGTH)
-        frames = called.format_traceback(error)
+        traceback = called.format_traceback(error)
+
         if not called.is_task:  # Its worker logs the attempt, possibly in another process.
             log_event(
                 self.observe,
                 "error",
                 "service.handler_failed",
                 endpoint=endpoint,
-                id=id,
+                id=error_id,
                 error=text,
-                traceback=frames,
+                traceback=traceback,
                 exc_info=cause,
             )
+
+        # The caller always gets the ID with which to find that record, but the traceback only if
+        # the settings allow it.
         facts: dict[str, object] = {
             "type": f"{type(cause).__module__}.{type(cause).__qualname__}",
-            "id": id,
+            "id": error_id,
         }
         if self.remote_traceback:
-            facts["traceback"] = frames
+            facts["traceback"] = traceback
         return RemoteError(f"{endpoint}: the handler raised {text}", reason="handler", **facts)
 
 

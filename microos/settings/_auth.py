@@ -108,7 +108,7 @@ class OidcSettings(Section, frozen=True, kw_only=True):
 def validate_oidc(oidc: OidcSettings, own_issuer: str) -> Iterator[str]:
     """Yield an error for each invalid or unsafe setting of an external provider."""
     if oidc == OidcSettings():
-        return
+        return  # No provider is configured.
     # Every command imports the settings, so they load only what is configured.
     from microos._base.extras import missing_extra
     from microos._security.grants import parse_grant
@@ -120,6 +120,7 @@ def validate_oidc(oidc: OidcSettings, own_issuer: str) -> Iterator[str]:
         )
     elif oidc.issuer == own_issuer:
         yield "oidc.issuer: expected the external provider's URL, but got that of auth.issuer"
+
     if not oidc.audience:
         yield (
             "oidc.audience: required, because the provider's tokens for other applications would "
@@ -130,6 +131,7 @@ def validate_oidc(oidc: OidcSettings, own_issuer: str) -> Iterator[str]:
             "oidc.console_client_id: must differ from oidc.audience, or the console's ID tokens "
             "could pass for access tokens; register a separate client for the console"
         )
+
     for grant in oidc.grants:
         try:
             parse_grant(grant)
@@ -138,5 +140,6 @@ def validate_oidc(oidc: OidcSettings, own_issuer: str) -> Iterator[str]:
     for parameter in oidc.console_parameters:
         if "=" not in parameter:
             yield f"oidc.console_parameters: expected NAME=VALUE, got {parameter!r}"
+
     if find_spec("joserfc") is None:
         yield missing_extra("oidc.issuer: OpenID Connect", "auth")

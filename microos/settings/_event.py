@@ -43,11 +43,12 @@ def validate_event(event: EventSettings) -> Iterator[str]:
     """Yield an error if the backend's URL isn't a valid Kafka URL, or its extra is missing."""
     url = event.backend
     if not url:
-        return
+        return  # Events are stored in the Raft log.
     # Every command imports the settings, so they load only what is configured.
     from microos._base.extras import missing_extra
     from microos._base.kafka_url import parse_url
 
+    # The only other URLs that the field's pattern lets through are those of Redis and Valkey.
     if not url.startswith("kafka"):
         yield (
             "event.backend: events can't be stored in Redis or Valkey; use Kafka, as in "
@@ -55,6 +56,7 @@ def validate_event(event: EventSettings) -> Iterator[str]:
             "are still in Redis aren't moved, so let the previous release handle them first"
         )
         return
+
     try:
         parse_url(url)
     except ValueError as error:

@@ -93,11 +93,15 @@ class GossipSettings(Section, frozen=True, kw_only=True):
 
 def validate_gossip(gossip: GossipSettings) -> Iterator[str]:
     """Yield an error for each timeout that contradicts another."""
+    # A direct probe must time out early enough to leave time for the indirect ones.
     if gossip.probe_timeout_max >= gossip.probe_interval:
         yield (
             "gossip.probe_timeout_max: expected below "
             f"gossip.probe_interval = {gossip.probe_interval:g} s, got {gossip.probe_timeout_max}"
         )
+
+    # Only the preset chooses `probe_timeout_min` and `exchange_timeout`, so the errors about them
+    # name the setting that the user can change.
     if gossip.probe_timeout_min > gossip.probe_timeout_max:
         yield (
             f"gossip.probe_timeout_max: expected at least {gossip.probe_timeout_min:g} s with this "

@@ -256,6 +256,8 @@ class Settings(Section, frozen=True, kw_only=True):
             2.0
         """
         variables = os.environ if environment is None else environment
+
+        # Each step adds to `errors` and carries on, so that all problems are reported at once.
         errors: list[str] = []
         values = {
             **flatten(defaults or {}, "default"),
@@ -265,6 +267,7 @@ class Settings(Section, frozen=True, kw_only=True):
         }
         if arguments.get("seeds") and "node" not in arguments:
             values.pop("node", None)  # Both name a cluster, and arguments take precedence.
+
         settings = _apply_to_preset(values, errors)
         errors += settings._validation_errors()
         if errors:
@@ -587,17 +590,22 @@ def _validate_bootstrap(settings: Settings) -> Iterator[str]:
     has_peers = bool(settings.seeds or settings.join_token)
     if settings.bootstrap == "join" and not has_peers:
         yield "bootstrap: `join` requires at least one seed address; set seeds"
+
+    # A node that bootstraps alone can't wait for others. Clients never bootstrap, so the setting
+    # does them no harm.
     is_alone = settings.bootstrap in ("solo", "tokens") or not has_peers
     if settings.bootstrap_expect > 1 and is_alone and not settings.client:
         yield (
             "bootstrap_expect: this node would bootstrap a cluster alone; set seeds and "
             "bootstrap=seeds, or remove bootstrap_expect"
         )
+
     if settings.raft.observer and (settings.data_dir or not settings.seeds):
         yield (
             "raft.observer: an observer requires at least one seed address; set seeds and remove "
             "data_dir"
         )
+
     if settings.bootstrap == "tokens" and settings.seeds:
         yield (
             "bootstrap: `tokens` creates a new cluster and cannot be combined with seeds; remove "
@@ -608,13 +616,15 @@ def _validate_bootstrap(settings: Settings) -> Iterator[str]:
 def _parse_bind(text: str) -> PortRange:
     """Parse the `bind` setting, raising `ValueError` if it has no port or has a hostname."""
     bind = parse_port_range(text)
+    # If the host is all of the text, apart from the brackets of an IPv6 address, there is no port.
     is_port_missing = bind.host == text.strip("[]")
     if is_port_missing:
         raise ValueError(
             f"expected HOST:PORT, got {text!r}; use the form :7946, :7950-7959 or 10.0.0.5:7946"
         )
     if not bind.host:
-        return bind
+        return bind  # As in `:7946`, where the node chooses the address itself.
+
     try:
         ipaddress.ip_address(bind.host)
     except ValueError:
@@ -637,16 +647,21 @@ def _validate_bind(settings: Settings) -> Iterator[str]:
         yield f"bind: {error}"
         return
     host = bind.host
+
+    # Other nodes need an address to connect to. A wildcard isn't one, but the node can use the
+    # interface that leads to the cluster that it joins.
     is_wildcard = bool(host) and ipaddress.ip_address(host).is_unspecified
+    joins_cluster = bool(settings.seeds or settings.join_token or settings.client)
     if settings.advertise:
         yield from _validate_advertise(settings.advertise, bind)
-    elif is_wildcard and not (settings.seeds or settings.join_token or settings.client):
+    elif is_wildcard and not joins_cluster:
         yield (
             f"bind: other nodes cannot connect to {host}, and there are no seeds to choose an "
             f"interface by; set advertise to a routable address of this machine, such as "
             f"10.0.0.5:{bind.first}"
         )
 
+    # A node that other machines can reach needs a secret and a cluster label of its own.
     if is_remote_ip(host):
         yield from _validate_exposure(settings, f"listening on the non-loopback address {host}")
     elif not host:

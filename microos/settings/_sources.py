@@ -30,11 +30,12 @@ def read_file(path: Path | str | None, errors: list[str]) -> dict[str, SourcedVa
     """Return the values in a TOML file, and append the problems with the file to `errors`."""
     file = DEFAULT_FILE if path is None else Path(path)
     if path is None and not file.is_file():
-        return {}
+        return {}  # The default file is optional, unlike one that was asked for.
     import tomllib  # Keeps the command line fast where there is no settings file.
 
     try:
         values = flatten(tomllib.loads(file.read_text(encoding="utf-8")), str(file))
+        # Whoever can read the cluster secret can join the cluster.
         mode = file.stat().st_mode & 0o777
         is_private = not mode & 0o077  # Neither the group nor others have any permission.
         if "secret" in values and not is_private:
@@ -55,23 +56,27 @@ def read_environment(
 ) -> dict[str, SourcedValue]:
     """Return the values of the `MICROOS_*` variables, given each setting's type by its name."""
     values: dict[str, SourcedValue] = {}
-    assignments: list[str] = []
+    config_assignments: list[str] = []
     for variable in sorted(environment):
         is_setting = variable.startswith(VARIABLE_PREFIX) and variable not in _CLI_VARIABLES
         if not is_setting or _is_injected(variable, environment):
             continue
+        # For example, MICROOS_RPC__TIMEOUT sets `rpc.timeout`.
         name = variable.removeprefix(VARIABLE_PREFIX).lower().replace("__", ".", 1)
         text = environment[variable]
         if name.startswith("config.") and "__" in name:
             # `ConfigSettings` has no nested fields, so this variable must set a config value.
             path = name.removeprefix("config.").replace("__", ".")
-            assignments.append(f"{path}={text}")
+            config_assignments.append(f"{path}={text}")
         else:
+            # Variables are always text, so their conversion to numbers and booleans is not strict.
             value = _parse_variable(name, text, types)
             values[name] = SourcedValue(value, variable, strict=False)
-    if assignments:
+
+    # All of the config values together make up one setting.
+    if config_assignments:
         values["config.values"] = SourcedValue(
-            tuple(assignments), f"{VARIABLE_PREFIX}CONFIG__*", strict=False
+            tuple(config_assignments), f"{VARIABLE_PREFIX}CONFIG__*", strict=False
         )
     return values
 

@@ -103,17 +103,23 @@ class LeaderTasks:
 
     async def _campaign(self, task: LeaderTask, run: Callable[..., Awaitable[Any]]) -> None:
         """Run a task whenever this node wins its election, until the node stops."""
+        # The access policy may require this node's token for the election.
         if self._access.is_token_pending:
             await self._access.authority.wait_for_token(math.inf)
+
         restarts = 0
         while True:
             if task.wait_until_able is not None:
                 await task.wait_until_able()
             activity = Activity()
             term = await self._serve_term(task, run, activity)
-            # A crash of the function is logged even during shutdown.
-            if self._stopping.is_reached and not term.traceback:
+            # A crash of the function is logged even during shutdown. The next term then ends at
+            # once, because a stopping node can't be elected.
+            has_crashed = bool(term.traceback)
+            if self._stopping.is_reached and not has_crashed:
                 return
+
+            # The backoff only grows for a function that keeps ending early by itself.
             has_run_long = self._clock.now() - term.started_at >= RESTART_BACKOFF.maximum
             if term.was_cut_off or has_run_long:
                 restarts = 0

@@ -201,7 +201,9 @@ class Sync(Handle):
             kernel.telemetry.metrics, "microos_lock_duration_seconds", "Time to acquire a lock."
         )
         self._owners = count(1)
+        """Hands out the owner numbers, which tell apart the locks that share a session."""
         self._locks: dict[tuple[SessionId, int], Lock] = {}
+        """The locks that this node holds or awaits, by session and owner number."""
         self._watches = WatchRegistry()
         """The open `watch_leader` iterators, by election name."""
         self._leaders = self._table.leaders() if kernel.local.is_untrusted else {}
@@ -264,10 +266,12 @@ class Sync(Handle):
         require_seconds("ttl", ttl)
         require_seconds("wait", wait)
         require_seconds("warn_after", warn_after)
+
         if not 0 < len(name) <= limits.LOCK_NAME_LENGTH:
             raise LimitError(
                 f"lock name must be 1 to {limits.LOCK_NAME_LENGTH} characters long, got {len(name)}"
             )
+        # These comparisons are negated so that they reject NaN too.
         if not (ttl > 0 and math.isfinite(ttl)):
             raise ValueError(f"ttl must be positive and finite, got {ttl}")
         if not wait >= 0:
@@ -280,11 +284,16 @@ class Sync(Handle):
             raise ValueError(
                 f"limit must be an integer from 1 to {limits.LOCK_OWNERS_MAX}, got {limit!r}"
             )
+
+        # A read lock is just a semaphore with the highest limit. An exclusive owner keeps readers
+        # out, because the lowest limit applies.
         if shared:
             if limit != 1:
                 raise ValueError("shared and limit are mutually exclusive")
             limit = limits.LOCK_OWNERS_MAX
-        return Lock(self, name, namespace, ttl, wait, limit, float(warn_after))
+        return Lock(
+            self, name, namespace, ttl=ttl, wait=wait, limit=limit, warn_after=float(warn_after)
+        )
 
     @any_thread
     def owner(self, name: str, *, namespace: str = "default") -> LockOwner | None:
@@ -373,10 +382,11 @@ class Sync(Handle):
                 f"reason must be at most {limits.LOCK_REASON_LENGTH} characters long, "
                 f"got {len(reason)}"
             )
+
         kernel = self._kernel
         require_force_release(kernel.access, namespace, name)
-        time = int(kernel.runtime.clock.wall() * 1000)
-        context = AuditContext(time, kernel.access.actor(), self._node)
+        unix_ms = int(kernel.runtime.clock.wall() * 1000)
+        context = AuditContext(unix_ms, kernel.access.actor(), self._node)
         command = ForceRelease(namespace, name, FencingToken(token), context, reason)
         await kernel.log.execute(LockStateMachine, command, timeout=timeout)
 
@@ -517,11 +527,15 @@ class Lock(Handle):
         """The host and the process that operators see. `microos lock` substitutes its own."""
         self._is_detached = False
         """Whether the holder is another process, of whose code this node knows nothing."""
+
+        # The state of the acquisition, and then of the block.
         self._owner = next(sync._owners)  # `next` is atomic, so this is unique across threads.
         self._scope = trio.CancelScope()
+        """Encloses the block, and is cancelled if the lease is lost."""
         self._stop_watching: Callable[[], None] = do_nothing
         self._session: NodeSession | None = None
         self._token: FencingToken | None = None
+        """Set once the lock has been granted."""
         self._is_submitted = False
         """Whether the Raft log may contain this owner, either as a holder or as a waiter."""
         self._is_confirmed = False
@@ -529,8 +543,11 @@ class Lock(Handle):
         self._is_revoked = False
         """Whether the Raft log has dropped this owner, which may happen before it has a lease."""
         self._changed = trio.Event()
+        """Wakes `_wait_for_turn`, which replaces it before each wait."""
         self._lease: Lease | None = None
+        """The lease, once the block has been entered."""
         self._process = forks.process
+        """Identifies the process that created this object, as opposed to a fork of it."""
 
     async def __aenter__(self) -> Lease:
         if self._session is not None:
@@ -558,10 +575,12 @@ class Lock(Handle):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        """Release the lock, and raise `LeaseLostError` if it was lost during the block."""
         assert self._lease is not None
         if self._process != forks.process:  # A forked child must not release its parent's lock.
             self._scope.__exit__(kind, error, traceback)
             return
+
         lost = self._lease._loss_reason()
         self._stop_watching()
         self._kernel.shutdown.leases.drop(self)
@@ -569,8 +588,10 @@ class Lock(Handle):
         if not lost:
             await self._release(self._lease, kind, error, traceback)
             return
-        # The cluster may still have the session. A detached holder's code may still be running,
-        # however, so its lock has to expire.
+
+        # The lease was lost, but the cluster may still have its session, so release the lock in the
+        # background. A revoked lock is already gone. A detached holder's code may still be running,
+        # so its lock has to expire.
         if not (self._is_revoked or self._is_detached):
             release = partial(self._release_lost, self._lease, current_activity.get())
             self._kernel.tasks.spawn(release)
@@ -633,11 +654,12 @@ class Lock(Handle):
         # Even with wait=0, allow enough time for a round trip to the Raft leader.
         request_deadline = deadline if self._wait > 0 else started + self._sync._settings.wait
         while True:
-            session = self._session = await self._kernel.log.session(
+            session = await self._kernel.log.session(
                 self._ttl,
                 timeout=request_deadline - self._clock.now(),
                 is_detached=self._is_detached,
             )
+            self._session = session
             try:
                 return await self._acquire_in(session, phase, request_deadline, deadline)
             except MicroosError:
@@ -662,18 +684,22 @@ class Lock(Handle):
             request_deadline: The deadline for the request to join the queue.
             deadline: The deadline for waiting in the queue.
         """
+        # Register before sending the request, so that the grant can't be missed.
         self._token = None
         self._sync._locks[session.id, self._owner] = self
         # `_changed` is replaced for each wait, so the callback has to look it up late.
         stop_watching = session.on_lost(lambda: self._changed.set())
+
         try:
             await self._submit_acquire(session, request_deadline)
             await self._wait_for_turn(session, deadline)
             if phase.is_reached:
                 raise self._stopped()
+            # The wait also ends at the deadline, and a grant may have been lost again already.
             if self._token is None or session.lost or self._is_revoked:
                 raise self._not_granted(session)
         except BaseException:
+            # Nobody will use the lock, so a request that may be in the log has to be undone.
             self._unregister(session)
             if self._is_submitted:
                 self._withdraw(session)
@@ -707,6 +733,7 @@ class Lock(Handle):
             pid=pid,
             warn_after=self._warn_after,
         )
+
         # Set the flags first, because the command may commit even if this task is cancelled.
         self._is_submitted = True
         self._is_confirmed = False
@@ -720,10 +747,12 @@ class Lock(Handle):
         except (RejectedError, UnavailableError):  # There is nothing to cancel.
             self._is_submitted = False
             raise
+
+        # If the result is `LockQueued`, `_on_granted` delivers the token later.
         self._is_confirmed = True
         if isinstance(result, LockAcquired):
             self._token = result.token
-        elif isinstance(result, LockBusy):
+        elif isinstance(result, LockBusy):  # With wait=0, the owner was never queued.
             self._is_submitted = False
             raise UnavailableError(
                 f"{self._label} is already held; pass wait=SECONDS to wait for it to be released",
@@ -750,6 +779,7 @@ class Lock(Handle):
                     await self._kernel.log.barrier(timeout=session.ttl)
 
     def _not_granted(self, session: NodeSession) -> MicroosError:
+        """Return the error that explains why the wait has ended without a usable lock."""
         if session.lost:
             return UnavailableError(
                 f"{self._label} was not acquired: this node's session ended before the request "
@@ -762,15 +792,18 @@ class Lock(Handle):
                 "granted; try again",
                 reason="deadline",
             )
+
+        # The deadline has passed. Locks aren't reentrant, so point it out if the caller may have
+        # been waiting for itself.
         is_held_locally = any(
             each is not self and each._label == self._label and each._token is not None
             for each in self._sync._locks.values()
         )
-        owner = (
+        obstacle = (
             "this node already holds it" if is_held_locally else "it is still held by another owner"
         )
         return UnavailableError(
-            f"{self._label} was not acquired within {self._wait:g} s because {owner}; retry or "
+            f"{self._label} was not acquired within {self._wait:g} s because {obstacle}; retry or "
             "increase `wait`",
             reason="deadline",
         )
@@ -791,12 +824,16 @@ class Lock(Handle):
         lease._released = True
         command = ReleaseLock(self._namespace, self._name, self._owner, lease.token)
         is_released = False
+
+        # The node must not finish stopping before the release is committed or handed on.
         self._kernel.shutdown.leases.expect_release(lease)
         try:
+            # The block ends here, so its cancel scope must not cover the wait for the release.
             self._scope.__exit__(kind, error, traceback)
             deadline = self._clock.now() + RELEASE_TIMEOUT
             with self._clock.timeout_at(deadline), self._kernel.quorum_check.until_cluster_gone():
-                lease._revoked = await self._submit_release(lease._session, command)
+                was_taken_away = await self._submit_release(lease._session, command)
+                lease._revoked = was_taken_away
                 is_released = True
         except trio.Cancelled:
             # As in a nursery, cancellation must not replace the block's own exception.
@@ -807,7 +844,10 @@ class Lock(Handle):
                 # The wait was cancelled, timed out, or found no quorum.
                 self._start_release(lease._session, command)
             self._kernel.shutdown.leases.settle(lease)
-        if lease._revoked:  # The block ended before this node had applied a forced release.
+
+        if lease._revoked:
+            # The block ended before this node had applied a forced release. Clearing `_released`
+            # makes the lease report `revoked` instead.
             lease._released = False
             if error is None:
                 lease.check()
@@ -863,6 +903,7 @@ class Lock(Handle):
         # When a node fails, it cancels the tasks that hold locks on behalf of other threads. Those
         # threads keep running, so their locks must not be released.
         await trio.lowlevel.checkpoint_if_cancelled()
+
         retries = 0
         while not session.lost:
             with suppress(MicroosError):
@@ -873,10 +914,14 @@ class Lock(Handle):
                     session=session,
                     at_leader=retries > 0 or not self._kernel.log.has_leader,
                 )
-                # A retry also finds the lock gone if an earlier attempt was committed.
-                return result == LockReleased(freed=False) and not retries
+                # Only the first attempt can tell, because a retry also finds the lock gone if an
+                # earlier attempt was committed.
+                was_already_gone = result == LockReleased(freed=False)
+                return was_already_gone and retries == 0
             await self._clock.sleep_until(self._clock.now() + RELEASE_BACKOFF.delay(retries))
             retries += 1
+
+        # This node has lost the session, but the cluster may still have it, and with it the lock.
         self._kernel.tasks.spawn(partial(self._give_back, session, command))
         return False
 

@@ -165,6 +165,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
                 )
         if not command.name:
             raise RejectedError("lock name must not be empty")
+
         match command:
             case AcquireLock():
                 return self._acquire(session, command, stamp, events)
@@ -178,6 +179,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
     def _acquire(
         self, session: SessionId, body: AcquireLock, stamp: CommandStamp, events: list[object]
     ) -> Result:
+        """Grant the lock if it has room, and otherwise queue the request or turn it down."""
         key = (body.namespace, body.name)
         claimant = (session, body.owner)
         lock = self._locks.get(key) or _LockState()
@@ -186,6 +188,8 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
             return LockAcquired(FencingToken(lock.owners[claimant].number))
         if claimant in lock.waiters:
             return LockQueued(1 + list(lock.waiters).index(claimant))
+
+        # A lock without owners isn't in the table, so this request would add one.
         if not lock.owners and len(self._locks) >= limits.LOCKS_MAX:
             raise LimitError(
                 f"cannot acquire lock {body.name!r}: the limit of {limits.LOCKS_MAX} locks has "
@@ -202,6 +206,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
                 f"lock {body.name!r} has reached the limit of {limits.LOCK_WAITERS_MAX} waiters; "
                 "try again later"
             )
+
         # Every request joins the queue, even if it is granted immediately below.
         lock.waiters[claimant] = _LockClaim(
             session=session,
@@ -220,6 +225,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         self._index_claim(key, claimant)
         if not has_room:
             return LockQueued(len(lock.waiters))
+        # This request is the only waiter, so the latest token will be its own.
         self._grant(key, stamp, events)
         return LockAcquired(self._last_token)
 
@@ -259,6 +265,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
     def _force_release(
         self, body: ForceRelease, stamp: CommandStamp, events: list[object]
     ) -> Result:
+        """Evict the owner that has a given fencing token, and record who did so."""
         key = (body.namespace, body.name)
         lock = self._locks.get(key) or _LockState()
         # Matching on the token ensures that the command never hits a later owner.
@@ -271,10 +278,13 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
                 "lists the current holders",
                 reason="version",
             )
+
+        # Remember the eviction for a node that misses the event below, and forget the oldest one.
         claimant = (owner.session, owner.owner)
         self._revoked[claimant] = owner.client_id
         if len(self._revoked) > limits.FORCED_RELEASES:
             del self._revoked[next(iter(self._revoked))]
+
         self._audit_forced_release(body, owner, stamp)
         events.append(LockLost(*key, *claimant, body.token, owner.node))
         self._remove_owner(key, claimant, stamp, events)
@@ -301,18 +311,21 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         events: list[object] = []
         changed: dict[_Key, None] = {}
         for session in sessions:
-            for key, number in sorted(self._claims_by_session.pop(session, {})):
+            claims = self._claims_by_session.pop(session, {})
+            # The order of the claims differs after a snapshot, but all replicas must grant alike.
+            for key, owner_number in sorted(claims):
                 lock = self._locks[key]
-                claimant = (session, number)
-                owner = lock.owners.pop(claimant, None)
-                if owner is None:
-                    del lock.waiters[claimant]
-                    lost = LockLost(*key, session, number, FencingToken(0))
+                claimant = (session, owner_number)
+                if claimant in lock.owners:
+                    owner = lock.owners.pop(claimant)
+                    lock.gave_up = 0  # It counts only since the owners last changed.
+                    lost = LockLost(*key, *claimant, FencingToken(owner.number), owner.node)
                 else:
-                    lock.gave_up = 0
-                    lost = LockLost(*key, session, number, FencingToken(owner.number), owner.node)
+                    del lock.waiters[claimant]
+                    lost = LockLost(*key, *claimant, FencingToken(0))  # A waiter has no token.
                 events.append(lost)
                 changed[key] = None
+
         # Grant only now, or a lock could go to a session that ends in the same entry.
         for key in changed:
             self._grant(key, stamp, events)
@@ -459,13 +472,16 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
             leases = tuple(owner for owner in lock.owners.values() if owner.client_id == client_id)
             if leases:
                 locks.append(_LockSnapshot(*key, leases, waiters=()))
+
         # The real `_last_token` would change the projection with every grant of any lock.
         last_token = max((owner.number for lock in locks for owner in lock.owners), default=0)
+        # A client learns only of its own evictions.
         revoked = tuple(
             (owner, holder_id)
             for owner, holder_id in self._revoked.items()
             if holder_id == client_id
         )
+        # Only forced releases are audited, so without any there is nothing to send.
         may_audit = bool(self._revoked) and access.has_scope("audit", ADMIN_READ)
         audit = self.audit.tail(PROJECTION_AUDIT_RECORDS) if may_audit else None
         return _LockTableSnapshot(FencingToken(last_token), tuple(locks), revoked, audit)
@@ -508,6 +524,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
             assert 0 < len(lock.owners) <= _limit(lock)
             assert not lock.owners.keys() & lock.waiters.keys()
             assert len(lock.waiters) <= limits.LOCK_WAITERS_MAX
+            # Waiters are queued in the order of their log entries.
             indexes = [waiter.number for waiter in lock.waiters.values()]
             assert indexes == sorted(set(indexes))
             if lock.waiters:  # A waiter may only be queued if an owner limit has been reached.
@@ -517,8 +534,11 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
                 assert (key, number) in self._claims_by_session[session]
                 claim_count += 1
             tokens += [owner.number for owner in lock.owners.values()]
+
+        # No token has been granted twice, and the next one will be greater than all of them.
         assert len(set(tokens)) == len(tokens)
         assert max(tokens, default=0) <= self._last_token
+        # The index by session holds nothing but the claims above, and no empty entries.
         assert claim_count == sum(len(claims) for claims in self._claims_by_session.values())
         assert all(self._claims_by_session.values())
         assert len(self._revoked) <= limits.FORCED_RELEASES

@@ -104,18 +104,19 @@ class AssignmentFeed:
         worker = self._state_machine.workers.state.workers.get(request.session)
         if worker is None:
             return WorkerNews(is_registered=False)
+
         news = WorkerNews(is_registered=True, position=self._applied())
-        size = 0
+        argument_bytes = 0
         for fence, attempt in worker.attempts.items():
             if attempt.is_cancelled:
-                if fence not in request.stopping:
+                if fence not in request.stopping:  # The worker hasn't heard of this yet.
                     name = attempt.function.name
                     news.cancelled.append(Assignment(id_of(attempt.key), name, fence))
-            elif fence > request.accepted and size < RESPONSE_BYTES:
+            elif fence > request.accepted and argument_bytes < RESPONSE_BYTES:
                 # The worker acknowledges only its highest fencing number, so it would never hear of
                 # an attempt that was skipped. A full response therefore omits all later ones too.
                 task = self._state_machine.tasks[attempt.key]
-                size += len(task.payload)
+                argument_bytes += len(task.payload)
                 assignment = Assignment(
                     id=id_of(attempt.key),
                     name=task.name,

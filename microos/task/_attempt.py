@@ -122,12 +122,17 @@ class LocalAttempt:
         self._listener = listener
         self._timeout = inf if is_in_child else function.endpoint.options.timeout
         self._scope: trio.CancelScope | None = None
+        """Encloses the wait for the function, once the attempt is running."""
         self._stop_reason = ""
+        """Why the attempt was interrupted, or empty if it wasn't."""
+
         # The function's thread writes these.
         self._has_started = False
         self._has_returned = False
         self._result: tuple[bytes, Exception | None] | None = None
+        """The encoded return value, and the error if it couldn't be encoded."""
         self._progress = (0.0, "")
+        """The latest fraction and message."""
         self._is_progress_posted = False
 
     def stop(self, reason: str) -> None:
@@ -145,6 +150,7 @@ class LocalAttempt:
         """Run the function until it ends, times out or is stopped, and wait for it to exit."""
         clock = self._clock
         timeout_at = clock.now() + self._timeout
+        # A thread can't be cancelled, so its timeout only raises an alarm.
         cancel_alarm = None
         if self.is_blocking and timeout_at < inf:
             cancel_alarm = clock.call_at(timeout_at, self._listener.on_overdue)
@@ -225,6 +231,7 @@ class LocalAttempt:
         """Classify the error that a call's caller would have received."""
         has_invalid_arguments = isinstance(error, RejectedError) and origin_of(error) == "request"
         if has_invalid_arguments:
+            # Amend the message in place, so that the stored error has the advice too.
             error.args = (
                 f"{error}; the task was enqueued for a different signature, and is kept until you "
                 "retry it with a compatible function or delete it",
@@ -239,9 +246,12 @@ class LocalAttempt:
             raised = error.__context__
         cause = unwrap_group(raised)
         if isinstance(cause, RetryLater):
+            # The function asked for this retry, so there is no exception to log.
             problem = f"RetryLater: {safe_excerpt(cause, 500)}"
             outcome = AttemptOutcome("failed", problem, _pack(error))
             return AttemptEnd(outcome, retry_delay=cause.delay)
+
+        # A rejection is final, whereas a failure is retried while the task has attempts left.
         outcome = AttemptOutcome(
             kind="rejected" if isinstance(error, RejectedError) else "failed",
             error=describe_error(cause, limits.HANDLER_ERROR_LENGTH),

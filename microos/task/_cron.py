@@ -72,11 +72,13 @@ class CronSchedule:
                 f"{service}: a cron expression may have {limits.CRON_EXPRESSION_LENGTH} "
                 "characters; use ranges and steps to shorten it"
             )
+
         expression = NICKNAMES.get(expression, expression)
         try:
             CronExpression(expression, timezone)  # Only to validate them.
         except ValueError as error:
             raise ValueError(f"{service}: {error}") from None
+
         self.expression = expression
         self.timezone = timezone
         self.overlap: Literal["skip", "allow"] = overlap
@@ -92,6 +94,7 @@ class CronExpression:
     """
 
     def __init__(self, expression: str, timezone: str) -> None:
+        # These are imported late, because only applications with schedules need them.
         try:
             from cronsim import CronSim, CronSimError
         except ImportError as error:
@@ -112,10 +115,13 @@ class CronExpression:
                 f"invalid cron expression {expression!r}: {str(error).lower() or 'no date matches'}"
                 "; expected 'MINUTE HOUR DAY-OF-MONTH MONTH DAY-OF-WEEK', such as '0 3 * * *'"
             ) from None
+
         self._matches_after = partial(CronSim, expression)
+        """Returns an iterator over the matching local times that follow a given one."""
         # Count from the end, because there may be a field for the second in front.
         minute, hour = expression.split()[-5:-3]
         self._is_fixed_time = not (minute.startswith("*") or hour.startswith("*"))
+        """Which of the two rules for daylight saving time applies (see the module's table)."""
 
     def next_tick(self, after: float) -> float:
         """Return the first tick that is later than `after`."""

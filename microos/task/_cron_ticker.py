@@ -148,17 +148,20 @@ class _Ticker:
 
     async def _advance(self, stored: ScheduleRecord | None, now: float) -> None:
         """Move the cursor to `now`, and enqueue the latest tick that it passes, if any."""
+        # A schedule that isn't stored yet starts now, and has no earlier ticks to settle.
         expected_cursor = None
         tick = None
         missed = 0
         if stored is not None:
             expected_cursor = stored.cursor
             tick, missed = self._settle(stored, now)
+
         command = AdvanceSchedule(
             name=self._name,
             expected_cursor=expected_cursor,
             spec=self._spec,
             cursor=now,
+            # Without a further tick, `next_tick` returns infinity, which a command can't carry.
             next_tick=min(self._expression.next_tick(now), TIME_MAX - 1),
             missed=missed,
         )

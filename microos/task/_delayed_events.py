@@ -149,13 +149,14 @@ class DelayedEventPublisher:
         if not events:
             return []
         records = [decode_record(event.record.payload) for event in events]
-        topics = list(dict.fromkeys(record.topic for record in records))
+        topics = list(dict.fromkeys(record.topic for record in records))  # Without duplicates.
         try:
             await self._writer.append(topics[0], records, TIMEOUT, is_republished=True)
             return events
         except (RejectedError, OverloadedError) as error:
             self._warn(error)
 
+        # The batch was turned down as a whole, so try parts of it. The caller postpones the rest.
         if len(events) == 1:
             return []
         if len(topics) == 1:

@@ -42,6 +42,7 @@ class TaskOptions:
     executor: TaskExecutor
 
     def __post_init__(self) -> None:
+        """Raise `TypeError` or `ValueError` for the first option that is invalid."""
         if self.name is not None:
             require_str("name", self.name)
             if not self.name or "." in self.name:
@@ -49,14 +50,18 @@ class TaskOptions:
                     f"name must be a word without dots, got {self.name!r}; the service's name is "
                     "added to it"
                 )
+
+        # The three budgets have the same upper bound as the attempts of an event handler.
         _require_between_one_and(limits.EVENT_ATTEMPTS_MAX, "attempts", self.attempts)
         _require_between_one_and(limits.EVENT_ATTEMPTS_MAX, "max_crashes", self.max_crashes)
         _require_between_one_and(
             limits.EVENT_ATTEMPTS_MAX, "max_interruptions", self.max_interruptions
         )
+
         _require_between_one_and(limits.TASK_CONCURRENCY_MAX, "concurrency", self.concurrency)
         if self.global_concurrency is not None:
             _require_between_one_and(1 << 32, "global_concurrency", self.global_concurrency)
+
         require_seconds("timeout", self.timeout)
         self._check_rate()
         self._check_backoff()

@@ -300,6 +300,8 @@ class TaskHandle(Handle, Generic[R]):
                     f"{timeout:g} s{advice}",
                     state=status.state,
                 )
+
+            # The task is unfinished and there is time left, so go back to the long poll.
             name = status.name
 
     async def _find_outcome(self, deadline: float) -> FoundTask:
@@ -327,7 +329,9 @@ class TaskHandle(Handle, Generic[R]):
 
 def _raise_for(id: str, outcome: TaskOutcome) -> NoReturn:
     """Raise the error for a task that has finished without a result."""
-    if outcome.state == "failed" and outcome.data:  # The last attempt's error was stored.
+    if outcome.state == "failed" and outcome.data:
+        # The last attempt's error was stored. Raise it as it is, unless it would wrongly tell the
+        # caller that the task had no effect.
         failure = restore(_decode_error(outcome.data))
         denies_effect = isinstance(failure, RejectedError | UnavailableError)
         was_rejected_outright = outcome.attempts == 1 and isinstance(failure, RejectedError)
@@ -337,6 +341,7 @@ def _raise_for(id: str, outcome: TaskOutcome) -> NoReturn:
             raise RemoteError(message) from failure
         raise failure from failure.__cause__
 
+    # There is no stored error, so build one from the outcome.
     message = {
         "succeeded": f"task {id!r} succeeded, but its result is unavailable",
         "failed": f"task {id!r} failed",

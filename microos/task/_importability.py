@@ -45,13 +45,14 @@ def describe_application(
     described = [_describe_service(service) for service in services]
 
     # The child imports the main module only if it needs something from it.
-    modules = [getattr(function, "__module__", "") for function in middleware]
+    needed_modules = [getattr(function, "__module__", "") for function in middleware]
     for service in described:
-        modules += [path.module for path in (*service.tasks, *service.lifespans)]
+        needed_modules += [path.module for path in (*service.tasks, *service.lifespans)]
     preparation: dict[str, object] = {"sys_argv": list(sys.argv)}
-    if any(module in MAIN_MODULES for module in modules):
+    if any(module in MAIN_MODULES for module in needed_modules):
         preparation |= _main_module_source(first_task)
 
+    # A child can set Django up only if the environment names the settings.
     django = sys.modules.get("django.apps")
     is_django_ready = django is not None and django.apps.apps_ready
     return ChildApplication(
@@ -132,7 +133,7 @@ def _pickle_middleware(middleware: Sequence[Callable[..., Any]], task: str) -> b
 def _main_module_source(task: str) -> dict[str, object]:
     """Return the part of `ChildApplication.preparation` that imports the main module."""
     main = sys.modules["__main__"]
-    name = getattr(main.__spec__, "name", None)
+    name = getattr(main.__spec__, "name", None)  # A script run by its path has none.
     path = getattr(main, "__file__", None)
     # `multiprocessing` never imports a package's `__main__`, which usually has no guard.
     is_package_main = name is not None and name.endswith("__main__")
@@ -148,6 +149,8 @@ def _main_module_source(task: str) -> dict[str, object]:
             f"importing {Path(path).name} would run the whole script again; open the node under "
             "`if __name__ == '__main__':`",
         )
+
+    # These keys are those of `multiprocessing.spawn.prepare`.
     if name is not None:
         return {"init_main_from_name": name}
     return {"init_main_from_path": str(Path(path).absolute())}

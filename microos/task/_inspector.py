@@ -211,9 +211,11 @@ class TaskInspector:
                 return self._summarize(now)
 
     def _summarize(self, now: float) -> TaskReading:
+        """Return the answer to `SummarizeTasks`, from this member's copy of the state."""
         state_machine = self._state_machine
         table = state_machine.tasks
 
+        # Find the work that the leader is about to release, or has had to put off.
         upcoming_keys = keys_until(table.delayed_events, now + POSTPONED_HORIZON, SCAN_BATCH)
         upcoming = [table[key] for key in upcoming_keys]
         # A delayed event keeps its original due time in `enqueued`, and postponing it moves `due`.
@@ -226,8 +228,9 @@ class TaskInspector:
             for name, stored in sorted(state_machine.schedules.items())
             if not stored.has_expired(now)
         ]
+
         forgot_ago = inf
-        if table.state.forgotten:
+        if table.state.forgotten > 0:  # Some IDs were forgotten before `result_ttl`.
             forgot_ago = self._store.uptime() - table.state.forgotten_at
         largest = table.largest_backlog()
         return TaskReading(
@@ -296,7 +299,7 @@ class TaskInspector:
         by the time its turn comes.
         """
         counts = self._state_machine.tasks.counts
-        if not any(counts[kind] for kind in product(request.names, request.states)):
+        if not any(counts[name, state] for name, state in product(request.names, request.states)):
             return []  # Don't decode every record only to find nothing.
 
         def is_match(task: TaskRecord) -> bool:
@@ -304,6 +307,7 @@ class TaskInspector:
 
         matches: list[tuple[str, TaskRecord]] = []
         for examined, key in enumerate(keys, 1):
+            # Delayed events share the table, but aren't tasks.
             task = None if is_event_key(key) else self._state_machine.tasks.get(key)
             if task is not None and is_match(task):
                 # The record is a decoded copy, so this frees memory without changing the table.
@@ -317,12 +321,15 @@ class TaskInspector:
         return matches
 
     def _schedule_status(self, name: str, stored: ScheduleRecord) -> ScheduleStatus:
+        """Describe a stored schedule, including whether any running instance still declares it."""
         state: Literal["active", "stopped", "removed"] = "active"
         # Every instance that declares the schedule stands for election, so it has a leader if one
         # of them is running.
         if self._locks.owner(LEADERS, name) is None:
-            is_running = self._discovery.instances(service_of(name))
-            state = "removed" if is_running else "stopped"
+            # If the service is running all the same, its code no longer has this schedule.
+            instances = self._discovery.instances(service_of(name))
+            state = "removed" if instances else "stopped"
+
         run = self._state_machine.tasks.recall(task_key(name, stored.last_run))
         return ScheduleStatus(
             name=name,
@@ -339,6 +346,7 @@ class TaskInspector:
 
 
 def _metrics(summary: TaskReading) -> list[MetricFamily]:
+    """Convert a summary into the cluster-level metrics of tasks and schedules."""
     task_counts: list[Sample] = []
     for counts in summary.counts:
         task_counts += [
@@ -356,32 +364,32 @@ def _metrics(summary: TaskReading) -> list[MetricFamily]:
 
     return [
         MetricFamily(
-            "microos_tasks",
-            "gauge",
-            "Background tasks that are stored, by state.",
-            ("task", "state"),
-            task_counts,
+            name="microos_tasks",
+            kind="gauge",
+            help="Background tasks that are stored, by state.",
+            label_names=("task", "state"),
+            samples=task_counts,
         ),
         MetricFamily(
-            "microos_task_quota_used_ratio",
-            "gauge",
-            "Share of the task quota that is in use, including results that can be evicted.",
-            (),
-            [Sample((), summary.size / summary.quota)],
+            name="microos_task_quota_used_ratio",
+            kind="gauge",
+            help="Share of the task quota that is in use, including results that can be evicted.",
+            label_names=(),
+            samples=[Sample((), summary.size / summary.quota)],
         ),
         MetricFamily(
-            "microos_schedule_overdue_seconds",
-            "gauge",
-            "Time for which a cron schedule has been due without enqueuing its task.",
-            ("task",),
-            overdue,
+            name="microos_schedule_overdue_seconds",
+            kind="gauge",
+            help="Time for which a cron schedule has been due without enqueuing its task.",
+            label_names=("task",),
+            samples=overdue,
         ),
         MetricFamily(
-            "microos_schedule_skipped_ticks",
-            "counter",
-            "Ticks of a cron schedule that passed without a run, because they were `missed` (at "
-            "most 1,000 are counted per outage) or `overlapped`.",
-            ("task", "reason"),
-            skipped,
+            name="microos_schedule_skipped_ticks",
+            kind="counter",
+            help="Ticks of a cron schedule that passed without a run, because they were `missed` "
+            "(at most 1,000 are counted per outage) or `overlapped`.",
+            label_names=("task", "reason"),
+            samples=skipped,
         ),
     ]

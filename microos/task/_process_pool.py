@@ -190,6 +190,9 @@ class ProcessPool:
         """Return the first message to a new child, which includes its way into the cluster."""
         kernel = self.kernel
         settings = self._client_settings()
+
+        # With a shared secret, the settings are all that the child needs. With join tokens, it
+        # needs a token or a credential.
         credential = None
         if kernel.admission is not None:
             # Only members have the cluster's keys, so the child joins as an untrusted client. It
@@ -200,7 +203,9 @@ class ProcessPool:
             )
             settings = settings.replace(join_token=token, secret=None)
         elif kernel.registered is not None:
+            # This node is itself an untrusted client, so the child shares its credential.
             credential = encode(kernel.registered.credentials)
+
         user = kernel.runtime.user_credential
         workers = kernel.runtime.workers
         return ChildSetup(
@@ -242,22 +247,29 @@ class _Child:
         self.node_id = ""
         """Set once the child is ready."""
         self.boots: tuple[BootId, ...] = ()
+        """The boot IDs of the child's nodes, whose sessions are closed once it has exited."""
         self.attempts = 0
+        """The number of attempts that it has finished."""
         self.failure: ChildFailed | None = None
+        """Why it failed to start, if that is known."""
         self.status: int | None = None
+        """The exit status, which is the negated signal number if it was killed."""
         self.is_ending = False
         """Whether the child has been retired or killed."""
         self.has_exited = trio.Event()
         """Set once the process has exited, and all of its messages have been handled."""
         self.idle_since = 0.0
-        # The current attempt.
-        self.listener: AttemptListener | None = None
-        self.has_returned = False
-        self.is_flushing = False
-        self.finished: ChildFinished | None = None
         self._changed = trio.lowlevel.ParkingLot()
         self._stream: trio.SocketStream | None = None
         self._alive = trio.CancelScope()
+        """Cancelling this kills the child (see `_reap`)."""
+
+        # The current attempt, and what the child has said about it.
+        self.listener: AttemptListener | None = None
+        self.has_returned = False
+        self.is_flushing = False
+        """Whether the function has failed, and the child is reporting that to Sentry."""
+        self.finished: ChildFinished | None = None
 
     def wake(self) -> None:
         self._changed.unpark_all()
@@ -347,6 +359,7 @@ class _Child:
                     await self._handle(pickle.loads(data))
 
     async def _handle(self, message: object) -> None:
+        """Record a message from the child, and wake the attempt if it is waiting for that."""
         match message:
             case ChildReady(node_id, boots):
                 self.boots = boots
@@ -358,6 +371,7 @@ class _Child:
                 self.node_id = node_id
                 self.wake()
             case ChildFailed():
+                # Nobody is woken yet, because `_supervise` does that once the child has exited.
                 self.failure = message
             case ChildLog(record):
                 # The application's handlers may block. Waiting for them slows down only the child.
@@ -428,15 +442,18 @@ class _ProcessAttempt:
         self._scope.cancel()
 
     async def run(self) -> AttemptEnd:
+        """Run the function in a child, and return only once it is no longer running there."""
         if self._stop_reason:
             return AttemptEnd(AttemptOutcome("unstarted"))
+
         child = self._pool.acquire()
         has_started = False
         with self._scope:  # `stop` cancels this.
-            if not child.node_id:
+            if not child.node_id:  # A child gets its ID when it is ready.
                 # The child's startup doesn't count toward the task's own timeout.
                 with self._clock.timeout_at(self._clock.now() + START_TIMEOUT):
                     await child.wait_ready()
+            # The child may have died or timed out instead of becoming ready.
             if child.node_id and not child.is_ending:
                 has_started = True
                 await self._run_within_timeout(child)

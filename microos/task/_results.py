@@ -120,6 +120,7 @@ class TaskResults:
             group = _PollGroup(actor.get() if is_untrusted else None)
             self._groups[token] = group
 
+        # Callers that wait for the same task share one waiter, and only the first starts a poll.
         wanted = _Wanted(name, id, is_original)
         waiter = group.waiters.get(wanted)
         is_shared = waiter is not None
@@ -134,7 +135,7 @@ class TaskResults:
             # The last caller cleans up. A waiter is removed when it is woken, so by now another
             # waiter, or even another group, may have taken the place of ours, and must stay.
             waiter.callers -= 1
-            if not waiter.callers and group.waiters.get(wanted) is waiter:
+            if waiter.callers == 0 and group.waiters.get(wanted) is waiter:
                 del group.waiters[wanted]
             if not group.waiters and self._groups.get(token) is group:
                 del self._groups[token]
@@ -164,8 +165,10 @@ class TaskResults:
         tasks = self._take_unpolled(group)
         self._poll_soon(group, [])  # Any tasks that didn't fit need another poll.
         if not tasks:
-            return
+            return  # All of their callers have left.
 
+        # The outcomes are keyed by position in `tasks`, and there are none if the poll is
+        # cancelled. The waiters are noted now, because they may change during the poll.
         outcomes: dict[int, TaskOutcome | None] = {}
         waiters = [group.waiters[wanted] for wanted in tasks]
         with trio.CancelScope() as scope, on_behalf_of(group.sender):
@@ -186,6 +189,7 @@ class TaskResults:
             if position in outcomes:
                 _wake(group, wanted, outcomes[position])
             elif not is_taken_over:
+                # The task is still unfinished, and no other poll covers it.
                 self._poll_soon(group, [wanted])
 
     def _take_unpolled(self, group: _PollGroup) -> list[_Wanted]:

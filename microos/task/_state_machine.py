@@ -169,7 +169,10 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> TaskVerdicts:
+        """Apply one command, and then assign whatever tasks it has made runnable."""
         self._begin(stamp)
+
+        # Replicas must not read their own clocks, so the Unix time comes from the commands.
         verdicts: tuple[Verdict, ...] = ()
         match command:
             case TaskBatch():
@@ -183,7 +186,9 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 self._advance(command)
             case SettleDelayedEvents():
                 self._settle_events(command)
+
         events.append(self._conclude())
+        # The caller's error about the quota names the function with the largest backlog.
         largest = self.tasks.largest_backlog() if "full" in verdicts else ""
         return TaskVerdicts(verdicts, largest)
 
@@ -265,6 +270,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     # Enqueuing.
 
     def _enqueue(self, request: EnqueueTask) -> Verdict:
+        """Store a task, unless its ID is taken or its dependencies are invalid."""
         key = task_key(request.name, request.id)
         existing = self.tasks.recall(key)
         # Cancelling a task frees its ID, whereas any other task keeps it taken.
@@ -275,6 +281,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             if not may_replace:
                 return "ignored"
 
+        # Find the keys of the tasks that it has to wait for.
         after: list[str] = []
         for reference in request.after:
             dependency = self._resolve(reference, request.name)
@@ -283,6 +290,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             after.append(dependency)
         if self.dependencies.may_form_cycle(key, after, STEPS_MAX):
             return "cycle"
+
         task = TaskRecord(
             name=request.name,
             payload=request.arguments,
@@ -313,7 +321,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             return "full"
         self.dependencies.unblock(key)  # The task that this one replaces may have been blocked.
 
-        # A dependency that has failed stays among the unmet ones, so that a retry waits for it.
+        # Find the dependencies that are unmet, and whether any of them can no longer succeed. One
+        # that has failed stays among the unmet ones, so that a retry waits for it.
         unmet: list[str] = []
         problem = ""
         for dependency_key in task.after:
@@ -519,13 +528,14 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         self.workers.release(fence)
         if attempt.is_cancelled:
             return  # By now, the key may belong to a new task.
+
         key = attempt.key
         task = self.tasks[key]
         task.is_overdue = False
         match outcome.kind:
             case "succeeded":
                 self._succeed(key, task, outcome)
-            case "unstarted":
+            case "unstarted":  # The worker has handed the task back, which costs it no attempt.
                 _undo_start(task)
                 if outcome.error:  # The worker couldn't start a child process.
                     task.error = outcome.error
@@ -535,7 +545,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             case "expired":
                 _undo_start(task)
                 self._expire(key, task)
-            case _:
+            case _:  # It has failed, crashed, been interrupted or rejected, or is mismatched.
                 self._record_failure(key, task, attempt.function, outcome)
 
     def _succeed(self, key: str, task: TaskRecord, outcome: AttemptOutcome) -> None:
@@ -552,6 +562,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         task.error = outcome.error
         task.traceback = outcome.traceback or task.traceback
         task.was_handed_back = False
+
+        # Each kind has a budget of its own. `explanation` becomes the error if that is used up.
         if outcome.kind == "crashed":
             task.crashes += 1
             # A task in a child process takes no other task down with it, so it needs no isolation.
@@ -582,8 +594,11 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         if not is_final:
             self._wait_again(key, task, outcome)
             return
+
+        # A task whose arguments didn't fit the function never ran, so it is kept for a retry.
         task.is_held = outcome.kind == "mismatched"
         if reason == "failed":
+            # This is the encoded error, which `TaskHandle.result` raises.
             task.data = outcome.data
         self._finish(key, task, "failed", explanation, reason)
 
@@ -728,6 +743,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 return "full"
             stored = ScheduleRecord(command.spec, command.cursor, command.next_tick)
 
+        # Enqueue the run, unless the schedule forbids it to overlap with the previous one.
         verdict: Verdict = "done"
         last_run = stored.last_run
         overlapped = stored.overlapped

@@ -56,7 +56,10 @@ class TaskStore:
         """Receives each new `TaskHandle` before `enqueue` returns. Django's tests wait in it."""
         self._clock = kernel.runtime.clock
         self._changed_at = self._clock.now()
+        """When the state machine last changed, from which `uptime` extrapolates."""
         self._watchers: dict[Hashable, dict[trio.Event, None]] = {}
+        """The waiting long polls, by the task key or worker session that they are waiting for."""
+
         self._batches = BatchWriter(kernel, "task.operations", self._commit)
         self._lookups = MemberQuery(
             kernel,
@@ -68,6 +71,8 @@ class TaskStore:
             redact=self._require_readable,
             final=RejectedError,
         )
+
+        # A client keeps no copy of the state, and sends its lookups to a member instead.
         if not kernel.settings.client:
             kernel.state_machines.register(self.state_machine, self._on_event, members_only=True)
             kernel.shutdown.add_handover("tasks", self._tasks_at_risk)

@@ -90,6 +90,8 @@ class TaskTable:
         self.state = state
         self._own_ids = FinishedIds(state.own_ids)
         self._generated_ids = FinishedIds(state.generated_ids)
+
+        # Everything below is derived from the records, and is rebuilt instead of being stored.
         self.size = 0
         """The number of bytes that all records take."""
         self.backlog_size = 0
@@ -103,12 +105,16 @@ class TaskTable:
         self.queues: dict[tuple[str, bool], Index] = {}
         """The queued tasks by function and by whether they are isolated, next to run first."""
         self.delayed_tasks: Index = SortedList()
+        """The scheduled and retrying tasks, by the time at which they are due."""
         self.delayed_events: Index = SortedList()
         self.expiring: Index = SortedList()
-        # The finished tasks, oldest first.
+        """The waiting tasks that have an expiry time, by that time."""
+        # The finished tasks, oldest first: those that succeeded or were cancelled, those that
+        # failed, and those that are held because their arguments didn't fit the function.
         self._completed: Index = SortedList()
         self._failed: Index = SortedList()
         self._held: Index = SortedList()
+
         for key, data in state.records.items():
             self._index(key, decode_task(data), data)
 

@@ -218,6 +218,7 @@ class Tasks(Handle):
             at=at,
             priority=priority,
             expires=expires,
+            # An iterator would be used up by the first task.
             after=_as_list(after),
             replace=replace,
             timeout=timeout,
@@ -247,10 +248,12 @@ class Tasks(Handle):
             raise ValueError("`replace` requires the `id` of the task to replace")
         _check_priority(priority)
         _check_arguments(contract, body)
+
         request = EnqueueTask(
             id=id,
             name=contract.name,
             arguments=body,
+            # A task without a delay has no due time, and is queued at once.
             due=due_time(self._clock, delay, at) or None,
             has_own_id=bool(id),
             priority=priority,
@@ -264,6 +267,7 @@ class Tasks(Handle):
         handle = await self._enqueue(contract, request, timeout)
         if self._store.after_enqueue is not None:
             await in_node(self._store.after_enqueue(handle))
+        # Give the handle the caller's kind of API, such as asyncio or blocking.
         front_end = current_front_end.get()
         return handle if front_end is None else cast(TaskHandle[Any], front_end.wrap(handle))
 
@@ -277,6 +281,7 @@ class Tasks(Handle):
         # even if the response is lost.
         id = request.id or new_id(self._kernel)
         self._kernel.access.require("task.write", name)
+        # A script that is alone in its own cluster would take the task with it when it exits.
         if len(self._kernel.members.all()) == 1 and self._store.is_stray():
             raise self._stray_error(name)
 
@@ -295,6 +300,7 @@ class Tasks(Handle):
             if verdict not in ("done", "ignored"):
                 raise _enqueue_error(request, result)
 
+        # The handle must know that the task has existed, so that `result` never denies that it ran.
         handle = TaskHandle[Any](self._store, self._results, id, contract)
         handle.created = verdict == "done"
         handle._is_known = True
@@ -449,11 +455,16 @@ class Tasks(Handle):
         if name is None:
             raise TypeError(f"cannot {action} tasks without a function; pass it or its name")
         self._kernel.access.require("task.write", name)
+
         request = SelectTasks(frozenset([name]), _states_among(STATES_BY_ACTION[action], state))
         count = 0
         # Once there is progress, an error must no longer claim that the call had no effect.
         with MultiStepChange() as change:
-            while (reading := await self._inspector.read(request, timeout)).selected:
+            while True:
+                reading = await self._inspector.read(request, timeout)
+                if not reading.selected:
+                    break
+
                 # Passing `state` spares a task that has left that state since it was selected.
                 changes = [ChangeTask(each.id, name, action, state) for each in reading.selected]
                 for batch in in_batches(changes, lambda each: (encode(each),)):
@@ -463,8 +474,9 @@ class Tasks(Handle):
                         change.progress = f"{count} tasks of {name} have been changed"
                     if "full" in result.verdicts:
                         raise quota_error(f"cannot retry the tasks of {name}", result.largest)
-                # A retried task gets a new serial number. Without `until`, it could fail again and
-                # be selected again, forever.
+
+                # Ask for the next page. A retried task gets a new serial number, so without
+                # `until`, it could fail again and be selected again, forever.
                 request = msgspec.structs.replace(
                     request, after=reading.selected[-1].serial, until=reading.last_serial
                 )
@@ -515,6 +527,7 @@ class TaskEnqueuer(Handle):
 
 
 def _enqueue_error(request: EnqueueTask, result: TaskVerdicts) -> MicroosError:
+    """Return the error for a request that the state machine has turned down."""
     problem = f"cannot enqueue {request.name}"
     match result.verdicts[0]:
         case "conflict":
@@ -537,7 +550,7 @@ def _enqueue_error(request: EnqueueTask, result: TaskVerdicts) -> MicroosError:
                 f"{problem}: the dependencies of {request.id!r} form a cycle, or are too many to "
                 "rule one out; change `after`, or choose another ID"
             )
-        case _:
+        case _:  # The only verdict that remains is "full".
             return quota_error(problem, result.largest)
 
 

@@ -165,6 +165,7 @@ class TaskTimer:
 
     def _warn_about_losses(self) -> float:
         """Log what the leader sees going wrong, and return the seconds until it must look again."""
+        # Followers keep up with the counters too, so that they don't report old losses if elected.
         state = self._state_machine.tasks.state
         has_evicted = state.evicted > self._evicted
         has_forgotten = state.forgotten > self._forgotten
@@ -174,6 +175,7 @@ class TaskTimer:
         if not self._kernel.log.leads() or self._is_new_leader:
             self._unserved_since.clear()
             return inf
+
         if has_evicted and self._warnings.is_due("evicted"):
             log_event(
                 self._observe,

@@ -112,11 +112,15 @@ class TaskWorker:
         self._feed = feed
         self._functions = {function.endpoint.name: function for function in functions}
         self._children = children
+        """The pool of child processes, or None if no function needs one."""
         self._generation = 0
+        """Numbers the registrations, so that a late command about an earlier one is ignored."""
         self._problem = ""
+        """The rejection that was logged last."""
         self._unreported = 0
         """The attempts whose outcomes haven't been committed, under any registration."""
         self._reported = trio.lowlevel.ParkingLot()
+        """Where `_wait_reported` waits for `_unreported` to reach zero."""
         self._reporter = OutcomeReporter(kernel, self._commit, self._report_problem)
         self.has_registered = trio.Event()
         """Set once the worker has offered its capacity, or has logged its rejection."""
@@ -278,7 +282,7 @@ class TaskWorker:
 
     async def _run_attempt(
         self,
-        _: trio.CancelScope,
+        _: trio.CancelScope,  # `TaskPool` passes this, but attempts end through `stop`.
         registration: _Registration,
         assignment: Assignment,
         attempt: Attempt,
@@ -294,6 +298,7 @@ class TaskWorker:
         finally:
             self._leases.drop(attempt)
 
+        # Whatever a cancelled task raises on its way out is not worth reporting.
         was_cancelled = assignment.fence in registration.cancelled_fences
         if end.is_error and not was_cancelled:
             # A child can't report its own death, and Sentry may be initialized only in its parent.
@@ -301,6 +306,7 @@ class TaskWorker:
                 await report_failure(assignment, end)
             self._log(assignment, end)
 
+        # The attempt stays in the registration until its outcome has been committed.
         outcome = self._outcome_of(assignment, end)
         report = FinishAttempt(assignment.id, assignment.name, assignment.fence, outcome)
         forget = partial(self._forget, registration, assignment.fence)

@@ -70,7 +70,7 @@ class WorkerTable:
         workers = self.state.workers
         self.offers: dict[str, dict[int, FunctionSpec]] = {}
         """For each function, the active workers that declare it, oldest session first."""
-        hosts: dict[str, list[int]] = {}
+        sessions_by_host: dict[str, list[int]] = {}  # Only the workers that start children.
         for session in sorted(workers):
             if workers[session].is_paused:
                 continue
@@ -78,10 +78,12 @@ class WorkerTable:
             for function in registration.functions:
                 self.offers.setdefault(function.name, {})[session] = function
             if any(function.uses_process for function in registration.functions):
-                hosts.setdefault(registration.host, []).append(session)
+                sessions_by_host.setdefault(registration.host, []).append(session)
+
         # The workers on one machine divide its CPUs, unless they have set `task.processes`.
         self._process_capacity: dict[int, int] = {}
-        for sessions in hosts.values():
+        """How many child processes each worker may keep busy, by session."""
+        for sessions in sessions_by_host.values():
             for session in sessions:
                 registration = workers[session].registration
                 share = ceil(registration.cpus / len(sessions))

@@ -154,6 +154,7 @@ class Process:
         self._arguments = arguments
         self._environment = environment
         self._process: subprocess.Popen[bytes] | None = None
+        """The process from the most recent start, which may have exited."""
 
     def __repr__(self) -> str:
         return f"<Process {self.name} {self.address} {'running' if self.is_running else 'ended'}>"

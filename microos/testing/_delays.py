@@ -123,10 +123,12 @@ def skip_delays(node: Any) -> Any:
 
 
 async def _skip_delays(node: Node) -> list[str]:
+    """Implement `skip_delays`, in the node's own thread."""
     log = features_of(node).kernel.log
     store = features_of(node).task_store
     if not log.is_local:
         raise ValueError(f"node {node.name} doesn't store tasks; pass a voter to skip_delays")
+    # We read this node's copy of the state, so it must include everything enqueued so far.
     await log.barrier(timeout=TIMEOUT)
 
     state_machine = store.state_machine
@@ -137,8 +139,10 @@ async def _skip_delays(node: Node) -> list[str]:
     requests = []
     for key in dict.fromkeys(keys):
         task = table[key]
+        # The backoff between attempts is not a delay, and a blocked task may have none.
         if task.state != "retrying" and task.due is not None:
-            requests.append(RescheduleTask(id_of(key), task.name, None))
+            requests.append(RescheduleTask(id_of(key), task.name, due=None))
+    # An event is made due by "postponing" it to the Unix time 0.
     events = [(key_of(entry), 0.0) for entry in table.delayed_events]
 
     for request_batch in in_batches(requests, lambda each: (encode(each),)):

@@ -109,15 +109,18 @@ class nodes:
         self._accounts = accounts
         self._policy = policy
         self._has_auth = accounts is not None or policy is not None
+
         settings = (settings or Settings.local()).replace(
             kv={"require_data_dir": False}, task={"executor": "thread", "schedules": schedules}
         )
+        # Accounts require a cluster with keys, from either a secret or join tokens.
         if self._has_auth and settings.secret is None and not uses_tokens(settings):
             settings = settings.replace(secret=generate_secret())
         self._settings = [
             settings.replace(name=f"n{number}", bind="127.0.0.1:0") for number in range(size)
         ]
         self._blocks: list[Any] = []
+        """The context managers of the open nodes."""
 
     def _begin_shutdown(self) -> None:
         """Start shutting down all nodes concurrently, which is faster than one at a time."""

@@ -81,12 +81,23 @@ def cluster(
 
     if backend not in (None, "asyncio", "trio"):
         raise ValueError(f"backend must be 'asyncio' or 'trio', got {backend!r}")
+
     has_auth = accounts is not None or policy is not None
     settings = (settings or Settings.local()).replace(task={"schedules": schedules})
+    # Accounts require a cluster with keys, from either a secret or join tokens.
     if has_auth and settings.secret is None and not uses_tokens(settings):
         settings = settings.replace(secret=SECRET)
 
-    plan = _ClusterPlan(size, services, seed, settings, timeout, accounts, policy, backend)
+    plan = _ClusterPlan(
+        size=size,
+        services=services,
+        seed=seed,
+        settings=settings,
+        timeout=timeout,
+        accounts=accounts,
+        policy=policy,
+        backend=backend,
+    )
     return partial(_decorate, plan)
 
 
@@ -203,6 +214,7 @@ def _front_end_of(machine: ClusterMachine, loop: VirtualTimeLoop, portal: Any, _
 
 def _backend_of(functions: Iterable[Callable[..., Any]]) -> Literal["asyncio", "trio"]:
     """Return "trio" if the functions, or the helpers that they name, refer to trio."""
+    # Search the functions, and then every global that their code names, for anything from trio.
     todo: list[Any] = list(functions)
     seen: set[CodeType] = set()
     while todo:
@@ -210,6 +222,8 @@ def _backend_of(functions: Iterable[Callable[..., Any]]) -> Literal["asyncio", "
         package = _package_of(value)
         if package == "trio":
             return "trio"
+
+        # Only Python functions have code to search. A decorator may hide the real one.
         if inspect.ismethod(value):
             value = value.__func__
         if not inspect.isfunction(value):

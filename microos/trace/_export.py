@@ -60,13 +60,15 @@ def zipkin_json(spans: Sequence[Span]) -> bytes:
 
 
 def _zipkin_span(span: Span) -> dict[str, Any]:
+    """Convert a span to Zipkin's model, in which times are in microseconds."""
+    # An attempt has the same name as its call, and Zipkin gives both the same kind.
     name = f"attempt {span.name}" if span.kind == "attempt" else span.name
     encoded: dict[str, Any] = {
         "traceId": span.trace,
         "id": span.id,
         "name": name,
         "timestamp": round(span.time * 1e6),
-        "duration": max(1, round(span.duration * 1e6)),
+        "duration": max(1, round(span.duration * 1e6)),  # Zipkin's minimum is 1.
         "localEndpoint": {"serviceName": span.service or span.node},
         "tags": _zipkin_tags(span),
         "annotations": [
@@ -77,7 +79,9 @@ def _zipkin_span(span: Span) -> dict[str, Any]:
         encoded["parentId"] = span.parent
     if span.kind in ZIPKIN_KINDS:
         encoded["kind"] = "CONSUMER" if span.is_event_handler else ZIPKIN_KINDS[span.kind]
-    # Without these, the dependency graph lacks events and the calls that reached no handler.
+
+    # Name the other side, or the dependency graph would lack events and the calls that reached no
+    # handler.
     if span.kind in ("call", "attempt"):
         callee, _, _ = span.name.rpartition(".")
         encoded["remoteEndpoint"] = {"serviceName": callee}
@@ -164,15 +168,15 @@ def start_exporter(url: str, send: Send, observe: Callable[[str, object], None])
 
     def send_and_report(spans: Sequence[Span]) -> None:
         nonlocal reported_drops
-        with untraced():
+        with untraced():  # An export must not produce spans, which would be exported in turn.
             send(spans)
         if exporter.queued:
             return  # Report the dropped traces only once the exporter has caught up.
-        count = exporter.dropped - reported_drops
-        if count:
-            reported_drops += count
+        new_drops = exporter.dropped - reported_drops
+        if new_drops > 0:
+            reported_drops += new_drops
             log_event(
-                observe, "warning", "traces.exports_dropped", url=redact_url(url), count=count
+                observe, "warning", "traces.exports_dropped", url=redact_url(url), count=new_drops
             )
 
     def report_failure(error: BaseException) -> None:

@@ -57,25 +57,28 @@ def _find_instrumentors() -> list[Any]:
     """Return the instrumentors of the installed `LIBRARIES`, or raise `SettingsError`."""
     from importlib.metadata import entry_points  # Importing this takes 20 ms.
 
+    # This import only checks that the `otel` extra is installed.
     try:
         import microos.trace._otel  # noqa: F401
     except ImportError as error:
         raise SettingsError([missing_extra("trace.instrument", "otel")]) from error
+
     instrumentors = []
-    skipped = ""
+    skip_reasons = ""  # These are shown only if no instrumentor is usable.
     for entry in entry_points(group="opentelemetry_instrumentor"):
         if entry.name not in LIBRARIES:
             continue
         try:
             instrumentors.append(_load(entry))
-        except ImportError as error:  # Some packages cover several libraries.
-            skipped += f" (cannot instrument {entry.name}: {error})"
+        except ImportError as error:  # A package may also cover libraries that aren't installed.
+            skip_reasons += f" (cannot instrument {entry.name}: {error})"
+
     if not instrumentors:
         raise SettingsError(
             [
                 "trace.instrument: no OpenTelemetry instrumentation for a database driver or an "
-                f"HTTP client is installed{skipped}; install one for each library that you use, as "
-                "in pip install opentelemetry-instrumentation-psycopg "
+                f"HTTP client is installed{skip_reasons}; install one for each library that you "
+                "use, as in pip install opentelemetry-instrumentation-psycopg "
                 "opentelemetry-instrumentation-requests"
             ]
         )

@@ -129,19 +129,24 @@ class _OtelSpanProcessor(SpanProcessor):
             return  # No node is open in this process.
         if span_context is None or not span.start_time or not span.end_time:
             return
+
+        # Start a copy in the same trace and under the same parent, whose ID is 0 for a root span.
         parent = RemoteParent(
-            span_context.trace_id.to_bytes(16, "big"),
-            span.parent.span_id if span.parent else 0,
-            bool(span_context.trace_flags & SAMPLED),
+            trace=span_context.trace_id.to_bytes(16, "big"),
+            span=span.parent.span_id if span.parent else 0,
+            is_sampled=bool(span_context.trace_flags & SAMPLED),
         )
         attributes = span.attributes or {}
         fields = {name: recorder.to_field_value(value) for name, value in attributes.items()}
-        ours = recorder.recorders[0].received(span.kind.name.lower(), span.name, parent, fields)
+        node_recorder = recorder.recorders[0]  # The span doesn't say which node it belongs to.
+        ours = node_recorder.received(span.kind.name.lower(), span.name, parent, fields)
         ours.id = span_context.span_id  # Its children refer to it by this ID.
+
         # Our copy has only just started, so backdate it to get the original's duration, and then
         # align its clock with the original's start time. OpenTelemetry counts nanoseconds.
         ours.started -= (span.end_time - span.start_time) / 1e9
         ours.trace.clock_offset = span.start_time / 1e9 - ours.started
+
         ours.events = tuple(SpanEvent(event.timestamp / 1e9, event.name) for event in span.events)
         if span.status.status_code is StatusCode.ERROR:
             _copy_failure(span, ours)
@@ -338,12 +343,16 @@ def _to_readable_span(span: Span) -> ReadableSpan:
     fields: dict[str, Any] = {
         name: value for name, value in span.fields.items() if value is not None
     }
+    # A rejection or a cancellation isn't an error to OpenTelemetry, so it becomes an attribute.
     if span.error and not span.failed:
         fields["outcome"] = span.error
+
+    # OpenTelemetry counts nanoseconds, and expects a traceback in an `exception` event.
     end = round((span.time + span.duration) * 1e9)
     events = [OtelEvent(event.text, timestamp=round(event.time * 1e9)) for event in span.events]
     if span.traceback:
         events.append(OtelEvent("exception", exception_attributes(span), end))
+
     parent = _context_of(span.trace, span.parent) if span.parent else None
     status = Status(StatusCode.ERROR, span.error) if span.failed else Status(StatusCode.UNSET)
     return ReadableSpan(

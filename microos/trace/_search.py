@@ -185,17 +185,20 @@ def merge_digests(digests: Sequence[TraceDigest]) -> TraceDigest:
     """Combine what several nodes know about one trace."""
     # The first digest to mention a span wins, so start with the most complete stored one.
     digests = sorted(digests, key=lambda digest: digest.stored, reverse=True)
-    is_stored = digests[0].stored > 0
+    is_stored = digests[0].stored > 0  # `stored` is the number of stored spans.
+
     outline: dict[tuple[str, str], Span] = {}
     durations: dict[str, float] = {}
     for digest in digests:
         # An untrusted client must not be able to replace the root span of a stored trace.
         has_stored_root = is_stored and any(not span.parent for span in outline.values())
         for span in digest.outline:
-            if span.parent or not has_stored_root:
+            is_root = not span.parent
+            if not (is_root and has_stored_root):
                 outline.setdefault((span.node, span.id), span)
         for node, duration in digest.durations.items():
             durations[node] = max(duration, durations.get(node, 0.0))
+
     return replace(
         digests[0],
         outline=list(outline.values()),
@@ -210,13 +213,16 @@ def summarize(digest: TraceDigest) -> TraceSummary | None:
     rows = span_tree(digest.outline)
     if not rows:
         return None
-    top = min((row for row in rows if not row.depth), key=lambda row: _root_order(row.span))
-    root = top.span
+
+    # If some spans are missing, the tree has several roots, and the likeliest one stands for it.
+    roots = [row for row in rows if row.depth == 0]
+    root_row = min(roots, key=lambda row: _root_order(row.span))
+    root = root_row.span
     cause = find_cause(rows)
     if cause is None and root.kind in NON_REQUEST_KINDS:
-        return None
+        return None  # microos's own work is only of interest if it has failed.
 
-    status: SpanStatus = top.status
+    status: SpanStatus = root_row.status
     error = root.error
     if cause is not None and status != "failed":
         # A span failed without failing the root, as an event handler does.
@@ -426,18 +432,22 @@ def _stored_candidates(query: TraceQuery, index: TraceIndex) -> list[TraceCandid
 def _buffered_candidates(query: TraceQuery, recorder: SpanRecorder) -> list[TraceCandidate]:
     """Return the buffered traces, each with the time of its newest span that matches."""
     spans = recorder.spans
+    # A trace is a candidate if it passes the first filter. Without any, every request is one.
     most_selective, *other_filters = _span_filters(query, recorder) or [_starts_request]
-    # The usual search can stop long before the end of the buffer.
+    # If nothing can rule a candidate out later, the newest ones suffice, so the usual search can
+    # stop long before the end of the buffer.
     can_stop_early = not other_filters and query.until == inf
-    count = 2 * limits.TRACE_RESULTS_MAX if can_stop_early else inf
+    traces_max = 2 * limits.TRACE_RESULTS_MAX if can_stop_early else inf
     matching = (
         span for span in reversed(spans) if not span.trace.is_internal and most_selective(span)
     )
+    # `clock_offset` converts a span's monotonic start time to Unix time.
     times = {
         span.trace.id: span.started + span.trace.clock_offset
-        for span in _of_first_traces(matching, count)
+        for span in _of_first_traces(matching, traces_max)
     }
-    # Each of the other filters may match a different span of the trace.
+
+    # A candidate is complete if it passes the other filters too, each perhaps in another span.
     complete = set(times)
     for accept in other_filters:
         complete = {span.trace.id for span in spans if span.trace.id in complete and accept(span)}

@@ -189,6 +189,7 @@ class Traces(Handle):
         """The stored traces."""
         self._index = TraceIndex()
         self._seed = seed_of(BUCKET)
+        """The seed with which the ring hashes the bucket's keys, to find a trace's owners."""
         self._recorder.node = name
         self._recorder.service = service
         self._due: dict[str, float] = {}
@@ -200,31 +201,38 @@ class Traces(Handle):
         self._exporters = exporters
         """Exporters that receive every trace that this node stores."""
 
+        # The questions that this node can ask of all nodes, and answers when they ask.
         self._spans_query = ClusterQuery[list[Span]](
             kernel,
             SPANS,
             self._handle_spans,
-            list[Span],
-            "trace",
-            READ_SCOPE,
+            of=list[Span],
+            operation="trace",
+            scope=READ_SCOPE,
             attribute=self._attribute,
         )
         self._search_query = ClusterQuery[Candidates](
-            kernel, SEARCH, self._handle_search, Candidates, "traces", READ_SCOPE
+            kernel, SEARCH, self._handle_search, of=Candidates, operation="traces", scope=READ_SCOPE
         )
         self._describe_query = ClusterQuery[list[TraceDigest]](
             kernel,
             DESCRIBE,
             self._handle_describe,
-            list[TraceDigest],
-            "traces",
-            READ_SCOPE,
+            of=list[TraceDigest],
+            operation="traces",
+            scope=READ_SCOPE,
             attribute=self._attribute_digests,
         )
         self._match_query = ClusterQuery[list[str]](
-            kernel, MATCH_ENDPOINT, self._handle_match, list[TraceId], "trace", READ_SCOPE
+            kernel,
+            MATCH_ENDPOINT,
+            self._handle_match,
+            of=list[TraceId],
+            operation="trace",
+            scope=READ_SCOPE,
         )
 
+        # Untrusted clients reach stored traces through a member's gateway.
         if not kernel.settings.client:
             kernel.gateway.serve(KEEP, self._store_for_client)
             kernel.gateway.serve(READ, self._read_for_client)
@@ -313,22 +321,36 @@ class Traces(Handle):
         """
         if not 1 <= limit <= limits.TRACE_RESULTS_MAX:
             raise ValueError(f"limit must be between 1 and {limits.TRACE_RESULTS_MAX}, got {limit}")
-        since = max(since, self._clock.wall() - self._ttl)
-        query = TraceQuery(service, node, text, failed, slower, since, until)
-        proposals, missing = await self._search_query.ask(encode(query), timeout)
+        since = max(since, self._clock.wall() - self._ttl)  # Older traces have expired.
+        query = TraceQuery(
+            service=service,
+            node=node,
+            text=text,
+            failed=failed,
+            slower=slower,
+            since=since,
+            until=until,
+        )
+
+        # First, every node proposes traces that may match, judging by the spans that it has.
+        proposals, unresponsive = await self._search_query.ask(encode(query), timeout)
         candidates = rank_candidates(proposals.values())
+
+        # Then we examine those, newest first and in growing batches, until enough of them match.
+        # The first batch has some to spare, because candidates are only roughly in order: nodes
+        # report the time of the matching span.
         matches: list[TraceSummary] = []
-        # Candidates are only roughly in order, because nodes report the time of the matching span.
         batch_size = limit + CANDIDATES_EXTRA
         while candidates and len(matches) < limit:
             batch = candidates[:batch_size]
             del candidates[:batch_size]
             batch_size *= 2
-            summaries, silent = await self._examine(query, batch, missing, timeout)
+            summaries, timed_out = await self._examine(query, batch, unresponsive, timeout)
             matches += summaries
-            missing = tuple(sorted({*missing, *silent}))
+            unresponsive = tuple(sorted({*unresponsive, *timed_out}))
+
         matches.sort(key=lambda trace: trace.time, reverse=True)
-        return TraceSearchResult(matches[:limit], missing)
+        return TraceSearchResult(matches[:limit], missing=unresponsive)
 
     async def _examine(
         self, query: TraceQuery, ids: list[str], missing: Collection[str], timeout: float
@@ -532,12 +554,14 @@ class Traces(Handle):
         except MicroosError:
             self._schedule_retry(id, spans)
             return
+
         # The spans stay in `_received` until they are stored, so that `_leave` can hand them over.
         # If the trace is due again, more have arrived in the meantime.
         if id not in self._due:
             del self._received[id]
         if not merged:
-            return
+            return  # No node had any spans of this trace.
+
         self._announce(digest_of(merged, is_stored=True))
         # The spans that were stored earlier have already been exported.
         exported = {(span.node, span.id) for span in stored}

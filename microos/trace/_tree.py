@@ -71,16 +71,19 @@ def span_tree(spans: Sequence[Span]) -> list[SpanRow]:
     rows: list[SpanRow] = []
     stack = [_PendingRow(root) for root in roots]
     while stack:
-        span, depth, offset, is_superseded = stack.pop()
-        start = span.time - offset - trace_start
+        span, depth, clock_offset, is_superseded = stack.pop()
+        start = span.time - clock_offset - trace_start
         rows.append(SpanRow(span, depth, start, _status(span, is_superseded)))
+
         # Removing the entry ensures that the loop ends even if span IDs are repeated.
-        below = children.pop(span.id, [])
-        retried = _superseded(span, below)
-        # An event is handled regardless of what becomes of the attempt that published it.
+        own_children = children.pop(span.id, [])
+        # A span is superseded if a retry has made its outcome irrelevant, and then so is all that
+        # it caused. Events are the exception, since they are handled whatever becomes of the
+        # attempt that published them.
+        retried = _superseded(span, own_children)
         supersedes_all = is_superseded and span.kind != "publish"
-        for child in below:
-            child_offset = _clock_offset(child, span, offset)
+        for child in own_children:
+            child_offset = _clock_offset(child, span, clock_offset)
             is_child_superseded = supersedes_all or child.id in retried
             stack.append(_PendingRow(child, depth + 1, child_offset, is_child_superseded))
     return rows

@@ -125,6 +125,7 @@ class TracedRequest(msgspec.Struct, eq=False):
         span = self._span
         method = self._method
         route = route or _django_route(self._path)
+
         # The label groups responses in the metrics, so unlike the span's name it never has a path.
         if route is None:
             span.name = safe_str(f"{method} {self._path}")[: limits.SPAN_NAME_LENGTH]
@@ -134,15 +135,18 @@ class TracedRequest(msgspec.Struct, eq=False):
             span.name = label
         if method not in METHODS:  # Clients choose it, so it may not become a label unchecked.
             label = f"* {route or '*'}"
+
         span.__exit__(None, error, None)
         current_request.reset(self._token)
 
         status = self._status  # This is 0 if the client has abandoned the request.
-        # A failure counts as a server error even if a successful status has already been sent.
+        # A failure counts as a server error even if a successful status has already been sent,
+        # unless it merely says that the client has disconnected.
         if span.is_failure and not span.error.startswith("ClientDisconnect:"):
             status = max(status, SERVER_ERROR)
+        # A request that got no response at all is not counted.
         requests = span.trace.recorder.requests
-        if requests is not None and status and span.kind == SERVER:
+        if requests is not None and status != 0 and span.kind == SERVER:
             requests.add_response(label, status, span.duration)
 
 
@@ -267,10 +271,11 @@ class WsgiTracingMiddleware:
 
         def start_traced(status: str, *arguments: Any) -> Any:
             nonlocal route
-            # Flask removes its request from the environment before it returns.
+            # The route has to be read now, because Flask removes its request from the environment
+            # before it returns. With other frameworks it stays None.
             rule = getattr(environment.get("werkzeug.request"), "url_rule", None)
             route = getattr(rule, "rule", None)
-            traced.record_status(int(status.split()[0]))
+            traced.record_status(int(status.split()[0]))  # The status is a line like "200 OK".
             return start_response(status, *arguments)
 
         traced.start(wsgi_parent(environment))

@@ -160,6 +160,8 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
         # Callbacks that these callbacks schedule wait for the next iteration, so that time passes.
         due = self._due
         self._due = deque()
+
+        # This thread belongs to trio, so pose as asyncio only for the duration of the callbacks.
         outer_loop = asyncio._get_running_loop()
         outer_library = sniffio.thread_local.name
         outer_hooks = sys.get_asyncgen_hooks()
@@ -169,6 +171,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
         try:
             for handle, gate in due:
                 if gate is not None and gate.paused:
+                    # Its process is suspended, so the gate submits it again when that resumes.
                     gate.timer(partial(self._submit, handle, gate))
                 elif not handle.cancelled():
                     handle._run()

@@ -212,6 +212,8 @@ class Cluster(AccountAccess):
         self._services = services
         self._middleware = middleware
         self._zones = zones
+
+        # The rules decide the fate of each packet, and the hub connects the machines' sockets.
         encrypted = self.settings.secret is not None or uses_tokens(self.settings)
         self._rules = ObservableNetwork(
             self._sim, fault_profile or FaultProfile(rare=False), encrypted=encrypted
@@ -219,12 +221,15 @@ class Cluster(AccountAccess):
         self._hub = MemoryNetwork(self._rules)
         self._machines = [ClusterMachine(self, number) for number in range(nodes)]
         self._rules.separate({f"n{number}": zone for number, zone in enumerate(zones)}, DISTANCE)
-        self._seeds = tuple(f"{m.ip}:{PORT}" for m in self._machines[:seeds])
+        self._seeds = tuple(f"{machine.ip}:{PORT}" for machine in self._machines[:seeds])
+
         self._departed: dict[str, None] = {}
         """The IDs of the nodes that left cleanly and haven't rejoined."""
         self._log: list[LogLine] = []
         self._error: Exception | None = None
+        """What the scenario raised, which `_run` raises once the simulation has ended."""
         self._first = nodes if first is None else first
+        """The number of machines that start with the scenario."""
         self._nursery: trio.Nursery | None = None
 
     # Running scenarios.
@@ -415,6 +420,8 @@ class Cluster(AccountAccess):
                 f"there is no admin operation {operation!r}; choose one of "
                 f"{', '.join(sorted(operations()))}"
             )
+
+        # A streaming operation sends its items through the caller, rather than returning them.
         items: list[Any] = []
 
         async def collect(item: Any) -> None:
@@ -422,10 +429,13 @@ class Cluster(AccountAccess):
 
         node = self[number]
         kernel = features_of(node).kernel
-        caller = AdminCaller(node, kernel.runtime.clock, kernel.access, timeout, token, collect)
+        caller = AdminCaller(
+            node, kernel.runtime.clock, kernel.access, timeout=timeout, token=token, send=collect
+        )
         try:
             result = await declared.invoke(caller, arguments)
         finally:
+            # A real server runs this after responding, even with an error. `leave` relies on it.
             if caller.after_response is not None:
                 caller.after_response()
         return to_jsonable(items if declared.is_stream else result)

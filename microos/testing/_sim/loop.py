@@ -33,22 +33,23 @@ def simulate(sim: Simulation, main: Callable[[], Awaitable[None]]) -> None:
 
     async def guarded() -> None:
         try:
-            with clock.scope:
+            with clock.scope:  # The clock cancels this to end a run that has failed.
                 await main()
         finally:
             clock.main_ended = True
 
     instruments = [StepTracer(sim)] if sim.is_traced else []
-    collecting = gc.isenabled()
+    was_gc_enabled = gc.isenabled()
     gc.disable()
     try:
         with repeatable(str(sim.seed)):
             trio.run(guarded, clock=clock, instruments=instruments)
     except (Exception, trio.TrioInternalError) as error:
+        # After a failure, this is probably a consequence, and must not hide the cause.
         if sim.failure is None:
             sim.fail("simulator", "run", repr(error))
     finally:
-        if collecting:
+        if was_gc_enabled:
             gc.enable()
 
 

@@ -38,11 +38,16 @@ class SimulatedMachine:
         """Whether its nodes run a data path, as they would for an asyncio application."""
         self.memory_disk = MemoryDisk()
         self.boot = 0
+        """The number of processes that have been started so far."""
         self.gate = Gate(sim)
         """The current process's gate."""
-        self.gate.dead = True
+        self.gate.dead = True  # No process is running yet.
+
+        # Faults.
         self.stalled = False
+        """Whether every disk operation hangs."""
         self.sync_fails = False
+        """Whether every fsync fails."""
         self.fsync_failed = False
         """Whether an fsync has failed, which means that the current process will exit."""
         self.is_faulty = False
@@ -50,6 +55,7 @@ class SimulatedMachine:
         (`tests/sim/faulty_member.py`).
         """
         self.chance = sim.random(f"{self.name}/disk")
+        """The source of randomness for the disk, such as its latency."""
 
     @property
     def running(self) -> bool:
@@ -117,7 +123,13 @@ class NodeMachine(SimulatedMachine):
             disk = self.memory_disk.attach()
         credential = None
         if self.user_key:
-            credential = UserCredential((), None, process.entropy, self.user_key)
+            # Without any directories to keep keys in, the credential falls back on the given key.
+            credential = UserCredential(
+                runtime_directories=(),
+                data_dir=None,
+                entropy=process.entropy,
+                last_resort=self.user_key,
+            )
         return Runtime(
             clock=process.clock,
             random=process.random,

@@ -147,14 +147,18 @@ class MemoryNetwork:
         Such a host only receives datagrams from hosts to which it has sent one.
         """
         self._udp_flows: set[tuple[str, str]] = set()
+        """The (sender, receiver) pairs for which such a host has sent a datagram."""
         self.bottlenecks: dict[str, Bottleneck] = {}
         """The slow link into each host that has one."""
+
+        # Who is where. Hosts can share an IP address, so a bound address takes precedence.
         self._hosts: dict[str, MemoryHost] = {}
         self._host_by_ip: dict[str, str] = {}
         self._host_by_address: dict[Address, str] = {}
         self._udps: dict[Address, MemoryUdp] = {}
         self._listeners: dict[Address, MemoryListener] = {}
         self._port = EPHEMERAL
+        """The ephemeral port that was handed out last."""
 
     def host(self, name: str, *, ip: str = "127.0.0.1", gate: Gate | None = None) -> MemoryHost:
         """Return the `Network` for a new process on host `name`, crashing its predecessor.
@@ -434,13 +438,14 @@ class _Dial:
     def _arrive(self) -> None:
         """Handle the attempt at the target host, whose kernel accepts, refuses or ignores it."""
         if self._done or not self._host.up:
-            return
+            return  # The dialer has given up or crashed while the attempt was on its way.
         hub = self._host.hub
         listener = hub._listeners.get(self._to)
         name = hub.host_at(self._to)
         assert name is not None
         target = listener.host if listener is not None else hub._hosts[name]
-        if target.silent:
+
+        if target.silent:  # The machine is down, so nothing responds.
             self._retry(self.send)
         elif listener is None:
             self._reply(target.name, self._refuse)
@@ -680,6 +685,10 @@ class _Direction:
     # Receiver.
 
     def _arrive(self, number: int, data: bytes | None, waited: int, retries: int) -> None:
+        """Receive the segment with this sequence number, whose `data` is None at end of stream.
+
+        `waited` and `retries` are as for `_send`, in case the segment has to be sent again.
+        """
         if self._dead:
             return
         host = self._sink.host
@@ -689,6 +698,8 @@ class _Direction:
             self._resend(number, data, waited, retries)
             return
         if self._sink.closed or self._sink.broken:
+            # As in TCP, data for a closed socket provokes a reset, but the end of the stream
+            # doesn't.
             self._dead = True
             if data is not None:
                 self._sink._out.signal_reset()

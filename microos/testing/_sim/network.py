@@ -150,11 +150,14 @@ class SimulatedNetwork:
         self.sim.after(delay, fn)
 
     def datagram(self, sender: str, receiver: str, data: bytes) -> Sequence[tuple[int, bytes]]:
+        """Return the delay and the data of each copy that arrives: none, one or two of them."""
+        # Even a datagram on a cut link takes a number, so that a cut doesn't affect later ones.
         link = self._link(sender, receiver)
         number = link.datagrams
         link.datagrams = number + 1
         if self._cuts and (sender, receiver) in self._cuts:
             return ()
+
         fault_profile = self.fault_profile
         chance = self.sim.chance
         # Each `and` saves computing a hash per packet for a fault that is switched off.
@@ -167,7 +170,7 @@ class SimulatedNetwork:
 
         # A datagram's delay is drawn with an even number, and its duplicate's with the odd one.
         delay = self._delay(link, sender, receiver, 2 * number)
-        if fault_profile.in_order:
+        if fault_profile.in_order:  # It must not overtake its predecessor.
             link.arrives = max(self.sim.now + delay, link.arrives)
             delay = link.arrives - self.sim.now
         duplication = fault_profile.duplication_ppm

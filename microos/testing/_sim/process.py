@@ -39,11 +39,15 @@ class SimulatedProcess:
         self.name = name
         self.boot = boot
         self.ended = False
+        """Whether all of its tasks have exited, which after a crash takes a moment."""
         self.gate = Gate(sim)
+        """Its timers and network wake-ups pass through this, so that it can be paused or killed."""
         self.clock = NodeClock(machine_clock, self.gate.timer)
         self.network: MemoryHost = hub.host(name, ip=ip, gate=self.gate)
         self._scope = trio.CancelScope()
+        """Encloses all of its tasks, and is cancelled by `crash`."""
         self._streams: dict[str, Random] = {}
+        """Each component's random generator, so that one's draws don't affect another's."""
         self._entropy = self.random("entropy")
 
     def random(self, consumer: str) -> Random:

@@ -69,8 +69,11 @@ class SimulatedWorker(WorkerRegistry):
         machine: NodeMachine,
         observe: Callable[[Node | None, str, object], None],
     ) -> None:
-        own = WorkerRegistration(next(shared.pids), "", "", (), ())
-        super().__init__(shared.path, own, SERVER_PID)
+        # Only the PID is known yet.
+        registration = WorkerRegistration(
+            pid=next(shared.pids), network="", cluster="", secrets=(), services=()
+        )
+        super().__init__(shared.path, registration, SERVER_PID)
         assert machine.process is not None
         self.member: Node | None = None
         """The directory's member, if this process runs it, either as its own node or beside it."""
@@ -78,11 +81,14 @@ class SimulatedWorker(WorkerRegistry):
         self._machine = machine
         self._process = machine.process
         self._observe = observe
-        self._path = shared.path / str(own.pid)
+        self._path = shared.path / str(registration.pid)
         self._node: Node | None = None
+        """This worker's own node, once it is open."""
         self._takeovers = count(1)
         self._member_scope = trio.CancelScope()
+        """Cancelled by `stop` to end a member that runs beside the worker's own node."""
         self._member_stopped = trio.Event()
+        # The operating system releases a process's file locks when it dies.
         self._process.gate.on_kill.append(self._release_locks)
 
     @asynccontextmanager
@@ -93,20 +99,23 @@ class SimulatedWorker(WorkerRegistry):
         make_adapter: AdapterFactory = same_loop_adapter,
     ) -> AsyncIterator[Node]:
         """Run this worker's own node until the block exits, which simulates a crash."""
+        # Register, and then compete for the directory. The winner is its member.
         self._shared.live[self._path] = None
         self._write()
         disk = None
         with suppress(StorageError):  # Another worker holds the lock, so this one is an observer.
             disk = await self.acquire_directory()
+
         sharing = DirectorySharing(self, settings, self._run_member)
         runtime = self._machine.runtime(
             self._process,
             lambda source, event: self._observe(self._node, source, event),
-            disk or MemoryDisk().attach(),
+            disk or MemoryDisk().attach(),  # An observer must stay off the shared disk.
         )
         is_member = disk is not None
         runtime = replace(runtime, is_shared=is_member, workers=self)
         node_settings = sharing.member_settings if is_member else sharing.observer_settings()
+
         async with open_in_runtime(
             runtime, node_settings, services, make_adapter=make_adapter
         ) as node:
@@ -148,10 +157,11 @@ class SimulatedWorker(WorkerRegistry):
             is_shared=True,
             is_exiting=is_exiting,
         )
+
         try:
             async with open_in_runtime(runtime, settings) as self.member:
                 kernel = features_of(self.member).kernel
-                with trio.CancelScope() as self._member_scope:
+                with trio.CancelScope() as self._member_scope:  # `stop` cancels this.
                     await body(kernel)
                 await kernel.shutdown.stop()
                 self._member_stopped.set()
