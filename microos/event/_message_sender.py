@@ -39,7 +39,7 @@ from microos.event._topic import (
 )
 
 ENDPOINT = "microos.messages"
-FORWARD_ENDPOINT = "microos.messages.relay"
+FORWARD_ENDPOINT = "microos.messages.forward"
 """The endpoint at which a trusted node accepts an untrusted client's messages for any node."""
 
 TIMEOUT = 5.0

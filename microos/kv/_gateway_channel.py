@@ -27,7 +27,7 @@ from microos.ring.messages import (
 )
 
 ENDPOINTS: dict[type, str] = {
-    CoordinateRequest: "microos.kv.relay",
+    CoordinateRequest: "microos.kv.coordinate",
     ForwardToCoordinator: "microos.kv.forward",
     DelegateRequest: "microos.kv.delegate",
     WatchKeysRequest: "microos.kv.watch",

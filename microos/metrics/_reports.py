@@ -192,7 +192,7 @@ def _is_valid(metric: SeriesSet, key: SeriesKey, value: SeriesValue) -> bool:
     if isinstance(value, Distribution):
         is_histogram = metric.kind == "histogram" and not suffix
         return is_histogram and _is_mergeable(value)
-    # An infinite count would stay in its instance's total for good.
+    # An infinite count would stay in its instance's total forever.
     if metric.is_cumulative and not isfinite(value):
         return False
     return suffix in SUFFIXES

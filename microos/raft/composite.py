@@ -236,7 +236,7 @@ class CompositeStateMachine:
         if state_machine is None:
             return rejected(
                 "RejectedError",
-                "unknown_machine",
+                "unknown_state_machine",
                 f"state machine {command.state_machine} is not supported by nodes running an older "
                 "release of microos; upgrade all nodes",
             )

@@ -140,7 +140,7 @@ def test_a_command_for_an_unknown_state_machine_is_rejected_and_the_rejection_is
 
     first = log.command(session, 1, b"x", state_machine=99)
 
-    assert rejection(first) == "unknown_machine"
+    assert rejection(first) == "unknown_state_machine"
     assert log.command(session, 1, b"x", state_machine=7).result == first.result
 
 

@@ -536,10 +536,10 @@ OPEN_ENDPOINTS = {
     "it serves only the worker that owns the session; see test_tasks.py": (
         "microos.task.assignments"
     ),
-    "it shares its handler with microos.kv.relay": "microos.kv.forward",
+    "it shares its handler with microos.kv.coordinate": "microos.kv.forward",
     "every node needs it": """
-        microos.barrier microos.health microos.members microos.ping microos.probe microos.vacancy
-        microos.subscriptions
+        microos.barrier microos.freshness microos.health microos.members microos.ping
+        microos.subscriptions microos.vacancy
     """,
 }
 """The endpoints that never deny an untrusted client in the matrix, by the reason for that."""

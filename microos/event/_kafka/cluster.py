@@ -198,7 +198,7 @@ class KafkaCluster:
     def ping(self, timeout: float = TIMEOUT / 2) -> None:
         """Check that a broker responds, as `EngineMonitor.add` requires."""
         # The topic doesn't exist, but the response lists the brokers all the same.
-        topic = self.url.prefix + "microos.probe"
+        topic = self.url.prefix + "microos.ping"
         servers = self.url.options["bootstrap.servers"].split(",")
 
         # Wait in short steps, so that a misconfigured URL is reported without waiting out the

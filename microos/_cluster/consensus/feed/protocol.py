@@ -29,7 +29,7 @@ BARRIER = "microos.barrier"
 IS_REPLACED = "microos.replaced"
 """The endpoint that returns whether a `FeedRequest`'s position belongs to a replaced history."""
 
-FRESHNESS = "microos.probe"
+FRESHNESS = "microos.freshness"
 """Like `BARRIER`, but a quorum confirmation is cached for `CONFIRMATION_AGE` seconds."""
 
 CONFIRMATION_AGE = 1.0
