@@ -151,6 +151,9 @@ class Lint(ast.NodeVisitor):
         self.found: list[tuple[int, str]] = []
         self._exempt_name = exempt_name
         self._sets: set[str] = set()
+        """The attributes and module-level names that hold a set."""
+        self._local_sets: set[str] | None = None
+        """The same for the variables of the current function, or None outside of one."""
         self._depth = 0
 
     def _add(self, node: ast.stmt | ast.expr, what: str) -> None:
@@ -179,20 +182,27 @@ class Lint(ast.NodeVisitor):
 
     def visit_FunctionDef(self, node: ast.FunctionDef) -> None:
         if not self._skip(node.name):
-            self._arguments(node)
             self._decorators(node)
-            self._inside(node)
+            self._inside_function(node)
 
     def visit_AsyncFunctionDef(self, node: ast.AsyncFunctionDef) -> None:
         if self._skip(node.name):
             return
-        self._arguments(node)
         # `AdminOperation.invoke` always exhausts its generator, so the GC never finalizes one.
         calls = {_last(each.func) for each in node.decorator_list if isinstance(each, ast.Call)}
         is_operation = bool(calls & {"operation", "http_operation"})
         if not is_operation and any(isinstance(n, ast.Yield) for n in _own_nodes(node)):
             self._add(node, f"async generator {node.name}")
+        self._inside_function(node)
+
+    def _inside_function(self, node: ast.FunctionDef | ast.AsyncFunctionDef) -> None:
+        enclosing = self._local_sets
+        self._local_sets = set(enclosing or ())
+        for argument in (*node.args.posonlyargs, *node.args.args, *node.args.kwonlyargs):
+            if argument.annotation is not None and _is_set_type(argument.annotation):
+                self._local_sets.add(argument.arg)
         self._inside(node)
+        self._local_sets = enclosing
 
     def _inside(self, node: ast.AST) -> None:
         self._depth += 1
@@ -205,10 +215,11 @@ class Lint(ast.NodeVisitor):
             if _last(name) in CACHES:
                 self._add(decorator, f"cache of {node.name} without mark")
 
-    def _arguments(self, node: ast.FunctionDef | ast.AsyncFunctionDef) -> None:
-        for argument in (*node.args.posonlyargs, *node.args.args, *node.args.kwonlyargs):
-            if argument.annotation is not None and _is_set_type(argument.annotation):
-                self._sets.add(argument.arg)
+    def _remember_set(self, target: ast.expr) -> None:
+        if isinstance(target, ast.Name) and self._local_sets is not None:
+            self._local_sets.add(target.id)
+        else:
+            self._sets.add(_last(target))
 
     def visit_Global(self, node: ast.Global) -> None:
         self._add(node, f"global {', '.join(node.names)}")
@@ -220,7 +231,7 @@ class Lint(ast.NodeVisitor):
 
     def visit_AnnAssign(self, node: ast.AnnAssign) -> None:
         if _is_set_type(node.annotation):
-            self._sets.add(_last(node.target))
+            self._remember_set(node.target)
         if node.value is not None:
             self._bind(node, node.target, node.value)
         self.generic_visit(node)
@@ -228,7 +239,7 @@ class Lint(ast.NodeVisitor):
     def _bind(self, node: ast.stmt, target: ast.expr, value: ast.expr) -> None:
         name = _last(target)
         if self._is_set(value):
-            self._sets.add(name)
+            self._remember_set(target)
         mutable = isinstance(value, ast.List | ast.Dict | ast.Set | ast.DictComp | ast.ListComp)
         mutable |= isinstance(value, ast.Call) and _last(value.func) in {"set", "dict", "list"}
         constant = name in {name.upper(), "__all__"} or self._skip(name)
@@ -277,6 +288,8 @@ class Lint(ast.NodeVisitor):
                 return self._is_set(value)
             case ast.BinOp(left=left, op=ast.BitAnd() | ast.BitOr() | ast.Sub() | ast.BitXor()):
                 return self._is_set(left) or self._is_set(node.right)
+            case ast.Name(id=name) if name in (self._local_sets or ()):
+                return True
             case ast.Name() | ast.Attribute():
                 return _last(node) in self._sets
             case _:
@@ -383,6 +396,8 @@ def act(names: set[str], event: trio.Event) -> list[str]:
     event.set()
     gone = names - NAMES
     return [name for name in sorted(gone) if name in names]
+def log(gone: list[str]) -> None:
+    for name in gone: pass
 """
 
 

@@ -217,7 +217,7 @@ PRIVATE_ACCESSES = {
 
 
 # Attributes of other libraries' objects, whose names one of our classes happens to use too.
-FOREIGN_ATTRIBUTES = {"_fields", "_replace", "_selector", "_sock"}
+FOREIGN_ATTRIBUTES = {"_active", "_fields", "_replace", "_selector", "_sock"}
 
 
 def is_private(name: str) -> bool:

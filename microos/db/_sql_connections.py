@@ -125,7 +125,8 @@ MISCONFIGURED = {
 """The URL is at fault."""
 
 MISCONFIGURED_TEXT = (
-    r"authentication failed|no password supplied|pg_hba\.conf|FATAL: .{0,300}(does not exist|permi)"
+    r"authentication failed|no password supplied|pg_hba\.conf"
+    r"|FATAL: (?:(?!FATAL).){0,300}(does not exist|permi)"  # The lookahead prevents rescanning.
     r"|root certificate file|but SSL was required|SSL is required but"
 )
 """The same, where there is no code to tell. libpq doesn't report the SQLSTATE of a failed login."""

@@ -362,8 +362,9 @@ class ConsumerCore:
         start = partition.position
         if partition.lagging:
             partition.rereading = {key for key in partition.lagging if self._needs_more(key)}
-            for key in partition.rereading:
-                start = min(start, partition.lagging[key])
+            for key, read_until in partition.lagging.items():
+                if key in partition.rereading:
+                    start = min(start, read_until)
         if partition.inherited:
             start = min(start, min(partition.inherited) - 1)
         if not partition.lagging and not partition.inherited:

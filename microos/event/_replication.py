@@ -457,8 +457,8 @@ class ChunkReplication:
     def _unclaimed(self, held: Sequence[ClosedChunk]) -> HandoverBacklog | None:
         """Report the application events that would be lost when the last nodes shut down."""
         chunks: list[EventChunk | ClosedChunk] = [*held, self._state_machine.open]
-        topics = {topic for chunk in chunks for topic in chunk.topics}
-        count = sum(1 for topic in topics if not topic.startswith(PLATFORM_PREFIX))
+        topics = [topic for chunk in chunks for topic in chunk.topics]
+        count = len({topic for topic in topics if not topic.startswith(PLATFORM_PREFIX)})
         if not count or self._kernel.log.is_durable():
             return None
         description = f"the retained events of {count} topics"

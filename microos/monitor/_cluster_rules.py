@@ -290,7 +290,7 @@ def _describe_backends(node: NodeSnapshot) -> str:
         if setting.startswith(("event.", "kv."))
     }
     # Exempting buckets only makes a difference if the others are stored in an engine.
-    if any(choice.startswith("`kv.") for choice in choices):
+    if any(choice.startswith("`kv.") for choice in sorted(choices)):
         for pattern in node.symptoms.embedded_buckets:
             choices.add(f"`kv.backends[{pattern!r}]` is cluster")
     return " and ".join(sorted(choices)) or "no backend is set"

@@ -604,7 +604,8 @@ def _count_eligible(view: AutopilotInput) -> int:
         if member.state in ("alive", "suspect"):
             nodes.add(node_id)
     return sum(
-        not _is_decommissioned(view, node_id) and _is_eligible(view, node_id) for node_id in nodes
+        not _is_decommissioned(view, node_id) and _is_eligible(view, node_id)
+        for node_id in sorted(nodes)
     )
 
 

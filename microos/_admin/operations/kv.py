@@ -355,7 +355,7 @@ async def summarize(node: Node, span: Period = 900, *, caller: AdminCaller) -> S
         member.node_id for member in cluster.members if cluster.states[member.name] == "alive"
     }
     names = {member.node_id: member.name for member in node.members() if member.name}
-    down_ids = {owner.node_id for owner in ring.holdings} - alive_ids
+    down_ids = [owner.node_id for owner in ring.holdings if owner.node_id not in alive_ids]
 
     problems: list[str] = []  # `buckets.names` appends the error of each engine that fails.
     buckets = await features_of(node).buckets.names(caller.timeout, problems)
