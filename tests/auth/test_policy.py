@@ -141,6 +141,25 @@ def test_no_rule_keeps_an_administrator_from_changing_the_rules() -> None:
             access.require_scope(operation, ADMIN)
 
 
+@pytest.mark.parametrize("mode", ["off", "enforce"])
+@pytest.mark.parametrize("name", ["microos.tasks", "microos:routes"])
+def test_internal_data_is_denied_to_untrusted_clients_whatever_the_rules_say(
+    mode: EnforcementMode, name: str
+) -> None:
+    access = Authorizer("", lambda _: None)
+
+    access.replace([allow("kv.read/*")], mode)
+    with on_behalf_of(Actor(ANN, client="c1")):
+        assert not access.may_see("kv.read", name)
+        with pytest.raises(UnauthorizedError, match="internal to microos"):
+            access.require("kv.read", name)
+
+    access.replace([deny("kv.read/*")], mode)
+    with on_behalf_of(Actor(ANN)):
+        assert access.may_see("kv.read", name)
+        access.require("kv.read", name)
+
+
 def test_calls_carry_the_token_of_the_user_or_of_the_service() -> None:
     access = Authorizer("shop", lambda _: None)
     access.own = Identity("shop", frozenset(), token="own")

@@ -233,6 +233,24 @@ def test_the_identity_is_cleared_after_the_request(tokens: dict[str, Headers]) -
     assert asyncio.run(ask()) is None
 
 
+def test_the_server_does_not_see_the_identity_while_it_sends_the_body(
+    tokens: dict[str, Headers],
+) -> None:
+    """It may start the next request there, and middleware further out would see that identity."""
+    seen = {}
+
+    async def send(message: Any) -> None:
+        seen[message["type"]] = current_identity()
+
+    headers = [(b"authorization", tokens["ann"]["Authorization"].encode())]
+    app = AsgiAuthMiddleware(PlainTextResponse("hello"), scope="")
+
+    asyncio.run(app({"type": "http", "headers": headers}, asyncio.Future, send))
+
+    assert seen["http.response.start"] is not None
+    assert seen["http.response.body"] is None
+
+
 def test_a_dependency_without_parentheses_is_rejected() -> None:
     """It would protect nothing, because FastAPI would only call `requires` itself."""
     with pytest.raises(FastAPIError, match="NoParentheses"):

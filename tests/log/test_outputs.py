@@ -7,7 +7,7 @@ import logging
 import os
 import resource
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -82,3 +82,14 @@ def test_log_files_are_private(tmp_path: Path) -> None:
         second.close()
 
     assert [path.stat().st_mode & 0o777 for path in tmp_path.iterdir()] == [0o600] * 3
+
+
+def test_a_second_writer_gets_a_file_of_its_own(tmp_path: Path) -> None:
+    path = tmp_path / "shop.log"
+
+    with closing(file(path)) as first, closing(file(path)) as second:
+        first.write(b"first\n")
+        second.write(b"second\n")
+
+    assert path.read_text() == "first\n"
+    assert (tmp_path / f"shop.{os.getpid()}.log").read_text() == "second\n"

@@ -91,6 +91,23 @@ async def test_a_replacement_that_is_dropped_before_its_commit_arrives_is_replac
     assert a.losses == b.losses == []
 
 
+async def test_a_silent_link_stays_open_while_the_host_acknowledges_its_data(
+    sim: Simulation, autojump_clock: MockClock
+) -> None:
+    a, b = await linked(sim)
+    for pair in (("a", "b"), ("b", "a")):
+        sim.network.rejected.add(pair)
+        sim.network.drop_connections(*pair, acknowledged=True)
+
+    a.send(b, b"late")
+    await trio.sleep(60.0)
+
+    assert b.bodies == []
+    assert a.losses == b.losses == []
+    sim.network.rejected.clear()
+    await until(lambda: b.bodies == [b"late"], timeout=3 * KEEPALIVE_WAIT)
+
+
 async def test_a_slow_link_with_a_full_send_queue_is_not_replaced(
     sim: Simulation, autojump_clock: MockClock
 ) -> None:

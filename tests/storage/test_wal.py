@@ -199,12 +199,12 @@ async def test_commit_index_beyond_the_log_is_clamped() -> None:
 # A full disk.
 
 
-async def fill_disk(memory_disk: MemoryDisk, wal: WriteAheadLog) -> State:
+async def fill_disk(memory_disk: MemoryDisk, wal: WriteAheadLog, entry_size: int = 99) -> State:
     """Fill the disk and the current segment; return the acknowledged state."""
     memory_disk.full = True
     state = State()
     while True:
-        step = Write((persist(entry(1, state.last + 1, bytes(99)), term=1),))
+        step = Write((persist(entry(1, state.last + 1, bytes(entry_size)), term=1),))
         try:
             await wal.write(step.batches)
         except StorageError as error:
@@ -213,10 +213,12 @@ async def fill_disk(memory_disk: MemoryDisk, wal: WriteAheadLog) -> State:
         state = state_after(state, step)
 
 
-async def test_full_disk_accepts_votes() -> None:
+@pytest.mark.parametrize("entry_size", [0, 99])
+async def test_full_disk_accepts_votes(entry_size: int) -> None:
+    """Empty entries are smaller than a vote, so they leave no gap that it could fit into."""
     memory_disk = MemoryDisk()
     wal, _ = await opened(memory_disk.attach())
-    state = await fill_disk(memory_disk, wal)
+    state = await fill_disk(memory_disk, wal, entry_size)
 
     await wal.write([persist(term=2, vote=OTHER)])
 

@@ -201,5 +201,20 @@ def test_loss_and_duplication_depend_only_on_the_seed() -> None:
     assert 700 < sum(copies(1)) < 1200
 
 
+def test_traffic_on_one_link_does_not_affect_the_packets_of_another() -> None:
+    def fates(*, has_neighbor: bool) -> list[object]:
+        rules = SimulatedNetwork(Simulation(1), FaultProfile(loss_ppm=200_000))
+        outcomes: list[object] = []
+        for _ in range(20):
+            if has_neighbor:
+                rules.datagram("a", "c", b"x")
+                rules.segment("a", "c")
+            outcomes.append(rules.datagram("a", "b", b"x"))
+            outcomes.append(rules.segment("a", "b"))
+        return outcomes
+
+    assert fates(has_neighbor=True) == fates(has_neighbor=False)
+
+
 def _call(fn: Callable[[], object]) -> None:
     fn()

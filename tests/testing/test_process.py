@@ -11,6 +11,7 @@ import trio
 from microos._base.clock import Clock
 from microos._base.types import Address
 from microos.testing._sim.clock import MachineClock
+from microos.testing._sim.gate import Gate
 from microos.testing._sim.loop import simulate
 from microos.testing._sim.memory_network import MemoryNetwork
 from microos.testing._sim.network import FaultProfile, SimulatedNetwork
@@ -121,6 +122,26 @@ def test_crashed_process_runs_its_cleanup_without_output() -> None:
     sim = simulated(main, lambda w, p: void(w.call_at(SECOND, p.crash)))
 
     assert (seen, sim.failure, sim.now) == (["cleaned up"], None, 5 * SECOND)
+
+
+@pytest.mark.parametrize("state", ["dead", "paused", "slow"])
+def test_only_timers_wake_a_dead_process(state: str) -> None:
+    sim = Simulation(1)
+    gate = Gate(sim)
+    seen: list[str] = []
+    if state == "dead":
+        gate.kill()
+    elif state == "paused":
+        gate.pause()
+    else:
+        gate.slow(SECOND)
+
+    gate(lambda: seen.append("packet"))
+    gate.timer(lambda: seen.append("timer"))
+    gate.kill()
+    sim.run(2 * SECOND)
+
+    assert seen == ["timer"]
 
 
 def test_tasks_that_do_not_exit_after_a_crash_fail_the_run() -> None:
