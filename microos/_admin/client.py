@@ -160,7 +160,8 @@ class ControlClient(AbstractContextManager["ControlClient"]):
             if not flags & wire.FLAG_USER:  # The node expects the cluster secret instead.
                 raise _rejection_error(self.address, "plain")
 
-            credential.refresh()  # Only now, so that a node with a secret causes no files.
+            # This may create the credential's file, so wait until we know that the node uses it.
+            credential.refresh()
             node_nonce = receive(NONCE_SIZE)
             node_proof = receive(PROOF_SIZE)
             session = (nonce, node_nonce, binding)

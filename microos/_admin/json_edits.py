@@ -67,7 +67,8 @@ async def apply_edits(
 
     # Comparing large documents would block the node's event loop.
     data = await features_of(node).kernel.runtime.work(merge)
-    # An unconditional write would undo a concurrent change of a secret.
+    # The result may contain secrets that were copied from a stored version. If someone changes one
+    # of them before our write, an unconditional write would bring the old secret back.
     required_version = latest if may_contain_secrets(data) else None
     return StoredValue(data), required_version
 

@@ -102,11 +102,11 @@ class TaskPool:
 
         # This loop does what `await` does, but it runs each step in the job's context, and gets to
         # act whenever the job is about to block.
-        step: Any = running.send
-        value = None
+        resume: Any = running.send
+        response = None
         while True:
             try:
-                message = context.run(step, value)
+                request = context.run(resume, response)
             except StopIteration:
                 return
 
@@ -114,10 +114,10 @@ class TaskPool:
             while self._starting < len(self._jobs):
                 self._wake_worker()
             try:
-                # Pass the job's request to trio, and on the next step pass the result to the job.
-                value = yield message
-                step = running.send
-            # trio throws an exception into a job that awaits a non-trio awaitable.
+                # Pass the job's request to trio, whose response resumes the job.
+                response = yield request
+                resume = running.send
             except BaseException as error:
-                value = error
-                step = running.throw
+                # trio throws an exception into a job that awaits a non-trio awaitable.
+                response = error
+                resume = running.throw

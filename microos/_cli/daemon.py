@@ -113,7 +113,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         )
     finally:
         uninstall()  # Undo `start_logging`.
-    atexit.register(gc.freeze)  # Collecting every module takes longer than stopping the node.
+    # Skip the garbage collection at exit, which would take longer than stopping the node.
+    atexit.register(gc.freeze)
     sys.exit(code)
 
 
@@ -437,7 +438,8 @@ async def serve(
         async with manager as node:
             stopper.node = node
             await on_open(node)
-            stopper.apply_requests()  # An abort that came before the node was open had no effect.
+            # A request to abort that came during the startup found no node to act on, so repeat it.
+            stopper.apply_requests()
 
             # Keep the HTTP server running during the handover, so that liveness requests continue
             # to succeed.

@@ -291,12 +291,12 @@ class _DevSupervisor(Supervisor):
         self._has_cluster = False
         """Whether the cluster has ever been ready."""
 
-        # `_free_port` prefers the port that it is given, and 0 stands for any port.
+        # `_free_port` returns the given port if it is free, and otherwise any free port.
         self._address = f"{HOST}:{_free_port(_previous_port())}"
         if console_port is None:
             console_port = _free_port(CONSOLE_PORT)
         elif console_port == 0:
-            console_port = _free_port(0)
+            console_port = _free_port(0)  # The user has no preference.
         self._console = Address(HOST, console_port)
 
         self._set_environment()  # This comes first, because all settings are loaded from it.

@@ -34,7 +34,8 @@ def serve_app(target: str, listener: socket.socket, settings: Settings, link: Wo
     on_serving: Callable[[], None]
     postponed_calls: list[Callable[[], object]] = []
     try:
-        # The Django app would open its node on import, while the previous generation still runs.
+        # Our Django integration opens a node on import. That has to wait, because the workers that
+        # this one replaces are still running.
         with postponing_worker_calls(postponed_calls):
             app = _load(target, settings)
         reporter = threading.Thread(target=_report_when_ready, args=(link,), daemon=True)
@@ -50,7 +51,7 @@ def serve_app(target: str, listener: socket.socket, settings: Settings, link: Wo
         on_serving = partial(link.report, "broken")
         postponed_calls.clear()
 
-    # The supervisor lets us start once the cluster is ready and the previous generation is gone.
+    # The supervisor lets us start once the cluster is ready and the old workers have exited.
     link.report("imported")
     link.may_start.wait()
     for function in postponed_calls:

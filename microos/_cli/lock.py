@@ -110,14 +110,19 @@ def hold(
         grant = next(iter(stream), None)
         if grant is not None:
             if ttl := options.get("ttl"):
-                # An unresponsive node can't report that the lock was lost, so make the heartbeat
-                # timeout shorter than the lock's TTL, but long enough for two heartbeats.
-                timeout = max(2 * HEARTBEAT_INTERVAL, ttl / 2)
-                stream.heartbeat_timeout = min(HEARTBEAT_TIMEOUT, timeout)
+                stream.heartbeat_timeout = _heartbeat_timeout(ttl)
             if as_json:
                 click.echo(json_text(grant), err=True)
             return _run(command, {"MICROOS_FENCING_TOKEN": str(grant["token"])}, stream)
     raise MicroosError(f"lock {name!r} was not granted: the node closed the stream; try again")
+
+
+def _heartbeat_timeout(ttl: float) -> float:
+    """Return how many seconds the node may stay silent before the lock counts as lost."""
+    # An unresponsive node can't report that the lock was lost, so give up on it well before the
+    # lock expires. But always leave time for two heartbeats.
+    timeout = max(2 * HEARTBEAT_INTERVAL, ttl / 2)
+    return min(HEARTBEAT_TIMEOUT, timeout)
 
 
 def _run(command: Sequence[str], variables: dict[str, str], stream: ControlStream) -> int:

@@ -67,9 +67,8 @@ def logs(target: CommandTarget, follow: bool, **query: Any) -> None:
     from microos.log._recent import LogLine, format_line
 
     context = click.get_current_context()
-    # With `--since`, the default limit is the maximum. Only the context knows whether `--limit` was
-    # given.
-    if query["since"] is not None and context.params["limit"] is None:
+    is_limit_given = context.params["limit"] is not None  # In `query`, the default is filled in.
+    if query["since"] is not None and not is_limit_given:
         query["limit"] = LOG_RECENT_MAX
     node_filter = _node_filter(context, target)
 
@@ -101,7 +100,8 @@ def logs(target: CommandTarget, follow: bool, **query: Any) -> None:
         if is_first_poll:
             # `--limit` applies only to the initial backlog. Later polls must return every new line,
             # but not the older lines that the limit excluded.
-            if len(lines) == query["limit"]:
+            is_truncated = len(lines) == query["limit"]
+            if is_truncated:
                 query["since"] = lines[0].time
             query["limit"] = LOG_RECENT_MAX
             is_first_poll = False

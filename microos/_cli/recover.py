@@ -72,17 +72,18 @@ def main(arguments: Sequence[str]) -> int:
             PROGRAM, SettingsError([f"--data-dir: {options.data_dir} does not exist"])
         )
 
-    is_confirmed = options.yes and not options.dry_run
     try:
-        # Without confirmation, this only inspects the log, so the user sees it before deciding.
-        report = run(confirmed=is_confirmed)
-        _print_lines(_describe_log(report))
-        if options.dry_run:
-            _print_lines(["Nothing was changed. Recover the node with the highest term and index."])
-            return 0
-
-        # With `--yes`, the first run has already recovered the node. Otherwise, ask and run again.
-        if not is_confirmed:
+        if options.yes and not options.dry_run:
+            report = run(confirmed=True)
+            _print_lines(_describe_log(report))
+        else:
+            # Only inspect the log at first, so that the user sees it before deciding.
+            _print_lines(_describe_log(run(confirmed=False)))
+            if options.dry_run:
+                _print_lines(
+                    ["Nothing was changed. Recover the node with the highest term and index."]
+                )
+                return 0
             if sys.stdin is None or not sys.stdin.isatty():
                 sys.stderr.write(f"{PROGRAM}: {WARNING}; pass --yes to confirm\n")
                 return USAGE

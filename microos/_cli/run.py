@@ -124,14 +124,13 @@ def main(arguments: Sequence[str]) -> int:
     if options.print_settings:
         return daemon.print_settings(PROGRAM, settings)
 
-    # The remaining argument is the log file, which only the processes that serve write to.
-    start_logging = partial(
+    start_logging_to = partial(
         daemon.start_logging, settings, as_json=options.json_log, level=logging.INFO
     )
     process = ServiceProcess(
         options.targets,
         settings,
-        start_logging=partial(start_logging, options.log_file),
+        start_logging=partial(start_logging_to, options.log_file),
         front_end=options.front_end,
         middleware=options.middleware,
         http=options.http,
@@ -149,7 +148,7 @@ def main(arguments: Sequence[str]) -> int:
 
     # From here on, this process is the supervisor.
     workers = [Worker(str(number), process) for number in range(1, options.workers + 1)]
-    start_logging(daemon.NO_FILE)
+    start_logging_to(daemon.NO_FILE)  # Only the workers write to the log file.
     try:
         return _WorkerPool(workers).run()
     finally:
@@ -354,9 +353,10 @@ class _WorkerPool(Supervisor):
     def on_exit(self, worker: Worker, code: int) -> None:
         """Restart a worker, or stop the pool if none has ever started. Signal N has `code` -N."""
         if self.is_stopping:
-            # A stop signal only kills a worker that is still starting, which isn't a failure.
-            # Otherwise, the first worker that fails determines our own exit code.
-            if -code not in STOP_SIGNALS and not self.exit_code:
+            # A worker that is still starting doesn't handle stop signals yet, so they kill it. That
+            # isn't a failure. The first real failure determines our own exit code.
+            was_stopped_while_starting = -code in STOP_SIGNALS
+            if not was_stopped_while_starting and self.exit_code == 0:
                 self.exit_code = 1 if code < 0 else code
             return
 
@@ -371,7 +371,7 @@ class _WorkerPool(Supervisor):
         delay = worker.restart()
         log_node_event(record("warning", "worker.exited", fields | {"delay": delay}))
         if not worker.is_ready:
-            # It announced no service, so only a sibling can tell the cluster about the failure.
+            # The cluster never saw this worker's services, so a sibling must report the failure.
             sibling = next((each for each in self.workers if each.is_ready), None)
             if sibling is not None:
                 sibling.send(record("error", "worker.failed_to_start", fields))

@@ -107,8 +107,8 @@ def _run_worker(
     try:
         sys.exit(main(link))
     finally:
-        exit_soon()
-        gc.freeze()  # Collecting every module at exit takes longer than stopping the node.
+        exit_soon()  # Kill the process if the application's threads keep it alive.
+        gc.freeze()  # Skip the garbage collection at exit, which is slower than stopping the node.
         # Before Python 3.12.4, a fork server's children skip the `atexit` handlers, which must run
         # after the other threads have ended.
         threading._shutdown()  # type: ignore[attr-defined]

@@ -57,6 +57,8 @@ CALLS = (
 # The sort columns count from the name, which precedes those of `CALLS`.
 RATE_COLUMN = 1
 P99_COLUMN = 3
+SORT_KEYS = [str(column + 1) for column in range(1 + len(CALLS))]
+"""The key that sorts by each column."""
 
 NODES = (
     TopColumn("STATE", "state", str),
@@ -80,7 +82,7 @@ def top(target: CommandTarget, *, once: bool) -> None:
 def _display(target: CommandTarget, screen: LiveScreen) -> None:
     """Redraw the tables with fresh statistics until `q` is pressed."""
     sort: int | None = None  # The index of the chosen column, or None for the default order.
-    help = f"q quit   1-{len(CALLS) + 1} sort by a column"
+    footer = ["", f"q quit   1-{len(SORT_KEYS)} sort by a column"]
     with _full_screen(screen) as read_key:
         while True:
             refresh_at = time.monotonic() + REFRESH_INTERVAL
@@ -88,7 +90,6 @@ def _display(target: CommandTarget, screen: LiveScreen) -> None:
             # Redraw the same statistics after each key, until it is time to fetch new ones.
             while True:
                 width, height = screen.console.size
-                footer = ["", help]
                 tables = format_tables(statistics, sort, width, height - len(footer))
                 screen.draw([*tables, *footer])
 
@@ -97,8 +98,8 @@ def _display(target: CommandTarget, screen: LiveScreen) -> None:
                     break
                 if key == "q":
                     return
-                if key in "12345":
-                    sort = int(key) - 1
+                if key in SORT_KEYS:
+                    sort = SORT_KEYS.index(key)
 
 
 # Statistics.
@@ -160,8 +161,9 @@ def format_tables(
         footer = ["", f"no response from {', '.join(statistics['missing'])}"[:width]]
 
     if height is not None:
-        # Each of the three tables needs a heading, and there are two blank lines between them.
-        room = height - 3 - 2 - len(footer)
+        headings = 3
+        blank_lines = 2
+        room = height - headings - blank_lines - len(footer)
         limit = _row_limit([len(services), len(endpoints), len(nodes)], room)
         services = services[:limit]
         endpoints = endpoints[:limit]
@@ -238,8 +240,10 @@ def _full_screen(screen: LiveScreen) -> Iterator[Callable[[float], str | None]]:
         readable, _, _ = select.select([terminal], [], [], max(0.0, timeout))
         if not readable:
             return None
-        # End of file means that the terminal was closed.
-        return os.read(terminal, 1).decode("ascii", "replace") or "q"
+        data = os.read(terminal, 1)
+        if not data:
+            return "q"  # The terminal was closed, so quit.
+        return data.decode("ascii", "replace")
 
     # These signals would otherwise terminate the process without restoring the terminal.
     with signal_handlers({signal.SIGTERM: _exit_on_signal, signal.SIGHUP: _exit_on_signal}):

@@ -187,8 +187,8 @@ class UpdateCombiner(Generic[S]):
         capacity = self._capacity_of(scheduler)
         await capacity.acquire(deadline)
 
-        # A queue's requests carry the token of its first caller, by which the members authorize
-        # them. A caller with another token would be allowed or denied in that one's name.
+        # A queue sends all of its reads and writes with its first caller's access token. Keep one
+        # queue per token, or a caller would get the permissions of whoever came first.
         token = None if self._request_token is None else self._request_token()
         queue_key = scheduler, key, token
         queue = self._queues.get(queue_key)
@@ -197,6 +197,8 @@ class UpdateCombiner(Generic[S]):
             queue = _UpdateQueue(scheduler, target, self._random, on_idle)
             self._queues[queue_key] = queue
         try:
+            # A read or write in progress also times out at `deadline`. Wait slightly longer, so
+            # that the caller gets its error, which is more specific than a plain timeout.
             with _timeout_with_catch_up(scheduler, deadline + GRACE):
                 await queue.submit(update)
         finally:

@@ -163,7 +163,7 @@ class HeapCalls(CallDriver):
         super().__init__(
             scheduler=TrioScheduler(host.clock), send=self._send_frames, on_error=_fail
         )
-        self._alarm = HeapAlarm(host.clock, lambda: self._next, self._wake)
+        self._alarm = HeapAlarm(host.clock, lambda: self._next_deadline, self._wake)
         self.host = host
         self.boot = host.boot_id
         self.gate = host.gate

@@ -91,15 +91,15 @@ def _summarize_metric(report: ClusterReport, key: Any) -> ApplicationMetric:
     """Sum one metric in three ways: over the whole cluster, by instance, and by label set."""
     from microos.metrics._addition import SeriesTotal
 
+    reporters = [instance for instance in report.instances if key in instance.metrics]
+    metric = reporters[-1].metrics[key]  # Any instance can supply the name, kind and help text.
+
     cluster_total = SeriesTotal()
     instances = []
     totals_by_labels: dict[tuple[tuple[str, str], ...], SeriesTotal] = {}
-    for instance in report.instances:
-        if key not in instance.metrics:
-            continue
-        metric = instance.metrics[key]
+    for instance in reporters:
         instance_total = SeriesTotal()
-        for series, value in metric.series.items():
+        for series, value in instance.metrics[key].series.items():
             _, all_labels = series
             # The buckets of a histogram and the quantiles of a summary belong to one label set.
             labels = tuple((name, text) for name, text in all_labels if name not in _PART_LABELS)
@@ -110,7 +110,6 @@ def _summarize_metric(report: ClusterReport, key: Any) -> ApplicationMetric:
 
     largest_first = sorted(totals_by_labels, key=lambda labels: -totals_by_labels[labels].value)
     return ApplicationMetric(
-        # `key` comes from the report, so the loop has found at least one instance's `metric`.
         name=metric.name,
         kind=metric.kind,
         help=metric.help,

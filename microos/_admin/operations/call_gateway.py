@@ -22,6 +22,7 @@ from microos.errors import RejectedError, UncertainError
 if TYPE_CHECKING:
     from microos._endpoints.stream import Stream
     from microos._node.node import Node
+    from microos._telemetry.span_recorder import RecordedSpan
 
 ITEMS_MAX = 1000
 
@@ -54,7 +55,8 @@ async def call(
     started = caller.clock.now()
     account = current_identity()
 
-    # A web application that mounts the API may already have started a span for the request.
+    # Continue the trace that the headers name. But a web application that mounts the API may have
+    # done so already, and then `parent=None` makes our span a child of the application's.
     parent = caller.headers if current_span() is None else None
     with server_span("POST /calls", parent, endpoint=endpoint) as span:
         if account is not None:
@@ -65,13 +67,7 @@ async def call(
             _name_argument(error, _parameter_names(node, endpoint))
             raise
 
-    # The router doesn't return which node responded, but it records that in the call's span.
-    call_span = span.trace.recorder.last_child_of(span)
-    responder = ""
-    if call_span is not None:
-        successful_nodes = (attempt.node for attempt in call_span.attempts if not attempt.error)
-        responder = call_span.node or next(successful_nodes, "")
-
+    responder = _responder_of(span)
     return CallOutcome(
         result=result,
         is_complete=is_complete,
@@ -79,6 +75,16 @@ async def call(
         node=responder,
         trace_id=span.trace.id.hex(),
     )
+
+
+def _responder_of(request_span: RecordedSpan) -> str:
+    """Return the node that responded to a request's call, or an empty string if it is unknown."""
+    # The router doesn't return which node responded, but it records that in the call's span.
+    call_span = request_span.trace.recorder.last_child_of(request_span)
+    if call_span is None:
+        return ""
+    successful_nodes = (attempt.node for attempt in call_span.attempts if not attempt.error)
+    return call_span.node or next(successful_nodes, "")
 
 
 async def _call_and_collect(

@@ -315,9 +315,9 @@ def _check_may_leave(node: Node) -> None:
         RejectedError: If it isn't safe for the node to leave yet.
     """
     status = node.statistics()
-    # In a two-voter cluster, either voter can leave, because the remaining voter forms a majority
-    # on its own.
     is_voter = status.name in status.voters
+    # Two voters can't tolerate a failure either. But one of them may still leave, because the other
+    # then forms a majority on its own.
     if is_voter and len(status.voters) > 2 and not status.voters_may_fail:
         raise RejectedError(
             f"node {status.name!r} cannot leave now: too many of the {len(status.voters)} voters "

@@ -225,7 +225,8 @@ async def set_value(
         if if_version is None:
             if_version = required_version
 
-    # Validation gets at most half of the time, so that a silent node leaves some for the write.
+    # Validation may take two rounds, for the new document and for the current one. It gets at most
+    # half of the time, so that an unresponsive node leaves some for the write.
     check_timeout = min(2 * CHECK_TIMEOUT, caller.timeout / 2)
     errors, missing = await features_of(node).config_edits.check_write(
         path, value, if_version=if_version, secret=secret, timeout=check_timeout
@@ -238,6 +239,7 @@ async def set_value(
             details=[{"path": each.path, "message": each.message} for each in errors],
         )
 
+    # The version is filled in below, unless this is a dry run and the caller may not read it.
     written = ConfigWritten(path, version=0, errors=errors, dry_run=dry_run, missing=missing)
     if not dry_run:
         timeout = max(0.0, deadline - caller.clock.now())

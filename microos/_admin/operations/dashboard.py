@@ -200,8 +200,6 @@ class Alert(Struct):
 
 def alert_of(finding: Finding, cluster: ClusterView) -> Alert:
     """Split a finding's problem into a title that is short enough for a headline, and the rest."""
-    # The title ends at the first colon or semicolon. Without either, there are no details.
-    title, *details = re.split("[:;] ", finding.problem, maxsplit=1)
     names = {*cluster.states, *cluster.services, finding.subject}
 
     def capitalize(text: str) -> str:
@@ -210,6 +208,10 @@ def alert_of(finding: Finding, cluster: ClusterView) -> Alert:
         if first_word in names or not first_word.isalpha():
             return text
         return text[0].upper() + text[1:]
+
+    # The title ends at the first colon or semicolon. Without either, there are no details.
+    title, *rest = re.split("[:;] ", finding.problem, maxsplit=1)
+    details = f"{capitalize(rest[0])}." if rest else ""
 
     history = []
     if finding.check == "error_rate":
@@ -220,7 +222,7 @@ def alert_of(finding: Finding, cluster: ClusterView) -> Alert:
         subject=finding.subject,
         level=level_of(finding),
         title=capitalize(title),
-        text="".join(f"{capitalize(each)}." for each in details),
+        text=details,
         advice=f"{capitalize(finding.advice)}.",
         since=milliseconds(finding.since),
         links=finding.links,

@@ -189,7 +189,7 @@ async def put(
         microos kv put names ann Ann --text
     """
     expected_version = None
-    if if_version:  # It is a string, so this includes "0".
+    if if_version:  # Versions arrive as strings, so even version "0" takes this branch.
         expected_version = int(if_version)
     elif if_absent:
         expected_version = 0  # The version of a key that doesn't exist.
@@ -304,20 +304,21 @@ async def move(
 
     to_engine = destination == "engine"
     source, target = features_of(node).buckets.ends_of_move(bucket, to_engine, durable)
-    progress = BucketMove(source, target, overwrite=overwrite, wait=timeout)
+    mover = BucketMove(source, target, overwrite=overwrite, wait=timeout)
 
     # Report progress right away, because the command's timeout applies to its first item.
     yield KeysMoved(moved=0, conflicts=0)
-    while await progress.move_batch():
-        yield KeysMoved(progress.outcomes["moved"], progress.outcomes["conflict"])
+    while await mover.move_batch():
+        yield KeysMoved(mover.outcomes["moved"], mover.outcomes["conflict"])
 
-    # A move that has already completed can be repeated, so only a bucket without any keys fails.
-    if await progress.is_bucket_unknown():
+    # Finding nothing to move is no error, because an earlier run may have moved everything. But if
+    # the destination has no keys either, the name is probably misspelled.
+    if await mover.is_bucket_unknown():
         raise RejectedError(
             f"bucket {bucket!r} has no keys in the cluster or in the engine; run `microos kv list` "
             "to check its name"
         )
-    if conflicts := progress.outcomes["conflict"]:
+    if conflicts := mover.outcomes["conflict"]:
         raise ConflictError(
             f"{conflicts} keys of {bucket!r} have another value in the {destination}, and were not "
             "moved; stop all writers, and pass --overwrite to replace those values"

@@ -70,13 +70,13 @@ async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> 
         slot_counts[owner.node_id] += len(slots)
     machines = node.auth.cluster.machines()
     rights = {machine.node: _rights(machine) for machine in machines}
-    revoked = _revoked_machines(machines)
+    revoked_rows = _revoked_machines(machines)
     checks = await failing_checks(caller)
 
     rows: dict[str, NodeDetail] = {}
     for member in cluster.members:
-        if member.node_id in revoked:
-            continue  # It gets a row of its own at the end.
+        if member.node_id in revoked_rows:
+            continue
         row = _describe_member(cluster, member)
         row.zone = zones.get(member.node_id, "")
         row.slots = slot_counts[member.node_id]
@@ -84,7 +84,7 @@ async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> 
         row.checks = [check for check in checks if check.node == member.name]
         rows[member.node_id] = row
     _add_outages(node, rows)
-    return [*rows.values(), *revoked.values()]
+    return [*rows.values(), *revoked_rows.values()]
 
 
 def _describe_member(cluster: ClusterView, member: GossipMember) -> NodeDetail:

@@ -119,10 +119,10 @@ async def logs(
         limit=limit,
         timeout=timeout / 2,
     )
-    # A trace's spans may be evicted before its log lines, so resolve an abbreviated trace ID
-    # against the log lines.
+    # Reject an abbreviated ID that matches the lines of several traces. The stored spans can't tell
+    # us that, because they may be evicted before the log lines.
     if trace:
-        unique_id("trace", trace, (line.trace for line in page.lines))  # Raises if ambiguous.
+        unique_id("trace", trace, (line.trace for line in page.lines))
     return page
 
 
@@ -154,7 +154,8 @@ async def tail_logs(
     start = caller.clock.wall() if since is None else since
     after = {member.name: start for member in node.members()}
     if since is None:
-        # Each node stamps its own lines, so our time would skip new ones if its clock is behind.
+        # A line's time comes from the clock of the node that logged it. If that clock is behind
+        # ours, new lines would seem older than `start`, so begin after each node's newest line.
         after |= await newest_times(node.logs, level, caller.timeout / 2)
 
     # Poll once a second until the client cancels the stream.

@@ -206,7 +206,8 @@ class AdmissionController:
         matches = self._machines_named(name)
         # A machine that rejoined after its Raft log was corrupted is registered under several node
         # IDs that share one public key.
-        if len({match.key for match in matches}) != 1:
+        machine_count = len({match.key for match in matches})
+        if machine_count != 1:
             how_many = "several members are" if matches else "no member is"
             raise ConflictError(
                 f"{how_many} named {name!r}; run `microos cluster list` to see names and IDs",
@@ -280,17 +281,17 @@ class AdmissionController:
                 "unavailable voters first, or wait until they have been replaced"
             )
 
-        # The secrets are ordered newest first, so the exposed ones are at the end.
         current = self.keys.credentials.cluster
         secrets = current.secrets
-        unexposed_count = len(secrets) - current.exposed
+        exposed = current.exposed  # How many of the oldest secrets a revoked member knows.
         if with_secret:
-            secrets = (self._new_key(), *secrets)[:KEYS_MAX]  # This may drop the oldest secret.
+            secrets = (self._new_key(), *current.secrets)[:KEYS_MAX]  # The newest comes first.
             if revoked:
-                unexposed_count = 1  # The revoked member knows every secret but the new one.
+                exposed = len(secrets) - 1  # The member knows every secret but the new one.
             else:
-                unexposed_count = min(unexposed_count + 1, len(secrets))
-        exposed = len(secrets) - unexposed_count
+                # The limit may have dropped the oldest secret, which then no longer counts.
+                dropped = 1 + len(current.secrets) - len(secrets)
+                exposed = max(0, exposed - dropped)
 
         # Each member gets the traffic key under its own public key, and the traffic key in turn
         # unlocks the secrets.
@@ -338,7 +339,7 @@ class AdmissionController:
         is_new = registered is None or (bool(request.token) and registered.key != applicant.key)
         if is_new:
             # Validate locally first, so that unauthenticated peers can't flood the Raft log.
-            rejection = self._check_request(request)
+            rejection = self._reason_to_reject(request)
             if rejection:
                 return Bye(rejection)
             command = RegisterMember(self._audit_context(), request.token, applicant)
@@ -367,7 +368,7 @@ class AdmissionController:
             )
         return request
 
-    def _check_request(self, request: AdmissionRequest) -> str:
+    def _reason_to_reject(self, request: AdmissionRequest) -> str:
         """Return why the registry would reject a registration, or an empty string."""
         applicant = request.member
         if not request.token:

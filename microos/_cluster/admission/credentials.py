@@ -139,7 +139,7 @@ async def obtain_credentials(
         saved = _decode_credentials(data)
 
     # A data directory stays in the admission mode with which it was first used.
-    is_admitted = saved.cluster.number != 0
+    is_admitted = saved.cluster.number != 0  # A cluster numbers its traffic keys from 1.
     if is_admitted:
         if settings.secret is not None and not uses_tokens(settings):
             raise _mode_mismatch("that uses join tokens", "remove the secret")
@@ -160,26 +160,43 @@ async def obtain_credentials(
             me, node_id=machine_id_of(me.key), is_client=True, is_ephemeral=is_ephemeral
         )
 
-    if settings.join_token is None:
-        # With bootstrap=tokens, this node creates the cluster, and so generates its first keys.
-        secrets = parse_keys(settings.secret) if settings.secret else (runtime.entropy(32),)
-        cluster = AdmissionResponse(
-            secrets, number=1, traffic=runtime.entropy(32), changes=0, members=(me,)
-        )
+    if settings.join_token is None:  # With bootstrap=tokens, this node creates the cluster.
+        cluster = _generate_cluster_keys(runtime, settings, me)
     else:
-        # The token names the member that issued it, and pins the only key that we accept from it.
-        token = parse_token(settings.join_token)
-        log_event(runtime.observe, "info", "node.admitting", address=token.address)
-        issuer = parse_address(token.address)
-        request = AdmissionRequest(me, token.secret)
-        trusted_keys = {token.key}
-        cluster = await request_admission(
-            runtime, issuer, settings.cluster, saved.private, request, trusted_keys, JOIN_TIMEOUT
+        cluster = await _redeem_token(
+            runtime, settings.join_token, settings.cluster, saved.private, me
         )
 
     credentials = MemberCredentials(saved.private, cluster)
     await write_small(runtime.disk, FILE, encode(credentials))
     return credentials
+
+
+def _generate_cluster_keys(
+    runtime: Runtime, settings: Settings, founder: RegisteredMember
+) -> AdmissionResponse:
+    """Return the first keys of a new cluster, as if its founder had been admitted to it."""
+    secrets = parse_keys(settings.secret) if settings.secret else (runtime.entropy(32),)
+    return AdmissionResponse(
+        secrets, number=1, traffic=runtime.entropy(32), changes=0, members=(founder,)
+    )
+
+
+async def _redeem_token(
+    runtime: Runtime, join_token: str, label: str, private: bytes, applicant: RegisteredMember
+) -> AdmissionResponse:
+    """Ask the member that issued a join token to admit this machine."""
+    token = parse_token(join_token)
+    log_event(runtime.observe, "info", "node.admitting", address=token.address)
+    return await request_admission(
+        runtime,
+        parse_address(token.address),
+        label,
+        private,
+        AdmissionRequest(applicant, token.secret),
+        {token.key},  # Trust only the issuer's key, so that an impostor can't steal the token.
+        JOIN_TIMEOUT,
+    )
 
 
 def _mode_mismatch(mode: str, remedy: str) -> StorageError:

@@ -215,9 +215,9 @@ class ClusterKeys(RegisteredKeys):
         old = self.credentials.cluster.traffic
         new = cluster.traffic
 
-        # A revocation exposes all earlier secrets, which are at the end of the list. So there has
-        # been one if our current secret is no longer among the unexposed ones, even if this node
-        # was offline at the time.
+        # This node may have been offline during a revocation, so infer it from the secrets. Each
+        # revocation marks all existing secrets as exposed, which are the last ones in the list. If
+        # the secret that we have been using isn't among the others, a member has been revoked.
         unexposed = cluster.secrets[: len(cluster.secrets) - cluster.exposed]
         is_revocation = self.secrets.first not in unexposed
 

@@ -342,7 +342,9 @@ class MemberRegistry(TypedStateMachine[RegistryCommand, RegistryCommandApplied, 
             raise RejectedError("cannot revoke the last member of the cluster")
         # The sender encrypted the key for the members that it knew, so one that has joined since
         # would be locked out.
-        if command.number != self.key_number + 1 or command.copies.keys() != remaining.keys():
+        covers_members = command.copies.keys() == remaining.keys()
+        is_next_key = command.number == self.key_number + 1  # False after a concurrent rotation.
+        if not (covers_members and is_next_key):
             raise ConflictError("the cluster membership changed concurrently; retry the operation")
 
         about = command.about
@@ -353,7 +355,8 @@ class MemberRegistry(TypedStateMachine[RegistryCommand, RegistryCommandApplied, 
         else:
             self._log(about, "replace keys")
 
-        # This marks every node ID under which the revoked machine's key is registered.
+        # The revoked machine may be registered under several node IDs, and `remaining` omits all
+        # of them.
         for node_id, member in self.members.items():
             if _holds_keys(member) and node_id not in remaining:
                 self.members[node_id] = msgspec.structs.replace(member, revoked=_unix_time(about))

@@ -99,7 +99,6 @@ class ClusterQuery(Generic[T]):
         """Like `ask`, but for a trusted node's own background work."""
         decode: Decoder[T] = Decoder(self._of)
 
-        # An admin command is authorized again by each member, from these flags and this token.
         who = actor.get()
         is_command = who is not None and who.is_command and who.kind != "exempt"
         flags = command_flags()
@@ -111,7 +110,7 @@ class ClusterQuery(Generic[T]):
                 # Such a client may neither see the whole request, nor speak for other nodes.
                 response = await attempt(self._redact(body), deadline)
                 return self._attribute(decode(response.body), member)
-            # Only members receive the token, so that they can authorize the command again.
+            # Members authorize an admin command again, so they need its token. Clients don't.
             if is_command and not member.is_client:
                 response = await attempt(body, deadline, flags=flags, token=token)
             else:

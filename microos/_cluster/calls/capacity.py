@@ -69,14 +69,21 @@ class WeightedSemaphore:
         except BaseException:
             # Both a timeout and a cancellation end up here.
             self._waiting.pop(granted, None)
-            # Return the units if they were granted in the meantime. Otherwise release none, which
-            # still wakes the callers that were only blocked by this one.
-            self.release(units if granted.is_settled else 0)
+            if granted.is_settled:
+                self.release(units)
+            else:
+                # Smaller requests may fit now that this one is no longer ahead of them.
+                self._grant_waiting()
             raise
 
     def release(self, units: int = 1) -> None:
         """Release `units`, and wake waiting callers in FIFO order."""
         self.used -= units
+        if self._waiting:
+            self._grant_waiting()
+
+    def _grant_waiting(self) -> None:
+        """Take units on behalf of the callers at the front of the queue, and wake them."""
         waiting = self._waiting
         while waiting and self._fits(next(iter(waiting.values()))):
             granted, requested = waiting.popitem(last=False)

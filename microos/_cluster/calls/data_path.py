@@ -94,7 +94,7 @@ class PathCallDriver(CallDriver):
 
         # Replace the parts of the base class that assume the node's own thread.
         self._alarm: TimerAlarm = TimerAlarm(
-            scheduler, lambda: self._next, self._wake, scheduler.catch_up_max
+            scheduler, lambda: self._next_deadline, self._wake, scheduler.catch_up_max
         )
         self._attempt_streaming = self._stream_here_or_in_node
         self._arriving = node._arriving  # The limit applies to the whole node.

@@ -140,9 +140,9 @@ class CallDriver:
         )
         self.store = StoreChannel(self, self._ids, send, on_error)
 
-        self._next = inf
+        self._next_deadline = inf
         """When the next call or store request may expire."""
-        self._alarm = Alarm(scheduler, lambda: self._next, self._wake)
+        self._alarm = Alarm(scheduler, lambda: self._next_deadline, self._wake)
         self._queue_timeouts = 0
         """The number of calls that failed while they were still queued, for the statistics."""
 
@@ -250,7 +250,8 @@ class CallDriver:
         if peer is None:
             peer = self.peer_for(node_id, endpoint)
 
-        # A handler's own calls use the next lane, so they never wait for their parent's permit.
+        # Calls of each nesting depth have their own concurrency limit. With a shared one, a
+        # handler's call could wait forever for the permit that the call to that handler holds.
         flags |= call_depth.get() << DEPTH_SHIFT
         if self.request_token is not None and not token and endpoint.startswith(INTERNAL_PREFIX):
             # This node is an untrusted client, so members need its token to authorize the request.
@@ -518,7 +519,7 @@ class CallDriver:
         on them would otherwise hang.
         """
         if peer.pumping:
-            # One of the callbacks below has led here. That loop will pick up the new effects.
+            # This is a nested call from within the loop below, which will pick up the new effects.
             return
         peer.pumping = True
         connection = peer.connection
@@ -554,8 +555,8 @@ class CallDriver:
 
     def wake_by(self, deadline: float) -> None:
         """Make sure that overdue calls and store requests are looked for by `deadline`."""
-        if deadline < self._next:
-            self._next = deadline
+        if deadline < self._next_deadline:
+            self._next_deadline = deadline
             self._alarm.moved()
 
     def release_if_idle(self, peer: CallPeer) -> None:
@@ -662,13 +663,13 @@ class CallDriver:
     def _wake(self) -> None:
         """Expire all calls whose deadline has passed."""
         now = self.scheduler.now()
-        self._next = inf
+        self._next_deadline = inf
         for peer in self._all_peers():
             if peer.connection.deadline <= now:
                 peer.connection.wake(now)
                 self._pump(peer)
             self.store.wake(peer, now)
-        self._next = min((peer.deadline for peer in self._all_peers()), default=inf)
+        self._next_deadline = min((peer.deadline for peer in self._all_peers()), default=inf)
 
     # Handlers.
 
@@ -682,6 +683,7 @@ class CallDriver:
             return
 
         # Untrusted clients have a table of their own, so an endpoint is closed to them by default.
+        # They share only the endpoints from which the items of a stream are pulled.
         if peer.is_untrusted and endpoint not in _STREAM_ENDPOINTS:
             handler = self.untrusted_handlers.get(endpoint)
             if handler is None:

@@ -128,8 +128,8 @@ class HandlerSupervisor:
         result: HandlerResult | None = None  # It stays None if the handler is cancelled.
         try:
             streams = self._streams.of_handler(peer, call.id) if has_streams else None
-            # An admin command doesn't act for its node's service. An untrusted peer can't shed
-            # its service by setting the flag.
+            # A call normally comes from the peer's service, but an admin command comes from no
+            # service. Ignore an untrusted peer's flag, which it could set to hide its service.
             is_command = call.flags & COMMAND and not peer.is_untrusted
             source = "" if is_command else peer.service
             # The arguments are positional because this runs for every call.
@@ -165,7 +165,8 @@ class HandlerSupervisor:
                     running = self._running[service] + self._running_elsewhere.get(service, 0)
                     self._respond(peer, call.id, result, running, started)
             finally:
-                # This comes last, because the node's thread may be waiting for the response.
+                # A shutdown waits for this entry to disappear. If we removed it before responding,
+                # the node's thread could go on to close the connection, and lose the response.
                 del self.scopes[scope]
                 if self.draining:
                     self.progressed.set()

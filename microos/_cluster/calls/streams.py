@@ -130,7 +130,7 @@ class ItemSender:
         self._end_is_sent = False
         """Whether the end of the stream has been sent but not yet acknowledged."""
         self._failure: FailureFrame | None = None
-        self._has_arrived = False
+        self._end_is_acknowledged = False
         """Whether the consumer has acknowledged the end of the stream."""
         self._changed = WaitQueue(scheduler)
 
@@ -194,7 +194,7 @@ class ItemSender:
 
     async def wait_arrived(self) -> None:
         """Wait until the consumer has acknowledged every item and the end of the stream."""
-        while not self._has_arrived:
+        while not self._end_is_acknowledged:
             self._scheduler.raise_if_cancelled()
             await self._changed.park()
 
@@ -228,9 +228,9 @@ class ItemSender:
         self._sent = []
         if self._end_is_sent:
             self._end_is_sent = False
-            self._has_arrived = True
+            self._end_is_acknowledged = True
             self._changed.unpark_all()
-        if self._has_arrived:
+        if self._end_is_acknowledged:
             # The stream is complete; only the call's final response remains to be sent.
             return None
 
@@ -339,10 +339,10 @@ class ItemReceiver(Handle, Generic[T]):
         """Whether the last batch has arrived."""
         self._error: Exception | None = None
         """The error to raise after the last item."""
-        self._seen = (0, 0)
+        self._last_progress = (0, 0)
         """The position and the amount of unread data at the last progress check."""
-        self._seen_at = 0.0
-        """The time at which `_seen` last changed, used to enforce the idle timeout."""
+        self._progressed_at = 0.0
+        """The time at which `_last_progress` last changed, used to enforce the idle timeout."""
 
     @property
     def has_started(self) -> bool:
@@ -357,7 +357,7 @@ class ItemReceiver(Handle, Generic[T]):
         """
         self._pull = pull
         self._end_call = end_call
-        self._seen_at = self.scheduler.now()
+        self._progressed_at = self.scheduler.now()
         self._check_progress()
         self._request()
 
@@ -519,7 +519,7 @@ class ItemReceiver(Handle, Generic[T]):
             )
             self._fail(error)
         elif self._pull is not None:
-            # The main call is still in flight, so try again. Each timeout lengthens the next.
+            # The main call is still in flight, so try again. After a timeout, allow more time.
             if outcome.reason == "deadline":
                 self._timeouts += 1
             self._cancel_request = self.scheduler.call_at(
@@ -530,17 +530,18 @@ class ItemReceiver(Handle, Generic[T]):
         """Enforce the idle timeout, rescheduling this check while the main call is in flight."""
         now = self.scheduler.now()
 
-        # We only need to see whether this changes, so a prefetched batch can count as one item.
+        # The reader has made progress if its position or the number of unread items has changed.
+        # The exact number doesn't matter, so a prefetched batch counts as one item.
         unread = length_hint(self._items)
         if self._batch is not None:
             unread += 1
         progress = (self._position, unread)
 
-        # A reader with nothing to read is waiting for the producer, so it doesn't count as idle.
-        if progress != self._seen or not unread:
-            self._seen = progress
-            self._seen_at = now
-        elif now - self._seen_at >= self._idle:
+        is_waiting_for_producer = unread == 0  # That isn't the reader's fault.
+        if progress != self._last_progress or is_waiting_for_producer:
+            self._last_progress = progress
+            self._progressed_at = now
+        elif now - self._progressed_at >= self._idle:
             reader = "caller" if self._at_caller else "handler"
             error = UncertainError(
                 f"{self._endpoint}: the call was aborted because the {reader} has not read from "

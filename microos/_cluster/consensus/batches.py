@@ -184,7 +184,8 @@ class BatchWriter(Generic[T, R]):
             if is_alone:
                 await target.commit([request])
             else:
-                # Join the burst, but await the outcome only once the queue has been started.
+                # Others have arrived, so join their batch. Awaiting it here would hang, because
+                # nothing is committed before `queue.start`.
                 done = queue.wait(request, is_first=True)
         finally:
             # Even if this caller is cancelled, those behind it must be served.
@@ -310,11 +311,12 @@ class _RequestQueue(Generic[T, R]):
                 await scheduler.checkpoint()
                 await scheduler.checkpoint()
 
-            # Lingering helps if requests trickle in independently. If most callers came straight
-            # back, or the next batch is already full, it would only slow them down.
+            # Delaying the next batch makes it larger if requests trickle in independently. If most
+            # callers came straight back, or the batch is already full, it would only slow them.
             follow_ups = len(self._waiting) - backlog
-            is_trickle = follow_ups < len(batch) / 2 and 0 < backlog < limits.EVENT_BATCH_SIZE
-            if self._linger and is_trickle:
+            most_came_back = follow_ups >= len(batch) / 2
+            is_partly_filled = 0 < backlog < limits.EVENT_BATCH_SIZE
+            if self._linger and is_partly_filled and not most_came_back:
                 await scheduler.sleep_until(started + self._linger)
 
         # Close now rather than when the task has exited, or a request that joined in between would

@@ -118,22 +118,23 @@ class MemberAsker:
             UncertainError: If a member may have carried out a request that changes something.
         """
         excluded: set[NodeId] = set()  # With `members_max`, the members that have had their try.
-        failures = 0  # Each one lengthens the delay before the next attempt.
-        expiries = 0  # Each one gives the next attempt more time.
+        failure_count = 0
+        timeout_count = 0  # The failed attempts that used up all of their time.
 
-        # Once `change.progress` is set, a failure leaves the block as an `UncertainError`.
+        # After an attempt that may have taken effect, our error must not claim that nothing has
+        # changed. Setting `change.progress` makes this block raise `UncertainError` instead.
         with MultiStepChange() as change:
             while True:
                 if self._waits_for_join:
                     await self._kernel.log.wait_joined(deadline)
                 member = self._choose(prefer, excluded)
-                timeout = self._wait + self._timeouts.delay(expiries)
-                until = min(deadline, self._clock.now() + timeout)
+                timeout = self._wait + self._timeouts.delay(timeout_count)
+                attempt_deadline = min(deadline, self._clock.now() + timeout)
                 try:
                     if member is None:
                         # Handle this like a failed attempt, because a member may yet appear.
                         raise UnavailableError("no member is reachable")
-                    return await attempt(member, until)
+                    return await attempt(member, attempt_deadline)
                 except MicroosError as error:
                     if not self._may_retry(error):
                         raise
@@ -143,13 +144,13 @@ class MemberAsker:
                     if member is not None:
                         self._avoid(member, excluded)
 
-                    retry_at = self._clock.now() + self._delays.delay(failures)
+                    retry_at = self._clock.now() + self._delays.delay(failure_count)
                     if retry_at >= deadline or self._has_tried_enough(prefer, excluded):
                         raise self._no_member_error(error) from error
 
-                failures += 1
-                if self._clock.now() >= until:  # The attempt used up all of its time.
-                    expiries += 1
+                failure_count += 1
+                if self._clock.now() >= attempt_deadline:
+                    timeout_count += 1
                 await self._clock.sleep_until(retry_at)
 
     def _avoid(self, member: NodeId, excluded: set[NodeId]) -> None:

@@ -226,11 +226,11 @@ class ClientGroup:
         registry = parts.state_machines
         self._registry = registry
 
-        # An observer's way into the group.
+        # An observer follows like a client until it is added to the group, and then creates a log.
         self._begin_log = begin_log
         self._full_snapshot: tuple[FeedSnapshotChunk, list[bytes]] | None = None
         """The full snapshot that this node's log will start from."""
-        self._log_after = -inf
+        self._begin_log_after = -inf
         """The earliest time at which this node may try to create a log."""
         self._has_ended = False
         """Whether this node has become a member of the group, so that waiters must give up."""
@@ -256,7 +256,7 @@ class ClientGroup:
         """The earliest time at which this client may try to move to the leader again."""
         self._checked_at = -inf
         """When the most recent freshness check started."""
-        self._commands = 0
+        self._recent_command_count = 0
         """The number of commands submitted since the last freshness check."""
         self.requests = CancelScopes()
         """The cancel scopes of in-flight requests, which are cancelled on failover."""
@@ -343,14 +343,14 @@ class ClientGroup:
         self._full_snapshot = None
         if await self._begin_log(last_chunk, chunks):
             return True
-        self._log_after = self._clock.now() + LOG_RETRY_DELAY  # The disk is full.
+        self._begin_log_after = self._clock.now() + LOG_RETRY_DELAY  # The disk is full.
         return False
 
     @property
     def _is_added(self) -> bool:
         """Whether this observer has been added to the group, and should now create a log."""
         members = self.state_machines.configuration.members()
-        may_begin = self._begin_log is not None and self._clock.now() >= self._log_after
+        may_begin = self._begin_log is not None and self._clock.now() >= self._begin_log_after
         return may_begin and not self._needs_snapshot and self._parts.local.node_id in members
 
     def continue_from(self, position: FeedRequest) -> None:
@@ -462,7 +462,8 @@ class ClientGroup:
                 # A snapshot is still being transferred, so the state is already marked stale.
                 continue
             try:
-                # Data that is merely late is no reason to fail over, as long as we gain on it.
+                # Late entries aren't yet a reason to fail over. `_catch_up` only raises if the
+                # member has failed, or if we keep falling further behind.
                 if self.stream.is_lagging or not await self._check_freshness(member):
                     await self._catch_up(member)
             except MicroosError as error:
@@ -470,9 +471,9 @@ class ClientGroup:
                 return
 
             # A busy client moves to the leader, which saves two messages per command.
-            commands = self._commands
-            self._commands = 0
-            may_move = commands >= BUSY_COMMANDS and self._checked_at >= self._move_after
+            is_busy = self._recent_command_count >= BUSY_COMMANDS
+            self._recent_command_count = 0
+            may_move = is_busy and self._checked_at >= self._move_after
             if may_move and self.leader is not None and self.leader != member:
                 await self._move_to(self.leader)
 
@@ -583,7 +584,8 @@ class ClientGroup:
                 case FeedSnapshotChunk():  # The last chunk.
                     self._add_chunk(snapshot, message.data)
                     if message.mark is not None:
-                        # Only a full snapshot has a mark. It is for our log, not for this state.
+                        # A mark identifies the full snapshot that an observer gets once it has been
+                        # added to the group. Its new log starts from that, so don't load it here.
                         self._check_full_snapshot(message.mark, snapshot.chunks)
                         self._full_snapshot = message, snapshot.chunks
                         return  # `run` creates the log.
@@ -595,7 +597,7 @@ class ClientGroup:
                 case FeedEntries():
                     self._accept_source(member)
                     self._apply_entries(message.entries)
-                    # Reaching the index of the preceding check makes the state fresh as of then.
+                    # `read_index` covers everything that had been committed at `checked_at`.
                     if self.state_machines.applied >= read_index:
                         self.freshness.confirm(checked_at)
                     self._update_leader(message.leader or None)  # An empty ID means no leader.
@@ -730,7 +732,7 @@ class ClientGroup:
 
     def post(self, batch: CommandBatch) -> Callable[[], None]:
         """Commit a batch through the member that this node follows. See `LogAccess.post`."""
-        self._commands += len(batch.commands)
+        self._recent_command_count += len(batch.commands)
         commit = RemoteCommit(batch, self._following)
         self._attempt(commit)
         return partial(self._cancel, commit)
@@ -796,9 +798,10 @@ class ClientGroup:
             False if the deadline expires, or if the `history` that has the entry is replaced.
         """
         tokens = self._tokens
-        # Remember the stream, so that a later member isn't blamed for this one's delay.
-        following = self._following
-        give_up_at = self._clock.now() + self.stream.timeout
+        # If the entry is late, we cancel the stream that we began to wait for. By then,
+        # `self._following` may belong to another member, which isn't to blame.
+        original_stream = self._following
+        fail_over_at = self._clock.now() + self.stream.timeout
 
         # An untrusted client's reads also need the projections for its current token.
         while self.state_machines.applied < index or tokens.loaded != tokens.current:
@@ -810,14 +813,14 @@ class ClientGroup:
                 tokens.requested = tokens.current
                 self._following.cancel()
 
-            with self._clock.timeout_at(min(deadline, give_up_at)) as scope:
+            with self._clock.timeout_at(min(deadline, fail_over_at)) as scope:
                 await self._applied_moved.park()
             if scope.cancelled_caught:
                 if self._clock.now() >= deadline:
                     return False
                 if not self.stream.is_receiving:
-                    following.cancel()  # The member is lagging, so fail over to another.
-                give_up_at = inf  # Each wait causes at most one failover.
+                    original_stream.cancel()  # The member is lagging, so fail over to another.
+                fail_over_at = inf  # Each wait causes at most one failover.
         return history == self._registry.history
 
     # Committing. These methods run in the sender's thread, which may not be the node's. They only
@@ -835,8 +838,8 @@ class ClientGroup:
         commit.piggyback = self._piggyback
 
         if batch.history != self._registry.history:
-            # The new history may have given the session's ID to another session, so the batch must
-            # fail. Only a command that opens a session has no such ID.
+            # The new history may have given the session's ID to another session, so a batch that
+            # uses one must fail. A command that opens a session has no ID yet.
             if batch.commands[0].session:
                 error = _replaced_after_sending() if commit.is_sent else abandoned_error()
                 batch.finish(error)
@@ -857,7 +860,8 @@ class ClientGroup:
         until = min(batch.deadline, commit.give_up_at)
         self._in_flight[commit] = None
         done = partial(self._attempt_ended, commit)
-        # An untrusted client attaches the current actor's token, and this may be a callback.
+        # On an untrusted client, `post` attaches the current actor's token. We may be in a
+        # callback, outside the submitter's context, so set the batch's actor explicitly.
         previous_actor = actor.set(batch.actor)
         try:
             cancel = batch.calls.post(member, COMMIT, body, until, done)

@@ -249,18 +249,21 @@ class SnapshotTransfers:
 
     def _receive_piece(self, piece: SnapshotPiece, sender: NodeId) -> None:
         """Append a piece if it is the next one, and tell the sender how much has arrived."""
+
+        def acknowledge(size: int) -> None:
+            self._send(sender, Channel.SNAPSHOT, encode(SnapshotAck(piece.transfer, size)))
+
         incoming = self._incoming
         if not incoming or incoming.offer.transfer != piece.transfer or incoming.sender != sender:
             # The transfer is unknown. If it is already under way, this node has restarted or
             # changed leaders since the offer, so the sender has to start over.
             if piece.offset != 0:
-                self._send(sender, Channel.SNAPSHOT, encode(SnapshotAck(piece.transfer, FAILED)))
+                acknowledge(FAILED)
             return
 
         if piece.offset != len(incoming.data):
             # A piece or an acknowledgement was lost with its connection, so say where to resume.
-            ack = SnapshotAck(piece.transfer, len(incoming.data))
-            self._send(sender, Channel.SNAPSHOT, encode(ack))
+            acknowledge(len(incoming.data))
             return
 
         if len(incoming.data) + len(piece.data) > incoming.offer.size:
@@ -270,22 +273,24 @@ class SnapshotTransfers:
             )
 
         incoming.data += piece.data
-        acknowledged = len(incoming.data)
-        if acknowledged == incoming.offer.size:
-            self._incoming = None
-            acknowledged = self._finish(incoming)  # `FAILED`, if the snapshot is corrupt.
-        self._send(sender, Channel.SNAPSHOT, encode(SnapshotAck(piece.transfer, acknowledged)))
+        if len(incoming.data) < incoming.offer.size:
+            acknowledge(len(incoming.data))
+            return
 
-    def _finish(self, incoming: _IncomingTransfer) -> int:
-        """Verify and deliver the snapshot. Return the size to acknowledge, or `FAILED`."""
+        self._incoming = None
+        is_valid = self._deliver_if_valid(incoming)
+        acknowledge(incoming.offer.size if is_valid else FAILED)
+
+    def _deliver_if_valid(self, incoming: _IncomingTransfer) -> bool:
+        """Verify a complete snapshot and pass it on. Return False if it is corrupt."""
         data = bytes(incoming.data)
         if xxh3(data) != incoming.offer.digest:
-            return FAILED
+            return False
         try:
             mark, chunks = decode_snapshot(data)
         except StorageError:
-            return FAILED
+            return False
         if mark != incoming.offer.message.mark:
-            return FAILED
+            return False
         self._on_arrived(ReceivedSnapshot(incoming.offer.message, incoming.sender, chunks))
-        return len(data)
+        return True

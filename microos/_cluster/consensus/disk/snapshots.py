@@ -120,10 +120,11 @@ class RaftSnapshots:
             applied, term, self._state_machines.configuration, self._state_machines.time
         )
 
-        # Capture the state before the first `await`, while it still matches `mark`. The order of
-        # the following writes is what makes a crash at any point safe: nothing is referred to
-        # before it is on disk, and nothing is deleted before its replacement is.
+        # Capture the state before the first `await`, while it still matches `mark`.
         state = self._state_machines.snapshot_lazily()
+
+        # This order makes a crash safe at any point. The snapshot refers to the files, and the log
+        # and the older snapshots are needed until the new snapshot is on disk.
         if self._save_files is not None:
             await self._save_files()
         await write_snapshot(self._runtime.disk, mark, state)

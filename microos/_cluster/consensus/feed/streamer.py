@@ -224,8 +224,9 @@ class StateStreamer:
         # The commands' effects are visible to the follower once it has applied this index.
         awaited_index = self._last_client_entry(group)
         entries: tuple[RaftEntry, ...] = ()
-        stream = self._progress.get(follower) if applied > 0 else None
-        if stream is not None and applied < awaited_index:
+        stream = self._progress.get(follower)
+        wants_entries = applied > 0
+        if wants_entries and stream is not None and applied < awaited_index:
             is_in_memory = applied + 1 >= group.consensus.raft.log.first_index
             is_on_its_way = stream.position > applied  # Don't repeat what the stream has sent.
             if is_in_memory and not is_on_its_way:
@@ -243,18 +244,19 @@ class StateStreamer:
             raise RejectedError("an untrusted client must send each command in its own request")
         command = decode_command(data)
         session = SessionId(command.session)
+        is_in_session = session != 0  # A command that opens a session has none yet.
 
         # `on_behalf_of(None)` marks the steps that this member takes with its own authority,
-        # whereas the rest of this handler acts as the client. A command that opens a session has
-        # none yet, so `session` is 0.
+        # whereas the rest of this handler acts as the client.
         with on_behalf_of(None):
             group = await self._log.wait_member(call.deadline)
-            if session and session not in group.state_machines.sessions():
-                await group.barrier(call.deadline)  # It may have been opened on another member.
-        if session and session not in group.state_machines.sessions():
-            # A command is never proposed in an unknown session, because another node could open a
-            # session with that ID before the command is applied.
-            # For such a session, the cached result is the rejection that says it has expired.
+            if is_in_session and session not in group.state_machines.sessions():
+                # It may have just been opened through another member, so catch up and look again.
+                await group.barrier(call.deadline)
+
+        if is_in_session and session not in group.state_machines.sessions():
+            # Don't propose the command, because another node could open a session with this ID
+            # before it is applied. For an unknown session, `cached_result` reports it as expired.
             rejection = group.state_machines.cached_result(session, command.sequence)
             return encode(CommitResponse(self._flush(group, call.caller), [rejection or b""]))
 
@@ -324,11 +326,12 @@ class StateStreamer:
             # The joining node's Raft log must include any entries that it previously acknowledged.
             await group.barrier(self._clock.now() + self._failover_timeout)
 
-        # Resume at the follower's position only if it is known to be in this member's history,
-        # which can't be verified if it predates all known tenures.
+        # Resume at the follower's position only if it is in this member's history. `notice` tells
+        # the follower if it isn't. A position that is older than every known leader's tenure can't
+        # be checked at all.
         notice = await self._check_history(group, request)
-        is_in_history = notice is None and tenure_at(group.state_machines.tenures, request.index)
-        if is_in_history and not request.needs_snapshot:
+        is_checkable = tenure_at(group.state_machines.tenures, request.index) is not None
+        if notice is None and is_checkable and not request.needs_snapshot:
             position = request.index
         else:
             position = Index(0)  # A stream at position 0 starts with a snapshot.
@@ -379,7 +382,8 @@ class StateStreamer:
                     client = await self._gateway.authenticate(call)
                     messages = self._next_projections(group, projections, client, leader)
 
-                # A batch can span several messages, none of which must wait for the next batch.
+                # Everything that has been applied so far belongs to this batch. If these messages
+                # don't cover it all, `wanted` makes us skip the pause below and send the rest.
                 stream.wanted = group.state_machines.applied
                 for message, position_after in messages:
                     if isinstance(message, FeedSnapshotChunk):
@@ -401,16 +405,16 @@ class StateStreamer:
                 del self._progress[call.caller]
 
     async def _check_history(
-        self, group: MemberGroup, follow: FeedRequest
+        self, group: MemberGroup, follower: FeedRequest
     ) -> FeedHistoryReplaced | None:
         """Return the notice for a follower whose history has been replaced, or else None.
 
         Raises:
             UnavailableError: If this member can't tell, because it may be the one that is behind.
         """
-        if not follow.cluster:
+        if not follower.cluster:
             return None  # The follower has no state yet.
-        if self._includes(group.state_machines, follow):
+        if self._includes(group.state_machines, follower):
             return None
 
         # The follower only applies committed entries. After a read barrier, this member has all of
@@ -418,19 +422,19 @@ class StateStreamer:
         await group.barrier(self._clock.now() + self._failover_timeout)
         state_machines = group.state_machines
         cluster = self._local.cluster_id
-        if self._includes(state_machines, follow):
+        if self._includes(state_machines, follower):
             return None
 
-        if follow.cluster != cluster:
+        if follower.cluster != cluster:
             # Two clusters have no entries in common.
             return FeedHistoryReplaced(cluster, state_machines.epoch, forked_at=Index(1))
 
         # The voters of an epoch that has just ended still form a majority for a moment, so the
         # barrier doesn't rule out that the follower is the one with the newer history.
         ours = InitialCluster(cluster, state_machines.epoch)
-        if follow.epoch > state_machines.epoch and self._finder.in_later_epoch(ours):
+        if follower.epoch > state_machines.epoch and self._finder.in_later_epoch(ours):
             raise UnavailableError("this member has yet to join the client's cluster epoch")
-        forked_at = first_replaced(state_machines.tenures, follow.tenure)
+        forked_at = first_replaced(state_machines.tenures, follower.tenure)
         return FeedHistoryReplaced(cluster, state_machines.epoch, forked_at)
 
     def _includes(self, state_machines: CompositeStateMachine, follow: FeedRequest) -> bool:
