@@ -64,7 +64,7 @@ class PendingPull(msgspec.Struct):
     body: bytearray = msgspec.field(default_factory=bytearray)
     has_started: bool = False
     """False while the transfer is waiting for room in the memory budget."""
-    asked: _PartRequest | None = None
+    request: _PartRequest | None = None
     """The outstanding request, if any."""
 
     def add(self, offset: int, part: bytes) -> bool:
@@ -124,19 +124,19 @@ class RecordFetcher:
             self._reserved += pull.size
         if not self._is_queued(pull, now):
             self._state.out.stream(pull.source, RecordPull(owner, pull.hash, len(pull.body)))
-            pull.asked = _PartRequest(pull.source, now)
+            pull.request = _PartRequest(pull.source, now)
             # If this request times out, fall back to fetching the record from its owner.
             pull.source = self._fallback(owner)
         self._state.timers.set(("pull", owner), now + self._state.settings.exchange_timeout)
 
     def _is_queued(self, pull: PendingPull, now: float) -> bool:
         """Return whether a slow link is still delivering the parts that were requested earlier."""
-        if pull.asked is None:
+        if pull.request is None:
             return False
-        delivery = self._delivered.get(pull.asked.source)
+        delivery = self._delivered.get(pull.request.source)
         if delivery is None:
             return False
-        is_ahead_of_ours = delivery.requested_at <= pull.asked.sent_at
+        is_ahead_of_ours = delivery.requested_at <= pull.request.sent_at
         is_recent = now < delivery.arrived_at + self._state.settings.exchange_timeout
         return is_ahead_of_ours and is_recent
 
@@ -202,7 +202,7 @@ class RecordFetcher:
             return  # The part belongs to a transfer that has ended or been replaced.
 
         if part.size == 0:  # The sender doesn't have this record.
-            pull.asked = None
+            pull.request = None
             # If even the owner can't supply the record, the record has been superseded and a newer
             # update will follow, so there is no hurry.
             delay = self._state.settings.probe_interval if node_id == owner else PULL_SPREAD
@@ -213,14 +213,15 @@ class RecordFetcher:
         if not is_accepted:
             return  # It isn't the next part. The timer is still set, and will ask again.
 
-        if pull.asked is not None:
-            # This tells the transfers that are queued behind us on the link that it is moving.
-            put_bounded(self._delivered, node_id, _PartDelivery(pull.asked.sent_at, now))
-            pull.asked = None
+        if pull.request is not None:
+            # Other transfers may be queued behind this one on a slow link. Note the delivery, so
+            # that `_is_queued` keeps them from repeating requests that haven't been lost.
+            put_bounded(self._delivered, node_id, _PartDelivery(pull.request.sent_at, now))
+            pull.request = None
         if pull.is_complete:
             self._complete(owner, pull, now)
         else:
-            pull.source = node_id  # This node evidently has the record, so don't fall back.
+            pull.source = node_id  # The sender evidently has the record, so ask it again.
             self.on_pull(owner, now)
 
     def _complete(self, owner: NodeId, pull: PendingPull, now: float) -> None:

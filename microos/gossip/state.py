@@ -369,10 +369,11 @@ class GossipState:
         # first one also carries our digest, so that peers notice if they have missed something.
         packet_count = min(PACKETS_MAX, 1 + self.queue.size // self.out.room)
         needs_digest = is_periodic and now - self._changed_at < DIGEST_TIME
-        for number in range(packet_count):
+        for index in range(packet_count):
             if not is_periodic and not self.queue.has_fresh:
                 break
-            parts = self._fill_packet(copies=len(targets), with_digest=needs_digest and number == 0)
+            is_first = index == 0
+            parts = self._fill_packet(copies=len(targets), with_digest=needs_digest and is_first)
             if not parts:
                 break
             payload = pack(parts)

@@ -67,8 +67,8 @@ class UpdateHandler:
         self._state = state
         self._prober = prober
         self._pulls = pulls
-        self._duplicates: dict[BootId, float] = {}
-        """Other processes that claim this node's ID, and when we last responded to each."""
+        self._outbid_at: dict[BootId, float] = {}
+        """Other processes that claim this node's ID, and when we last outbid each."""
         self._accused_at = -inf
         """When an accusation last worsened this node's health score."""
         prober.handler = self
@@ -178,8 +178,8 @@ class UpdateHandler:
         if entry is None:
             return  # The update is stale or invalid, or the table is full.
         if not entry.overridden_by(update.incarnation, MemberState.ALIVE):
-            # This update was superseded by a suspicion or death notice, but its metadata must still
-            # be applied.
+            # A suspicion or death notice has overtaken this update, so the member's state stays as
+            # it is. Those carry no labels or record, which we therefore still take from here.
             self._apply_content(entry, update, sender, now)
             state.table.changed(entry)
             if not entry.is_live:
@@ -235,11 +235,11 @@ class UpdateHandler:
         state.broadcast(("member", entry.node_id), update, now)
         state.save_soon(now)
 
-        # Report at most one change of state, and then any changes of address or content. A new
-        # member only gets the former, because it has no past to compare with.
         if is_new_member:
             self._report_join(entry)
-            return
+            return  # There is no earlier state, address or content to compare with.
+
+        # Report at most one change of state, and then any changes of address or content.
         has_restarted = entry.boot != old_boot
         if old_state is MemberState.LEFT:
             self._report_join(entry)
@@ -330,15 +330,16 @@ class UpdateHandler:
 
         # This update comes either from a previous run of this node or from another process that
         # uses the same node ID. Only a running process will claim the ID a second time.
-        if update.boot in self._duplicates:
+        last_outbid_at = self._outbid_at.get(update.boot)
+        if last_outbid_at is not None:
             self._state.out.emit(diagnostics.IdentityConflict(update.boot, update.address))
             # The connection handshake determines which of the two processes must exit.
             wait = self._state.settings.exchange_timeout
             self._state.dial(update.address, None, wait, "evidence", now)
-            if now - self._duplicates[update.boot] < self._state.settings.probe_interval:
+            if now - last_outbid_at < self._state.settings.probe_interval:
                 return  # Otherwise, the two processes would outbid each other without pause.
 
-        put_bounded(self._duplicates, update.boot, now)
+        put_bounded(self._outbid_at, update.boot, now)
         self._state.raise_incarnation(update.incarnation + 1, now)
         if sender is not None:
             self._state.out.send(sender.route, self._state.own_announcement())
@@ -571,7 +572,8 @@ class UpdateHandler:
             return False
 
         was_live = entry.is_live
-        had_left = entry.state is MemberState.LEFT  # This is also true of a placeholder.
+        # A member that we never knew starts out as `LEFT`, so it counts as having left too.
+        had_left = entry.state is MemberState.LEFT
         self._end_suspicion(entry)
         self._prober.forget_process(entry.node_id)
         self._pulls.stop(entry.node_id)
@@ -579,6 +581,7 @@ class UpdateHandler:
 
         if was_live:
             self._redial_if_seed(entry.address, now)
+
         # Don't report a tombstone that merely replaces an equivalent one, or that is about a member
         # that we never knew.
         if new_state is MemberState.DEAD and was_live:
@@ -589,7 +592,8 @@ class UpdateHandler:
             self._state.out.emit(diagnostics.MemberLeft(entry.node_id))
 
         self._bound_tombstones(now)
-        # The oldest tombstone, which may just have been evicted, can be this very one.
+        # If there were too many tombstones, the oldest has just been evicted. That can be this
+        # very one, in which case it isn't passed on.
         return entry.node_id in self._state.table.entries
 
     def _store_tombstone(

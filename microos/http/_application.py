@@ -386,27 +386,33 @@ class GuardMiddleware:
         try:
             scope[TOKEN_SCOPE_KEY] = await run_in_threadpool(authenticate, scope, self._get_node)
         except (MicroosError, RuntimeError, ImportError) as error:
-            # The client is still a stranger, so it learns only why it was denied, or that the
-            # external provider is at fault.
-            is_denial = isinstance(error, UnauthorizedError)
-            is_provider_failure = getattr(error, "reason", "") == "provider"
-            if is_denial or is_provider_failure:
-                response = _failure(error)
-            else:
-                response = _hidden_failure(error)
-            if response.status_code == 401:
-                response.headers["WWW-Authenticate"] = 'Basic realm="microos console"'
+            response = self._rejection(error)
             await response(scope, receive, send)
             return
 
-        # Path parameters may contain slashes, so route on the raw path, in which `%2F` is still
-        # encoded.
+        # Route on the raw path. The server has decoded `%2F` in `path`, so a parameter that
+        # contains a slash would look like two segments.
         root = scope["root_path"]
         raw_path = scope["raw_path"].decode("ascii")
         scope["path"] = root + raw_path[len(quote(root)) :]
         # Reads count as internal work, which hides them from trace searches.
         with internal_work() if scope.get("method") == "GET" else nullcontext():
             await self._app(scope, receive, send)
+
+    @staticmethod
+    def _rejection(error: Exception) -> Response:
+        """Return the response to a request that couldn't be authenticated."""
+        # The client is still a stranger, so it learns only why it was denied, or that the
+        # external provider is at fault.
+        is_denial = isinstance(error, UnauthorizedError)
+        is_provider_failure = getattr(error, "reason", "") == "provider"
+        if is_denial or is_provider_failure:
+            response = _failure(error)
+        else:
+            response = _hidden_failure(error)
+        if response.status_code == 401:
+            response.headers["WWW-Authenticate"] = 'Basic realm="microos console"'
+        return response
 
 
 class _AdminApi:

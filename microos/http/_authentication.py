@@ -144,8 +144,8 @@ def requires(scope: str | NoParentheses = "") -> Callable[..., Any]:
     verified = Depends(verify)
 
     async def identity(request: Any, account: Any = verified) -> AsyncIterator[Any]:
-        # Keep the identity from leaking into the connection's next request. That takes both of
-        # these, because in a mounted app, `router` refers to the outer app's router.
+        # A boundary keeps the identity from leaking into the connection's next request. Install
+        # one on both `app` and `router`, because in a mounted app, the router is the outer app's.
         for name in ("app", "router"):
             _RequestBoundary.install(request.scope[name])
         with _RouteIdentity(account):

@@ -55,6 +55,9 @@ from microos.http._responses import (
 
 T = TypeVar("T")
 
+ABSENT_VERSION = "0"
+"""The value of `if_version` that stands for a resource that doesn't exist."""
+
 READ_TIMEOUT = 2.0
 WRITE_TIMEOUT = 5.0
 """The timeouts for read and write operations, in seconds."""
@@ -247,11 +250,10 @@ class OperationEndpoint:
         caller = HttpCaller.from_request(self._get_node(), request)
         result, meta = caller.wait_for(self._invoke(caller, arguments))
 
-        # CloudEvents have a format of their own, without our envelope, and publishing returns
-        # nothing.
-        if operation.cloudevents and not is_read:
-            return RawResponse(204, HEADERS)
+        # CloudEvents have a format of their own, without our envelope.
         if operation.cloudevents:
+            if not is_read:
+                return RawResponse(204, HEADERS)  # Publishing returns nothing.
             events = [cloudevents.to_json(event, caller.node.cluster) for event in result]
             return json_response(events, media_type=cloudevents.BATCH)
         if is_read and operation.is_absent(result):
@@ -319,18 +321,19 @@ class OperationEndpoint:
         meta.responded = len(states) - len(meta.missing)
 
     async def _precondition(self, caller: HttpCaller, arguments: Arguments) -> dict[str, Any]:
-        """Translate conditional headers into the argument `if_version`, where 0 means absent."""
+        """Translate conditional headers into the argument `if_version`."""
         match caller.headers.get("if-match"), caller.headers.get("if-none-match"):
             case None, None:
                 return {}
-            case None, "*":  # The resource must not exist.
-                version = "0"
-            case str(tag), None if re.fullmatch(ETAG, tag):  # It must have this version.
+            case None, "*":
+                version = ABSENT_VERSION
+            case str(tag), None if re.fullmatch(ETAG, tag):
                 version = tag.strip('"')
             case "*", None:
-                # Any version will do, but a write can only require a specific one.
+                # The client accepts any version, but `if_version` can only name a specific one, so
+                # require the one that the resource has now.
                 version = await self._current_version(caller, arguments)
-                if version == "0":
+                if version == ABSENT_VERSION:
                     raise ConflictError(
                         "precondition failed: the resource does not exist", reason="absent"
                     )
@@ -355,7 +358,7 @@ class OperationEndpoint:
         )
         path_arguments = {name: arguments[name] for name in self._binding.path_names}
         current = await reader.invoke(caller, path_arguments)
-        return str(getattr(current, "version", 0))
+        return str(getattr(current, "version", ABSENT_VERSION))
 
 
 def _parse_events(request: ApiRequest) -> list[Any]:

@@ -45,17 +45,17 @@ def to_json(event: Event[Any], cluster: str) -> dict[str, Any]:
         "sequence": str(event.position),
     }
 
-    # A value without a content type was published from Python, and is written as JSON unless it
-    # consists of bytes.
-    if event.content_type or event.value is not None:
-        attributes["datacontenttype"] = event.content_type or JSON
     # Serialize the data ourselves, because the SDK's writer would emit NaN, and would use Python's
-    # `repr` for content types such as `image/svg+json`.
+    # `repr` for content types such as `image/svg+json`. A value that was published from Python has
+    # no content type, and so gets a default.
     if isinstance(event.value, bytes):
         attributes["datacontenttype"] = event.content_type or "application/octet-stream"
         attributes["data_base64"] = event.value  # The JSON encoder writes bytes as base64.
     elif event.value is not None:
+        attributes["datacontenttype"] = event.content_type or JSON
         attributes["data"] = to_jsonable(event.value)
+    elif event.content_type:
+        attributes["datacontenttype"] = event.content_type
     return attributes
 
 

@@ -44,12 +44,15 @@ from microos.log._output import log_node_event
 OWNER = "owner"
 """What `authenticate` returns for the owner's session. An access token always contains dots."""
 
+NO_ACCOUNT = ""
+"""What `authenticate` returns for the node token, which belongs to no account."""
+
 FORWARDED = (b"forwarded", b"via", b"x-real-ip")
 """Headers that reveal a proxy, in addition to any that start with `x-forwarded-`."""
 
 
 def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> str:
-    """Return the request's verified access token, `OWNER`, or an empty string for the node token.
+    """Return the request's verified access token, or else `OWNER` or `NO_ACCOUNT`.
 
     Args:
         scope: The request's ASGI scope.
@@ -83,7 +86,7 @@ def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> str:
             "`microos console`, or send an access token as `Authorization: Bearer TOKEN`",
             reason="unauthenticated",
         )
-    return ""
+    return NO_ACCOUNT
 
 
 def log_in_owner(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> RawResponse:
@@ -162,8 +165,8 @@ def _check_source(scope: Mapping[str, Any]) -> None:
                 "the API does not accept proxied requests; connect to the node directly"
             )
 
-    # So does a browser that runs a website's script, but it names that site in `Host` after DNS
-    # rebinding, and otherwise in `Origin`.
+    # A website's script in a local browser also connects over loopback. If the site has pointed its
+    # own name at 127.0.0.1 (DNS rebinding), that name is in `Host`. Otherwise, it is in `Origin`.
     hosts = _header_values(scope, b"host")
     if len(hosts) != 1 or not _is_loopback_name(hosts[0].decode("latin-1")):
         raise UnauthorizedError("invalid `Host` header; expected 127.0.0.1, [::1] or localhost")

@@ -334,9 +334,10 @@ class AuthorizationServer:
         """Redirect to the client with a code, or show the login page again with the problem."""
         form = attempt.form
         cookie = _login_cookie(attempt.request)
-        # Another website can submit the form, but it can't read the cookie that the form repeats.
-        repeated_cookie = form.get("form", "")
-        if not cookie or not compare_digest(repeated_cookie.encode(), cookie.encode()):
+        # Our login page copies the cookie into a hidden field named "form". Another website could
+        # make the browser submit a login, but it can't read the cookie to fill in that field.
+        csrf_token = form.get("form", "")
+        if not cookie or not compare_digest(csrf_token.encode(), cookie.encode()):
             return self._login_page(attempt, "This page has expired, or cookies are disabled.", 403)
 
         try:

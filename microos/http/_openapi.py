@@ -123,16 +123,14 @@ def _add_field_descriptions(types: Sequence[Any], schemas: Schema) -> None:
                 properties[name]["description"] = description
 
 
-def _request(binding: HttpBinding, schemas: Schema) -> Schema:
-    """Describe the parameters and the body of a request, and add their types to `schemas`."""
-    operation = binding.operation
-    body_name = operation.arguments.__name__
-    _, components = msgspec.json.schema_components([operation.arguments], ref_template=REF)
-    # This describes all of the arguments at first, and those in the path are then taken out.
-    body = components.pop(body_name)
+def _extract_parameters(binding: HttpBinding, body: Schema) -> list[Schema]:
+    """Return the parameters in the path and the query, and remove the former from `body`.
 
+    Args:
+        body: The schema of all of the operation's arguments. Their descriptions are added to it.
+    """
     parameters = []
-    for parameter in operation.parameters.values():
+    for parameter in binding.operation.parameters.values():
         name = parameter.name
         schema = body["properties"][name]
         if parameter.help:
@@ -144,7 +142,17 @@ def _request(binding: HttpBinding, schemas: Schema) -> Schema:
         elif not binding.has_body:
             is_required = name in body["required"]
             parameters.append(_query_parameter(parameter, schema, is_required=is_required))
-    parameters += _header_parameters(binding)
+    return parameters
+
+
+def _request(binding: HttpBinding, schemas: Schema) -> Schema:
+    """Describe the parameters and the body of a request, and add their types to `schemas`."""
+    operation = binding.operation
+    body_name = operation.arguments.__name__
+    _, components = msgspec.json.schema_components([operation.arguments], ref_template=REF)
+    body = components.pop(body_name)
+
+    parameters = _extract_parameters(binding, body) + _header_parameters(binding)
 
     if binding.has_body and operation.cloudevents:
         # The body consists of CloudEvents instead of the arguments, so their types aren't needed.

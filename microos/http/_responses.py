@@ -141,31 +141,37 @@ def retry_headers(error: Exception) -> dict[str, str]:
     return {}
 
 
+def _as_microos_error(error: Exception, kind: str) -> errors.MicroosError:
+    """Return the error whose class and reason a response names, which is always one of ours."""
+    if isinstance(error, errors.MicroosError):
+        return error
+    if kind == "rejected":
+        return errors.RejectedError()
+    return errors.UnavailableError()
+
+
+def _invalid_fields(error: Exception) -> list[InvalidField]:
+    """Return the field whose validation has caused an error, or an empty list if there is none."""
+    if not isinstance(error.__cause__, msgspec.ValidationError):
+        return []
+    # msgspec's messages look like "Expected `int`, got `str` - at `$.limit`".
+    message, _, path = str(error.__cause__).rpartition(" - at `$")
+    if not message:  # The error names no field.
+        return []
+    return [InvalidField(path.strip("`."), message)]
+
+
 def error_response(error: Exception) -> RawResponse:
     """Return the JSON response that reports an error, with the status code for its kind."""
     kind, status = classify(error)
 
-    # The response names a microos error class and its reason, so any other exception borrows those
-    # of the closest one. The message is still its own.
-    if isinstance(error, errors.MicroosError):
-        public = error
-    elif kind == "rejected":
-        public = errors.RejectedError()
-    else:
-        public = errors.UnavailableError()
+    public = _as_microos_error(error, kind)
     reason = str(public.reason)
     # A reason can refine the status, but only for a request that wasn't executed.
     if isinstance(public, errors.RejectedError | errors.UnavailableError):
         status = STATUSES.get(reason, status)
 
-    # If validation has failed, point to the invalid field.
-    details: Any = public.facts.get("details", ())
-    if isinstance(error.__cause__, msgspec.ValidationError):
-        # msgspec's messages look like "Expected `int`, got `str` - at `$.limit`".
-        message, _, path = str(error.__cause__).rpartition(" - at `$")
-        if message:  # It is empty if the error names no field.
-            details = [InvalidField(path.strip("`."), message)]
-
+    details: Any = _invalid_fields(error) or public.facts.get("details", ())
     failure = RequestFailure(
         kind=kind, type=type(public).__name__, reason=reason, message=str(error), details=details
     )

@@ -47,7 +47,8 @@ def scrape_cluster(
     request = ApiRequest(method="GET", path="", token="", headers=headers, names={}, query={})
     caller = HttpCaller.from_request(node, request)
 
-    # Only an enforced policy requires a token, so the mode must be known before anything is served.
+    # Only an enforced policy requires a token. A node that has just started may not know yet
+    # whether there is one, and has to find out before it serves anything.
     if not access.is_known:
 
         async def load_policy() -> None:

@@ -83,23 +83,32 @@ class ConnectionTable:
         if self._count >= 2 * limit:
             return False
         is_busiest = busiest[0].source == client
-        # The busiest client replaces only one connection at a time, so a flood is cheap to shed.
+        if not self._displace_one(busiest, for_same_client=is_busiest):
+            return False
+        self.evictions += 1
+        return True
+
+    @staticmethod
+    def _displace_one(connections: list[HttpConnection], *, for_same_client: bool) -> bool:
+        """Abort one of a client's connections, or return False if none may give up its place."""
+        # A client replaces only one of its own connections at a time, so a flood is cheap to shed.
         # Its newest one is in the state "accepted" until the event loop has set it up.
-        if is_busiest and busiest[-1].state == "accepted":
+        if for_same_client and connections[-1].state == "accepted":
             return False
 
-        # Displace the oldest connection on which the server is waiting for the client. A request
-        # in progress is only interrupted for the sake of another client. If all are closed
-        # already, there is nothing to abort: their places are freed when their requests finish.
-        live = [each for each in busiest if each.state != "closed"]
+        # Prefer the oldest connection on which the server is only waiting for the client.
+        live = [each for each in connections if each.state != "closed"]
         waiting = [each for each in live if each.is_waiting]
         if waiting:
             waiting[0].abort()
-        elif is_busiest:
+            return True
+
+        # A request in progress is only interrupted for the sake of another client.
+        if for_same_client:
             return False
-        elif live:
+        # If all are closed already, their places are freed when their requests finish.
+        if live:
             live[0].abort()
-        self.evictions += 1
         return True
 
     def add(self, connection: HttpConnection) -> None:

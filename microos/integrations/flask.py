@@ -64,8 +64,8 @@ class Microos:
             app = None
         self.node: blocking.LazyNode = blocking.lazy(*services, **options)
         """The current process's node, which you can keep in a global variable."""
-        self._process_id = 0
-        """The process that has served a request, which a forked worker can tell from itself."""
+        self._open_attempted_in: int | None = None
+        """The ID of the last process in which a request has tried to open the node."""
         if app is not None:
             self.init_app(app)
 
@@ -93,20 +93,26 @@ class Microos:
             traced = WsgiTracingMiddleware(traced)
 
         def wsgi_app(environment: Any, start_response: Any) -> Iterable[bytes]:
-            # Open the node at each process's first request. Try only once, so that an outage
-            # doesn't delay the views that don't need the node.
-            if self._process_id != os.getpid():
-                self._process_id = os.getpid()
-                open_if_available(self.node)
-
-            # Make it the request's current node, unless it has failed to open or has stopped.
-            opened = self.node._node  # type: ignore[attr-defined]
-            running_node = opened if opened in nodes else None
-            with using_node(running_node):
+            self._open_once_per_process()
+            with using_node(self._running_node()):
                 body: Iterable[bytes] = traced(environment, start_response)
                 return body
 
         app.wsgi_app = WsgiHealthMiddleware(wsgi_app, self.node)  # type: ignore[method-assign, assignment]
+
+    def _open_once_per_process(self) -> None:
+        """Try to open the node, unless this process has tried before.
+
+        If every request tried, an outage would delay even the views that don't need the node.
+        """
+        if self._open_attempted_in != os.getpid():
+            self._open_attempted_in = os.getpid()
+            open_if_available(self.node)
+
+    def _running_node(self) -> Any:
+        """Return the node, or None if it has failed to open or has stopped."""
+        opened = self.node._node  # type: ignore[attr-defined]
+        return opened if opened in nodes else None
 
 
 def create_cache(

@@ -166,32 +166,37 @@ class CacheLookup:
         method returns None without acquiring a claim.
         """
         self.is_settled = False
-        must_load = False
         with suppress(MicroosError):
             # Each pass acts on the key's current state. There is another pass if a different caller
             # claims the key first, or once the claim that we waited for has ended.
-            while not must_load:
+            while True:
                 # Use a quorum read, because a single replica may have missed an invalidation.
                 item = await self._cache.values.read(self._key)
                 has_waited = self._deadline is not None
                 if item is None:
                     # Version 0 makes the claim conditional on the key still being absent.
-                    must_load = await in_node(self._try_claim(Version(0)))
+                    has_claimed = await in_node(self._try_claim(Version(0)))
+                    if has_claimed:
+                        return None
                 elif item.value.startswith(CLAIM):
                     has_claim_ended = await in_node(self._wait_for_loader(item))
-                    must_load = not has_claim_ended
+                    if not has_claim_ended:
+                        return None  # The wait has timed out, so load without a claim.
                 elif item.value == FAILED and has_waited:
-                    # The load that this caller waited for has failed, so all waiters load at once.
+                    # The load that we waited for has failed. All of its waiters now load together,
+                    # rather than each waiting its turn while the others fail.
                     self._marker = item.version
-                    must_load = True
+                    return None
                 elif item.value == FAILED or item.version == self._returned:
                     # Replace an earlier failure, or the value that the caller couldn't decode.
-                    must_load = await in_node(self._try_claim(item.version))
+                    has_claimed = await in_node(self._try_claim(item.version))
+                    if has_claimed:
+                        return None
                 else:
                     self._returned = item.version
                     self.is_settled = True
                     return item.value[len(VALUE) :]
-        return None
+        return None  # The store has failed.
 
     async def store(self, data: bytes) -> None:
         """Replace the claim with a value, unless the claim has expired or been invalidated."""

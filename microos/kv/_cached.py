@@ -312,7 +312,8 @@ class _CachedResults:
         self._timeout = timeout
         self._near_cache = near_cache
 
-        # Defaults are part of the key, so a mutable one could make a memoized key go out of date.
+        # A near-cache hit is so cheap that hashing the arguments would dominate it, so memoize the
+        # keys. Defaults are part of a key, so a mutable one could make a memoized key go stale.
         defaults = [each.default for each in self._signature.parameters.values()]
         self._memoizes_keys = near_cache and all(
             default is inspect._empty or _is_scalar(default) for default in defaults
@@ -448,8 +449,8 @@ def _captured_by(function: Callable[..., Any]) -> tuple[object, ...] | None:
         captured = _free_variables(layer)
         # A variable that isn't bound yet could get any value later. The exception is the name of a
         # recursive function, which is only bound once its decorators have returned.
-        unbound = set(layer.__code__.co_freevars) - captured.keys() - {layer.__name__}
-        if unbound:
+        unbound = [name for name in layer.__code__.co_freevars if name not in captured]
+        if any(name != layer.__name__ for name in unbound):
             return None
 
         wrapped = getattr(layer, "__wrapped__", None)

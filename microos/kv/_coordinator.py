@@ -118,9 +118,10 @@ class StoreCoordinator:
                 number = begin(core, self.scheduler.now())
                 waiter = self._waiting[number] = self.scheduler.waiter()
 
-                # Send the requests now if there are few operations, and otherwise together with the
-                # others of this loop iteration. Unlike `_waiting`, `capacity.used` includes the
-                # callers that are about to resume, and that may well start their next operations.
+                # Under load, defer sending to the end of this loop iteration, so that the requests
+                # of several operations share frames. The load is `capacity.used` rather than
+                # `len(_waiting)`, because only the former includes the callers that are about to
+                # resume, and that will probably start their next operations.
                 if self.capacity.used < BATCH_THRESHOLD or core.has_results:
                     self._pump(core)
                 elif not self._is_flush_scheduled:

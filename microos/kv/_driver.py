@@ -102,10 +102,10 @@ class StoreDriver(StoreCoordinator):
         """Where to send each deferred response, by the handle that the core knows it by."""
         self._last_handle = 0
 
-        self._reported: tuple[int, int] = (0, 0)
+        self._last_report: tuple[int, int] = (0, 0)
         """The ring revision and the number of in-sync replicas last reported to the leader."""
         self._reported_at = -inf
-        self._report_at = inf
+        self._report_due = inf
         """When the next in-sync report is due, or inf if none is."""
         self._in_sync_epoch = 0
         """The latest ring epoch in which this node has advertised that it is fully in sync."""
@@ -287,12 +287,13 @@ class StoreDriver(StoreCoordinator):
             is_get: Whether the operation reads a single key.
             needs_loop: See `DataPaths.run`.
         """
-        status = self.status
         if consistency_one:
             # From now on, only synchronized clocks can keep this process's writes in order.
             self.synchronizes_clocks = True
-        # A path creates its core from the status, which the node's own core has yet to publish.
+
+        status = self.status
         if status is None:
+            # A path creates its core from the status, so until there is one, use the node's core.
             return in_node(method(self, *arguments))
 
         # If the operation needs no other node, the node's own core is the fastest. The exception
@@ -381,8 +382,8 @@ class StoreDriver(StoreCoordinator):
     def _after_effects(self, core: StoreCore) -> None:
         self._changed.set()
         revision, ready = core.report()
-        if (revision, len(ready)) != self._reported:
-            self._report_at = min(self._report_at, self._reported_at + REPORT_INTERVAL_MIN)
+        if (revision, len(ready)) != self._last_report:
+            self._report_due = min(self._report_due, self._reported_at + REPORT_INTERVAL_MIN)
         in_sync_epoch = core.in_sync_epoch
         if in_sync_epoch > self._in_sync_epoch:
             self._in_sync_epoch = in_sync_epoch
@@ -400,13 +401,13 @@ class StoreDriver(StoreCoordinator):
             self._kernel.calls.store.flush()
 
     def _deadline(self) -> float:
-        return min(self._core.deadline, self._report_at) if self._core is not None else inf
+        return min(self._core.deadline, self._report_due) if self._core is not None else inf
 
     def _wake(self) -> None:
         core = self._core
         now = self.scheduler.now()
         if core is not None:
-            if now >= self._report_at:
+            if now >= self._report_due:
                 self._report(core, now)
             core.wake(now)
             self._pump(core)
@@ -414,9 +415,9 @@ class StoreDriver(StoreCoordinator):
     def _report(self, core: StoreCore, now: float) -> None:
         """Report in-sync replicas to the Raft leader, and schedule the report to be resent."""
         revision, ready = core.report()
-        self._reported = (revision, len(ready))
+        self._last_report = (revision, len(ready))
         self._reported_at = now
-        self._report_at = now + REPORT_REPEAT_INTERVAL if ready else inf
+        self._report_due = now + REPORT_REPEAT_INTERVAL if ready else inf
         if ready:
             self._kernel.ring.report(InSyncReport(core.me, revision, slot_set(ready)))
 

@@ -156,6 +156,12 @@ _decode_poll: Decoder[PollDurableChanges] = Decoder(PollDurableChanges)
 _decode_changes: Decoder[DurableKeyChanges] = Decoder(DurableKeyChanges)
 
 
+class _KeyChange(msgspec.Struct, frozen=True, gc=False):
+    revision: int
+    bucket: bytes
+    name_hash: int
+
+
 class DurableStore:
     """Provides a node with access to durable buckets, and serves other nodes' requests.
 
@@ -174,9 +180,9 @@ class DurableStore:
         # What a member needs in order to respond to other nodes.
         self._applied = trio.Event()
         """Set, and then replaced, whenever the state machine changes."""
-        self._recent: deque[tuple[int, bytes, int]] = deque()
-        """The revision, bucket and name hash of each change since `_recent_after`."""
-        self._recent_after = 0
+        self._recent: deque[_KeyChange] = deque()
+        """The changes since `_forgotten_up_to`, oldest first."""
+        self._forgotten_up_to = 0
         """The revision up to which changes have been forgotten."""
         self._restores = 0
         """How many times a snapshot has replaced the state."""
@@ -412,7 +418,8 @@ class DurableStore:
                 try:
                     changes = await self._polls.query(poll, self._clock.now() + 3 * POLL_WAIT)
                 except UnauthorizedError:
-                    # The error doesn't say whom it concerns. They find out when they reread.
+                    # Access to one of the buckets is denied, but the error doesn't say which.
+                    # Wake all watchers, so that the affected ones fail when they reread their key.
                     self._wake_watchers(hashes=None)
                     await self._clock.sleep_until(self._clock.now() + DENIED_POLL_DELAY)
                     continue
@@ -469,8 +476,8 @@ class DurableStore:
     def _on_event(self, event: object) -> None:
         """Record what the state machine has changed, and wake whoever is waiting for that."""
         if isinstance(event, TtlClockPaused):
-            # A write was turned away. Its command also emits `DurableKeysTouched`, so the rest can
-            # wait for that event.
+            # A write was turned away because the TTL clock isn't running. Nobody needs waking yet,
+            # because the same command goes on to emit `DurableKeysTouched`.
             self._expiry.request_clock()
             return
 
@@ -479,13 +486,13 @@ class DurableStore:
             for name in event.names:
                 self._turns.end(name)  # The key's next update may go ahead.
                 bucket, _, _ = name.partition(SEPARATOR)
-                self._recent.append((revision, bucket, xxh3(name)))
+                self._recent.append(_KeyChange(revision, bucket, xxh3(name)))
             while len(self._recent) > limits.KV_DURABLE_CHANGES:
-                forgotten_revision, _, _ = self._recent.popleft()
-                self._recent_after = forgotten_revision
+                oldest = self._recent.popleft()
+                self._forgotten_up_to = oldest.revision
         else:  # A snapshot has replaced the state.
             self._recent.clear()
-            self._recent_after = revision
+            self._forgotten_up_to = revision
             self._restores += 1
 
         self._expiry.applied()
@@ -565,17 +572,17 @@ class DurableStore:
         revision = self.state_machine.revision
         polled_epoch, _ = unpack_position(poll.after)
         epoch, _ = unpack_position(revision)
-        remembers_all = polled_epoch == epoch and self._recent_after <= poll.after <= revision
+        remembers_all = polled_epoch == epoch and self._forgotten_up_to <= poll.after <= revision
         if not remembers_all:
             return DurableKeyChanges(revision, hashes=None)  # Any key may have changed.
 
         buckets = {bucket.encode() for bucket in poll.buckets}
         hashes = []
-        for changed_at, bucket, name_hash in reversed(self._recent):
-            if changed_at <= poll.after:
+        for change in reversed(self._recent):
+            if change.revision <= poll.after:
                 break
-            if bucket in buckets:
-                hashes.append(name_hash)
+            if change.bucket in buckets:
+                hashes.append(change.name_hash)
         return DurableKeyChanges(revision, hashes)
 
     def _metrics(self) -> Iterator[MetricFamily]:

@@ -120,22 +120,29 @@ class DurableBucket(Bucket[T]):
     async def _has_keys_in_memory(self, deadline: float) -> bool:
         """Return whether the ring holds any live key in an in-memory bucket of the same name."""
 
-        def scan(after: bytes, core: StoreCore, now: float) -> int:
-            return core.scan(self._prefix, after, deadline=deadline, now=now)
-
-        def read(name: bytes, core: StoreCore, now: float) -> int:
-            slot = slot_of(seed_of(self.name), name.removeprefix(self._prefix))
-            return core.get(slot, name, consistency_one=False, deadline=deadline, now=now)
-
         run: Any = partial(self._driver.run, f"scan {self.name}", deadline=deadline)
+
+        async def list_page(after: bytes) -> Any:
+            def begin(core: StoreCore, now: float) -> int:
+                return core.scan(self._prefix, after, deadline=deadline, now=now)
+
+            return await run(begin)
+
+        async def exists(name: bytes) -> bool:
+            def begin(core: StoreCore, now: float) -> int:
+                slot = slot_of(seed_of(self.name), name.removeprefix(self._prefix))
+                return core.get(slot, name, consistency_one=False, deadline=deadline, now=now)
+
+            entry = await run(begin)
+            return entry is not None and not is_tombstone(entry)
+
         after = b""
         while True:
-            page = await run(partial(scan, after))
+            page = await list_page(after)
             # A replica that hasn't received a delete yet still lists the key, so only a quorum
             # read can tell whether it exists.
             for name in page.names:
-                entry = await run(partial(read, name))
-                if entry is not None and not is_tombstone(entry):
+                if await exists(name):
                     return True
             if page.is_last or not page.names:
                 return False

@@ -61,9 +61,9 @@ class DurableExpiry:
         """The last term in which a write was turned away because the clock wasn't running."""
         self._changed = trio.lowlevel.ParkingLot()
         """The reads that are waiting for a command."""
-        self._pause = trio.CancelScope()
-        """Cancelled if `_step` must continue before `_paused_until`."""
-        self._paused_until = inf
+        self._sleep_scope = trio.CancelScope()
+        """Cancelled if `_step` must continue before `_sleeping_until`."""
+        self._sleeping_until = inf
 
         kernel.telemetry.subscribe(LeaderChanged, self._on_leader_changed)
         if not kernel.settings.client:
@@ -88,9 +88,9 @@ class DurableExpiry:
     def _wake(self) -> None:
         self._changed.unpark_all()
         # Most commands leave nothing to do, and checking that here is cheaper than a task switch.
-        is_sooner = self._next_step() < self._paused_until
+        is_sooner = self._next_step() < self._sleeping_until
         if is_sooner or self._needs_resuming() or self._needs_reading():
-            self._pause.cancel()
+            self._sleep_scope.cancel()
 
     # Reads.
 
@@ -182,9 +182,9 @@ class DurableExpiry:
             )
             await self._clock.sleep_until(self._clock.now() + TICK_INTERVAL_MIN)
         else:
-            self._paused_until = self._next_step()
-            with trio.CancelScope() as self._pause:
-                await self._clock.sleep_until(self._paused_until)
+            self._sleeping_until = self._next_step()
+            with trio.CancelScope() as self._sleep_scope:
+                await self._clock.sleep_until(self._sleeping_until)
 
     def _next_step(self) -> float:
         # Nothing announces a step of the wall clock, so it has to be polled.

@@ -233,7 +233,8 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
         self.revision = pack_position(stamp.epoch, stamp.index)
         self._log_time = log_time
 
-        # A command is turned away if it needs the clock to be running in a term in which it isn't.
+        # A write is turned away if its outcome depends on the clock while that is paused. A command
+        # that adjusts the clock is turned away if it is out of date.
         if isinstance(command, (DurableWrite, DurableIncrement)):
             is_accepted = self._may_write(command, stamp)
             if not is_accepted:
@@ -335,9 +336,10 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
             version = version_bytes(self.revision, position)
             changes[name] = pack_entry(version, expiry=expiry, flags=0, value=value)
 
-        # Touching a key ends the current turn of its updates. A conflict must not do that, because
-        # the turn is then another update's, which would in turn conflict with the next one.
-        touched += changes
+        # The updates of a key take turns, and touching the key lets the next one start. That is why
+        # a conflict returns before this line: the turn then belongs to another update, and ending
+        # it early would make that update conflict with its successor.
+        touched.extend(changes.keys())
 
         growth = 0
         for name, entry in changes.items():

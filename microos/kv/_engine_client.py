@@ -171,8 +171,9 @@ class EngineClient:
             raise stopped_error()
 
         # `volatility` says how the engine could lose data. It is empty if the engine can't, and
-        # None until a ping has found out.
-        if request.is_durable and backend.volatility != "":
+        # None until a ping has found out, in which case we assume the worst.
+        may_lose_data = backend.volatility != ""
+        if request.is_durable and may_lose_data:
             raise self._volatile_error(request.bucket)
         if backend.evicts and not backend.accepts_eviction and isinstance(request, EngineWrite):
             self._require_evictable(request)

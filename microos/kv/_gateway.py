@@ -160,9 +160,9 @@ class StoreGateway:
                 results = [await self._list_buckets(deadline)]
             else:
                 # A denial becomes that operation's result, and doesn't fail the whole batch.
-                begin = [self._authorize(work, request, deadline) for work in request.work]
+                starters = [self._authorize(work, request, deadline) for work in request.work]
                 with on_behalf_of(None):  # From here on, this node acts in its own name.
-                    results = await self._driver.execute(begin)
+                    results = await self._driver.execute(starters)
         finally:
             release()
 

@@ -191,16 +191,27 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
     recipients = recipients_of(kernel)
     key_count = count_application_keys(store)
     # `foreign` counts the slots that this node no longer owns, but whose data it still stores.
-    slot_count = len(ring.slots_of(core.me)) + core.anti_entropy.foreign
-    noun = "key" if key_count == 1 else "keys"
-    description = f"{key_count} {noun} in {slot_count} slots"
+    own_slots = len(ring.slots_of(core.me)) + core.anti_entropy.foreign
 
-    if slot_count and not recipients:
+    if own_slots:
+        remaining = own_slots
+        noun = "key" if key_count == 1 else "keys"
+        description = f"{key_count} {noun} in {own_slots} slots"
+    elif kernel.log.staying_voters_have_quorum():
+        return None
+    else:
+        # This node has nothing left, but handovers are committed through the Raft log. If it
+        # stopped now, the other nodes that are shutting down could lack a quorum for theirs.
+        draining = draining_owners(ring, kernel.members.adverts.views())
+        remaining = sum(len(ring.slots_of(owner)) for owner in draining)
+        description = f"{remaining} slots owned by other nodes that are shutting down"
+
+    if own_slots and not recipients:
         # Nobody can take the slots, but the other stopping nodes may still be using the keys.
         working = _still_working(kernel)
         if working:
             return HandoverBacklog(
-                remaining=slot_count,
+                remaining=remaining,
                 description=description,
                 has_recipient=False,
                 marker=working,
@@ -209,19 +220,12 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
                 is_in_use=True,
             )
 
-    if not slot_count and not kernel.log.staying_voters_have_quorum():
-        # Slot handovers are committed through the Raft log, so nodes that shut down concurrently
-        # must stay up to provide a quorum for each other.
-        draining = draining_owners(ring, kernel.members.adverts.views())
-        slot_count = sum(len(ring.slots_of(owner)) for owner in draining)
-        description = f"{slot_count} slots owned by other nodes that are shutting down"
-
-    if not slot_count or _may_skip_handover(kernel, core, recipients, has_keys=key_count != 0):
+    if not remaining or _may_skip_handover(kernel, core, recipients, has_keys=key_count != 0):
         return None
 
     down = [owner for owner in ring.holdings if not core.is_up(owner)]
     return HandoverBacklog(
-        remaining=slot_count,
+        remaining=remaining,
         description=description,
         has_recipient=bool(recipients),
         # Any change to the marker counts as progress. That includes detecting and replacing a dead

@@ -246,10 +246,11 @@ class KeyWatch(ClosableIterator[S]):
             if self._last_entry:  # The first state is yielded without waiting for a change.
                 reported_header = await self._wait_for_newer(self._last_entry)
 
-            # A report is only a hint, so read the key. A watch outlasts outages, but not its node.
+            # The wait only gives a hint, so read the key.
             try:
                 entry = await self._read()
             except UnavailableError as error:
+                # A watch keeps trying through an outage, but ends when its own node stops.
                 if error.reason == "stopped":
                     raise
                 await self._sleep(WATCH_RETRY_DELAY)

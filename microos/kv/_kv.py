@@ -320,8 +320,8 @@ class Kv(Handle):
         # A name can stand for several IDs, because a new node may reuse that of a former one.
         named = [member for member in members if node in (member.name, member.node_id)]
         if any(member.state in (MemberState.ALIVE, MemberState.SUSPECT) for member in named):
-            # The operator may have meant a dead predecessor, so offer the IDs of the owners that
-            # are no longer members.
+            # The operator may have meant a dead node of the same name, so offer the IDs of the
+            # owners that are no longer members.
             member_ids = {member.node_id for member in members}
             former_ids = {owner.node_id for owner in holdings} - member_ids
             advice = "stop the node first"

@@ -262,7 +262,8 @@ class _MemcachedBatch:
         Args:
             evicts: Whether the server evicts items when it is full, instead of failing writes.
         """
-        # A "blind" operation is a write that doesn't depend on the old value.
+        # A key needn't be read if all of its operations are "blind", that is, are writes that don't
+        # depend on the old value. The dict serves as an ordered set.
         keys_to_read = {
             key: None
             for key, indexes in self.pending.items()
@@ -276,12 +277,13 @@ class _MemcachedBatch:
         commands: dict[bytes, bytes] = {}
         for key, indexes in list(self.pending.items()):
             item, cas_token = items.get(key, (None, None))
-            entry = stored = _live_entry(key, item, now)
+            old_entry = _live_entry(key, item, now)
+            entry = old_entry
             for index in indexes:
                 entry, self.results[index] = _apply(self._operations[index], entry)
 
             was_read = key in keys_to_read
-            if was_read and entry is stored:
+            if was_read and entry is old_entry:
                 del self.pending[key]  # There is nothing to write.
             elif not was_read and entry is None:
                 commands[key] = b"delete %b\r\n" % key
@@ -379,16 +381,20 @@ def _apply(operation: BackendOperation, entry: bytes | None) -> tuple[bytes | No
     if isinstance(operation, bytes):  # A read.
         return entry, entry
 
-    value = operation.value
-    result = operation.version
+    value: bytes | None
     if operation.amount is not None:  # An increment.
         count = 0 if entry is None else _counter_of(entry)
         if count is None:
             return entry, None  # The bucket falls back to an update.
-        value = result = msgspec.msgpack.encode(count + operation.amount)
-    elif operation.condition is not None and operation.condition != version_of(entry):
-        expected = version_to_int(operation.condition)
-        return entry, conflict(expected, version_to_int(version_of(entry)))
+        total = msgspec.msgpack.encode(count + operation.amount)
+        value = total
+        result = total
+    else:
+        if operation.condition is not None and operation.condition != version_of(entry):
+            expected = version_to_int(operation.condition)
+            return entry, conflict(expected, version_to_int(version_of(entry)))
+        value = operation.value
+        result = operation.version
     if value is None:  # A delete.
         return None, result
 

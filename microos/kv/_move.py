@@ -62,6 +62,7 @@ class BucketMove:
             return False
 
         keys = iter(batch)  # The tasks share this iterator, so that each key is moved once.
+        unconfirmed: list[UncertainError] = []
         failures: list[MicroosError] = []
 
         async def work() -> None:
@@ -70,17 +71,21 @@ class BucketMove:
                     outcome = await self._move_key(key)
                     self.outcomes[outcome] += 1
             except UncertainError as error:
-                # Its own advice, to read the key, doesn't apply to a move.
-                advice = "the move is incomplete because a write wasn't confirmed; run it again"
-                # Only the first failure is raised, and any other kind would claim that nothing
-                # was written.
-                failures.insert(0, UncertainError(advice, reason=error.reason))
+                unconfirmed.append(error)
             except MicroosError as error:
                 failures.append(error)
 
         async with trio.open_nursery() as nursery:
             for _ in range(CONCURRENCY):
                 nursery.start_soon(work)
+
+        # An unconfirmed write takes precedence, because any other error would claim that nothing
+        # was written. Its own advice, to read the key, doesn't apply to a move.
+        if unconfirmed:
+            raise UncertainError(
+                "the move is incomplete because a write wasn't confirmed; run it again",
+                reason=unconfirmed[-1].reason,
+            )
         if failures:
             raise failures[0]
         return True

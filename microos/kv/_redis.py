@@ -279,7 +279,8 @@ class RedisBackend(BucketBackend):
         return list(map(_result, operations, batch.replies))
 
     def _command(self, operation: BackendOperation) -> Command:
-        """Translate an operation. A script's arguments are its digest, 1 key, and then its ARGV."""
+        """Return the Redis command that performs an operation."""
+        # The syntax for running a script is `EVALSHA DIGEST KEY_COUNT KEY ARGUMENTS...`.
         if isinstance(operation, bytes):  # A read.
             return b"EVALSHA", _READ, b"1", self._prefix + operation
 
@@ -400,8 +401,10 @@ class RedisBackend(BucketBackend):
         self.evicts = any(report.evicts for report in reports)
         if self._is_declared_durable:
             self.volatility = ""
-        else:  # Any reason sorts after the empty string, so one volatile primary is enough.
-            self.volatility = max(report.volatility for report in reports)
+        else:
+            # One volatile primary is enough. `max` merely picks the same reason on every ping.
+            reasons = [report.volatility for report in reports if report.volatility]
+            self.volatility = max(reasons, default="")
 
     def _ping_error(self, error: redis.RedisError) -> MicroosError:
         cause = error.cause if isinstance(error, _NotExecutedError) else error
@@ -418,7 +421,10 @@ class RedisBackend(BucketBackend):
         return SettingsError([f"the server rejected this client ({error}); {remedy}"])
 
     def _check_permissions(self, address: Address) -> None:
-        """Try each command without changing anything. Nodes check the ACL before they redirect."""
+        """Raise unless the server's ACL allows every command that we use. This changes no data.
+
+        It doesn't matter which server has the key, because each checks its ACL before redirecting.
+        """
         # No bucket has a key that consists of the prefix alone, and these commands don't create it.
         key = self._prefix
         commands: list[Command] = [

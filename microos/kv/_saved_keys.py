@@ -129,7 +129,8 @@ class SavedKeys:
             merge = await self._load()
             await self._take_over_ring(merge)
         except (UnusableReplicasError, StorageError) as error:
-            # The leader holds the slots for us until we withdraw the announcement.
+            # This node has announced that it has saved keys, so the leader is holding the slots
+            # for it. Withdraw that, so that the ring can start without them.
             kernel.members.adverts.withdraw_saved_keys()
             log_event(
                 kernel.telemetry.emit,

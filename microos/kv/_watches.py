@@ -78,7 +78,7 @@ class StreamLease:
 
 
 class _WatchedKey:
-    __slots__ = ("heads", "leases", "reported", "slot", "unwatched_at", "waiters")
+    __slots__ = ("declined_by", "heads", "leases", "reported", "slot", "waiters")
 
     def __init__(self, slot: int) -> None:
         self.slot = slot
@@ -86,7 +86,7 @@ class _WatchedKey:
         """The entry header that each owner last reported, or None if it stores no entry."""
         self.leases: dict[ReplicaOwner, StreamLease] = {}
         """The leases of the owners that are certain to report the next change to their header."""
-        self.unwatched_at: ReplicaOwner | None = None
+        self.declined_by: ReplicaOwner | None = None
         """An owner that declined to watch this key for lack of room or authorization."""
         self.waiters = 0
         self.reported = trio.lowlevel.ParkingLot()
@@ -157,12 +157,11 @@ class KeyWatches:
                     if header is not None and is_newer(header, known):
                         return header
 
-                # Wait for the next report, but only briefly if a change could go unreported. That
-                # is so if an owner has declined to watch the key, or if one has no entry for it:
-                # that owner is either lagging or has already garbage-collected the tombstone.
+                # An owner without an entry may just be lagging. But the key may also have been
+                # deleted and its tombstone collected, and then no newer header will ever arrive.
                 may_be_deleted = None in key.heads.values() and not is_tombstone(known)
-                is_unsure = may_be_deleted or key.unwatched_at is not None
-                until = self._clock.now() + REREAD_INTERVAL if is_unsure else inf
+                may_miss_change = may_be_deleted or key.declined_by is not None
+                until = self._clock.now() + REREAD_INTERVAL if may_miss_change else inf
                 with self._clock.timeout_at(until) as scope:
                     await key.reported.park()
                 if scope.cancelled_caught:
@@ -251,8 +250,8 @@ class KeyWatches:
             stream.unsent[name] = None
             key.heads.pop(owner, None)
             key.leases.pop(owner, None)
-            if key.unwatched_at == owner:
-                key.unwatched_at = None
+            if key.declined_by == owner:
+                key.declined_by = None
 
         for owner in new:
             if owner in old:
@@ -346,7 +345,7 @@ class KeyWatches:
             declined = list(response.declined)
         for name in declined:
             if name in stream.names:
-                self._keys[name].unwatched_at = stream.owner
+                self._keys[name].declined_by = stream.owner
                 self._keys[name].reported.unpark_all()
         if declined and self.cache is not None:
             self.cache.count_declined(len(declined))
@@ -376,14 +375,15 @@ class KeyWatches:
             if name in stream.names:
                 key = self._keys[name]
                 key.heads[stream.owner] = header
-                # The lease only covers the key once the owner has processed the request that last
-                # added it. An earlier report may predate the key's removal from the stream.
-                if response.updates >= stream.names[name]:
+                # The key may have been removed from the stream and added again. A report from
+                # before that says nothing about the writes in between, so it earns no lease.
+                added_in_update = stream.names[name]
+                if response.updates >= added_in_update:
                     key.leases[stream.owner] = stream.lease
                 key.reported.unpark_all()
 
         if self.cache is not None:
-            # Remember these now, because revalidating calls back into this class.
+            # Revalidating may drop keys and so close the stream, so note its current identity.
             lease = stream.lease
             number = stream.number
             # Revalidate first, because other threads rely on the lease as soon as it is renewed.

@@ -52,10 +52,7 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
         stream = _open_for_appending(self._path)
         # A pipe or a device, such as /dev/stdout, is neither locked nor rotated.
         self._is_regular = stat.S_ISREG(os.fstat(stream.fileno()).st_mode)
-        try:
-            if self._is_regular:
-                fcntl.flock(stream, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
+        if self._is_regular and not _try_lock(stream):
             # Another process holds the lock. Nobody rotates away the per-process files of those
             # that have exited, so this is also the time to clean them up.
             stream.close()
@@ -117,6 +114,15 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
         self._rotate_above = size + self.maxBytes
         self._rotate_at = time.time() + self._age_max
         return size
+
+
+def _try_lock(stream: Any) -> bool:
+    """Lock a file without waiting, and return whether that has succeeded."""
+    try:
+        fcntl.flock(stream, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        return False
+    return True
 
 
 def _open_for_appending(path: Path) -> BinaryIO:

@@ -97,10 +97,7 @@ class Logs(Handle):
             ValueError: If `level` or `limit` is invalid, or no node hosts `service`.
         """
         query = LogQuery(level=level, after=dict(after or {}), text=text, limit=limit, trace=trace)
-        # Validate the query here, so that a mistake raises `ValueError` in the caller. msgspec only
-        # checks the limit when it converts data, and the level is checked by running the query.
-        validated = msgspec.convert(msgspec.to_builtins(query), LogQuery)
-        recent.read(validated, self._name)
+        self._validate(query)
 
         # Without a service, `targets` is None, which means all nodes.
         targets = nodes_serving(self._discovery, service)
@@ -115,6 +112,12 @@ class Logs(Handle):
             lines += [msgspec.structs.replace(line, node=name) for line in response]
         lines.sort(key=lambda line: line.time, reverse=True)
         return LogQueryResult(take_newest(lines, limit), missing)
+
+    def _validate(self, query: LogQuery) -> None:
+        """Raise `ValueError` for an invalid query, which would otherwise fail on every node."""
+        # msgspec checks the range of `limit` when it converts data, but not in a constructor.
+        converted = msgspec.convert(msgspec.to_builtins(query), LogQuery)
+        recent.read(converted, self._name)  # Running the query checks its level.
 
     async def set_level(
         self, logger: str, level: str, *, seconds: float = inf, timeout: float = 5.0

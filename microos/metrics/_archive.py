@@ -161,6 +161,17 @@ def _check_counts(point: HistoryPoint) -> None:
                 raise LimitError(message, reason="count")
 
 
+def _forget_old_processes(point: ArchivedPoint, now: float) -> None:
+    """Bound `point.merged`, which records each process's last batch in order to detect resends."""
+    # A process can be forgotten once its last batch is too old to be accepted again.
+    most_recent = list(point.merged.items())[-PROCESSES_MAX:]
+    point.merged = {
+        process: (number, batch_start)
+        for process, (number, batch_start) in most_recent
+        if batch_start > now - 2 * BATCH_AGE_MAX
+    }
+
+
 def _merge(
     requests: Sequence[CallerBatches], start: int, length: int, now: float, stored: bytes
 ) -> bytes:
@@ -188,13 +199,7 @@ def _merge(
             point.merged.pop(request.process, None)  # The most recent process goes last.
             point.merged[request.process] = batch.number, batch.start
 
-    # A process can be forgotten once its last batch is too old to be accepted again.
-    most_recent = list(point.merged.items())[-PROCESSES_MAX:]
-    point.merged = {
-        process: (number, batch_start)
-        for process, (number, batch_start) in most_recent
-        if batch_start > now - 2 * BATCH_AGE_MAX
-    }
+    _forget_old_processes(point, now)
     _trim(point.callers)
     return encode_in_order(point)
 

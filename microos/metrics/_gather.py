@@ -96,7 +96,8 @@ class MetricGathering:
             reports, missing = await self._ask_nodes(query)
             has_ledger = self._states["ledger"]
             if has_ledger:
-                # Store the values before showing them, or a kill could make a counter go back.
+                # Store the values before showing them. Otherwise, if a process were killed, the
+                # next scrape would show its older, stored counts, and a counter would go back.
                 await self._run_step("ledger", self._deadline, self._store, reports)
 
             # A node that has left in the meantime isn't missing.
@@ -106,11 +107,12 @@ class MetricGathering:
                 if member.name in missing and member.state is not MemberState.LEFT
             ]
             instances = await self._add_up(reports, absent, has_ledger=has_ledger)
+            has_stored_series = False
             if self._is_for_prometheus and has_ledger:
-                await self._run_step("series", self._deadline, self._start_at_zero, instances)
+                # This isn't a source of metrics, so its outcome stays out of `_states`, which
+                # becomes `microos_collector_up`.
+                has_stored_series = await self._try(self._deadline, self._start_at_zero, instances)
 
-        # This step isn't a source of metrics, so it must not appear in `microos_collector_up`.
-        has_stored_series = self._states.pop("series", False)
         self.is_recorded = has_stored_series and self._states["ledger"]
         cluster: MetricSets = {}
         if self._request.is_scrape:
@@ -157,7 +159,9 @@ class MetricGathering:
         # Prometheus takes any step back from what it has already seen for a counter reset.
         is_behind = self._is_for_prometheus and any(each.has_unrecorded_scrape for each in reports)
         if is_behind:
-            self._scraped = None  # It may have seen more series too, so none may be shown as 0.
+            # The stored list of the series that it has seen may be incomplete too. Disregard it, or
+            # `_start_at_zero` could take an old series for a new one, and reset it to 0.
+            self._scraped = None
 
         combiner = _InstanceCombiner(
             self._request,
@@ -174,14 +178,22 @@ class MetricGathering:
     async def _run_step(
         self, name: str, deadline: float, step: Callable[..., Awaitable[bool]], *arguments: object
     ) -> None:
-        """Run a step with this node's own authority, and note whether it succeeded in time."""
+        """Run a step, and note in `_states` whether it succeeded in time."""
         self._states[name] = False
+        self._states[name] = await self._try(deadline, step, *arguments)
+
+    async def _try(
+        self, deadline: float, step: Callable[..., Awaitable[bool]], *arguments: object
+    ) -> bool:
+        """Run a step with this node's own authority, and return whether it succeeded in time."""
+        has_succeeded = False
         span = self._kernel.telemetry.recorder.span(INTERNAL, "metrics")
         try:
             with on_behalf_of(None), span, self._clock.timeout_at(deadline), suppress(MicroosError):
-                self._states[name] = await step(*arguments)
+                has_succeeded = await step(*arguments)
         except Exception as error:
             self._kernel.telemetry.internal_error("metrics", error)
+        return has_succeeded
 
     async def _collect(self, name: str) -> bool:
         families = await self._kernel.telemetry.cluster_collectors[name](self._timeout)

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import deque
 from functools import partial
 from math import inf
-from typing import get_args
+from typing import Any, get_args
 
 import msgspec
 
@@ -182,15 +182,15 @@ class History(Handle):
 
         self._batches: deque[HistoryBatch] = deque(maxlen=POINTS)
         """The latest calls on their way to the archive, oldest first."""
-        self._sent = 0
+        self._last_sent = 0
         """The number of the last batch that was sent."""
-        self._archived = 0
+        self._last_archived = 0
         """The number of the last batch that the archive has acknowledged."""
 
         self._started = self._clock.now()
-        self._sampled = self._started
+        self._sampled_at = self._started
         """When the last sample was taken."""
-        self._cpu = 0.0
+        self._cpu_at_sample = 0.0
         """The seconds of CPU time that the process had used by then."""
 
         self._query = ClusterQuery[NodeTraffic](
@@ -239,7 +239,7 @@ class History(Handle):
         return kernel.log.followed or next(iter(kernel.members.with_log()), "")
 
     async def _run(self) -> None:
-        self._cpu = cpu_time()
+        self._cpu_at_sample = cpu_time()
         while True:
             # Align samples with the wall clock, so that points line up across nodes.
             left = SAMPLE_INTERVAL - self._clock.wall() % SAMPLE_INTERVAL
@@ -255,7 +255,7 @@ class History(Handle):
                 await self._store(STORE_TIMEOUT / 2)
 
     def _has_unarchived_batches(self) -> bool:
-        return bool(self._batches) and self._batches[-1].number > self._archived
+        return bool(self._batches) and self._batches[-1].number > self._last_archived
 
     async def _store(self, timeout: float = STORE_TIMEOUT) -> None:
         """Send the unacknowledged batches to the archive. Those that fail are resent later."""
@@ -263,8 +263,8 @@ class History(Handle):
             return
 
         last_number = self._batches[-1].number
-        self._sent = last_number  # From now on, new calls go into another batch.
-        body = encode_in_order(self._batches_after(self._archived))
+        self._last_sent = last_number  # From now on, new calls go into another batch.
+        body = encode_in_order(self._batches_after(self._last_archived))
         try:
             await ask_member(
                 self._kernel,
@@ -280,8 +280,9 @@ class History(Handle):
             return
 
         # The call at shutdown can overlap a periodic one, and may have finished first.
-        self._archived = max(self._archived, last_number)
-        # Keep the last two, because a reader may have fetched the archive a moment ago.
+        self._last_archived = max(self._last_archived, last_number)
+        # Keep the last two batches. A reader combines ours with the archive, which it may have
+        # fetched just before they were stored, so it would otherwise miss them.
         while self._batches[0].number < last_number - 1:
             self._batches.popleft()
 
@@ -301,8 +302,8 @@ class History(Handle):
         newest = self._batches[-1] if self._batches else HistoryBatch(0, start, sample)
         # A batch must not change once it has been sent, because the archive ignores a number that
         # it has already merged.
-        if newest.number <= self._sent or newest.start != start:
-            if len(self._batches) == POINTS and self._batches[0].number > self._archived:
+        if newest.number <= self._last_sent or newest.start != start:
+            if len(self._batches) == POINTS and self._batches[0].number > self._last_archived:
                 self._kernel.runtime.counters["history.lost"] += 1
             self._batches.append(HistoryBatch(newest.number + 1, start, HistoryPoint()))
         self._batches[-1].point.add(HistoryPoint(calls))
@@ -312,28 +313,17 @@ class History(Handle):
         now = self._clock.now()
         cpu_used = cpu_time()
         # Samples are taken just after an interval ends, so file the activity under its midpoint.
-        time = self._clock.wall() - (now - self._sampled) / 2
-        point = HistoryPoint(cpu=cpu_used - self._cpu)
-        self._sampled = now
-        self._cpu = cpu_used
+        time = self._clock.wall() - (now - self._sampled_at) / 2
+        point = HistoryPoint(cpu=cpu_used - self._cpu_at_sample)
+        self._sampled_at = now
+        self._cpu_at_sample = cpu_used
 
         metrics = self._kernel.telemetry.metrics.by_name
         for kind in KINDS:
             durations = metrics.get(f"microos_{kind}_duration_seconds")
             if durations is None:
                 continue
-            # `take` returns only what was recorded since the previous sample.
-            for labels, latencies in durations.take().items():
-                *names, outcome, _error = labels
-                # A cancelled call is neither a success nor an error. A cancelled attempt still
-                # shows for how long an instance didn't respond.
-                if outcome == CANCELLED and kind != "attempt":
-                    continue
-                name = self._name_of(kind, "@".join(names))
-                calls = point.calls.setdefault(kind, {}).setdefault(name, CallStatistics())
-                errors = latencies.count if outcome == FAILED else 0
-                rejections = latencies.count if outcome == REJECTED else 0
-                calls.add(CallStatistics(errors, latencies, rejections))
+            self._take_calls(kind, durations, into=point)
 
             # Every recycled worker has a new name, so the attempts' series would pile up forever.
             if kind == "attempt" and durations.has_series:
@@ -342,6 +332,20 @@ class History(Handle):
 
         self._points.point_at(time).add(point)
         self._add_to_batch(start_of(time, LENGTHS[0]), point)
+
+    def _take_calls(self, kind: str, durations: Any, *, into: HistoryPoint) -> None:
+        """Add to a point the calls that a metric has recorded since the previous sample."""
+        for labels, latencies in durations.take().items():
+            *names, outcome, _error = labels
+            # A cancelled call is neither a success nor an error. A cancelled attempt still
+            # shows for how long an instance didn't respond.
+            if outcome == CANCELLED and kind != "attempt":
+                continue
+            name = self._name_of(kind, "@".join(names))
+            calls = into.calls.setdefault(kind, {}).setdefault(name, CallStatistics())
+            errors = latencies.count if outcome == FAILED else 0
+            rejections = latencies.count if outcome == REJECTED else 0
+            calls.add(CallStatistics(errors, latencies, rejections))
 
     def _name_of(self, kind: str, name: str) -> str:
         """Return the name under which calls are counted."""
@@ -372,6 +376,7 @@ class History(Handle):
         # Include the activity since the last periodic sample.
         self._sample()
         running = self._kernel.calls.handlers.running_by_service()
+        all_batches = self._batches_after(0)  # Their numbers start at 1.
         report = NodeTraffic(
             version=microos_version(),
             uptime=self._clock.now() - self._started,
@@ -379,7 +384,7 @@ class History(Handle):
             applied=self._kernel.statistics().raft_applied_index,
             running={name: count for name, count in running.items() if not is_internal(name)},
             points=self._points.read(query),
-            latest=encode_in_order(self._batches_after(number=0)),
+            latest=encode_in_order(all_batches),
             archive=archive,
         )
         return encode_in_order(report)

@@ -152,7 +152,7 @@ class InstanceTotals(msgspec.Struct, frozen=True, array_like=True):
         entries = {reporter: prune(metrics) for reporter, metrics in self.entries.items()}
         return replace(self, exited=prune(self.exited), entries=entries)
 
-    def without_callees(self, known: Collection[str]) -> "InstanceTotals":
+    def with_only_callees(self, known: Collection[str]) -> "InstanceTotals":
         """Return the record without the attempts that were sent to nodes other than `known`."""
 
         def prune(metrics: MetricSets) -> MetricSets:
@@ -341,28 +341,28 @@ class MetricLedger:
         ]
         callees = current_callees(self._kernel.members.all(), self._clock.now())
         codec = self._codecs.get(instance) or _TotalsCodec()
-        counts = InstanceTotals()
+        totals = InstanceTotals()
 
         def change(data: bytes) -> bytes:
-            # This runs again after a conflict, so `counts` ends up as the version that was stored.
-            nonlocal counts
-            counts = codec.decode(data) if data else InstanceTotals()
+            # This runs again after a conflict, so `totals` ends up as the version that was stored.
+            nonlocal totals
+            totals = codec.decode(data) if data else InstanceTotals()
             for report, metrics in reports_with_metrics:
-                counts = counts.with_report(report.reporter, metrics)
+                totals = totals.with_report(report.reporter, metrics)
                 # Without a final report, the process may only be partitioned and keeps its entry.
                 if report.is_final:
-                    counts = counts.with_exit(report.reporter)
+                    totals = totals.with_exit(report.reporter)
 
             # Bound the record's size: fold the entries that have been unchanged for longest into
             # `exited`, and drop the attempts that were sent to nodes that are long gone.
-            while len(counts.entries) > ENTRIES_MAX:
-                stalest = next(iter(counts.entries))
-                counts = counts.without_entry(stalest)
-            counts = replace(counts.without_callees(callees), written=self._clock.wall())
-            return self._encode_within_limit(counts, codec)
+            while len(totals.entries) > ENTRIES_MAX:
+                stalest = next(iter(totals.entries))
+                totals = totals.without_entry(stalest)
+            totals = replace(totals.with_only_callees(callees), written=self._clock.wall())
+            return self._encode_within_limit(totals, codec)
 
         await self.bucket.update(instance, change, initial=b"", ttl=TTL, timeout=timeout)
-        return counts
+        return totals
 
     def _encode_within_limit(self, counts: InstanceTotals, codec: _TotalsCodec) -> bytes:
         """Encode a record, dropping the largest metrics if it doesn't fit in a value."""

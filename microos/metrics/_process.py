@@ -187,13 +187,23 @@ def _convert(families: Iterable[Any], *, is_cumulative: bool) -> Iterator[Series
 _has_logged = False
 
 
+def _log_first_failure() -> None:
+    """Log the exception being handled, but only once, as a broken collector fails every scrape."""
+    global _has_logged
+    if not _has_logged:
+        _has_logged = True
+        _logger.exception(
+            "a metrics collector raised an exception, so its metrics are missing; further "
+            "failures only set microos_collector_up to 0"
+        )
+
+
 def _read_all(readers: list[Callable[[], MetricSets]], *, has_state: bool = True) -> MetricSets:
     """Run every reader, even if some fail, and return their combined metrics.
 
     Args:
         has_state: Whether to add `microos_collector_up`, which is 0 if any reader has failed.
     """
-    global _has_logged
     metrics: MetricSets = {}
     is_up = True
     for read in readers:
@@ -207,13 +217,7 @@ def _read_all(readers: list[Callable[[], MetricSets]], *, has_state: bool = True
                     metrics[key] = replace(metric, series=earlier.series | metric.series)
         except Exception:
             is_up = False
-            # A broken collector fails on every scrape, so only the first failure is logged.
-            if not _has_logged:
-                _has_logged = True
-                _logger.exception(
-                    "a metrics collector raised an exception, so its metrics are missing; further "
-                    "failures only set microos_collector_up to 0"
-                )
+            _log_first_failure()
     if has_state:
         metrics |= collector_states({"application": is_up})
     return metrics

@@ -14,7 +14,7 @@ specification 1.0.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -83,6 +83,16 @@ def _to_series_set(family: MetricFamily) -> SeriesSet:
     )
 
 
+def _has_ambiguous_type(name: str, metrics: list[SeriesSet], all_names: Container[str]) -> bool:
+    """Return whether no single type describes the `metrics` that instances report as `name`."""
+    kind = metrics[0].kind
+    if any(metric.kind != kind for metric in metrics):
+        return True
+    # A histogram's or summary's samples have these suffixes, and another metric may be so named.
+    suffixes = ("_bucket", "_count", "_sum")
+    return kind in _COMPOSITE and any(name + suffix in all_names for suffix in suffixes)
+
+
 def render_cluster(report: ClusterReport) -> str:
     """Render the metrics of every instance, and those of the cluster, in the plain format."""
     # The format requires the samples of a metric to be adjacent, whichever instance they are from.
@@ -92,15 +102,9 @@ def render_cluster(report: ClusterReport) -> str:
 
     lines: list[str] = []
     for name, parts in sorted(by_name.items()):
-        # The type is ambiguous if the instances disagree about it, or if another metric has the
-        # name of one of this histogram's or summary's samples. Prometheus only stores samples, so
-        # such a metric does without a header.
-        first, _ = parts[0]
-        has_mixed_kinds = any(metric.kind != first.kind for metric, _ in parts)
-        is_shadowed = first.kind in _COMPOSITE and any(
-            name + suffix in by_name for suffix in ("_bucket", "_count", "_sum")
-        )
-        if not has_mixed_kinds and not is_shadowed:
+        # Prometheus only stores samples, so a metric can do without a header that would be wrong.
+        if not _has_ambiguous_type(name, [metric for metric, _ in parts], by_name):
+            first, _ = parts[0]
             lines += _header(first, is_open=False)
 
         # Most instances have the same series, so render their labels only once. How they are

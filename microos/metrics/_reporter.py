@@ -279,23 +279,13 @@ class MetricReporter:
         # An untrusted client can't read the ledger, and no client holds the state that a scrape's
         # cluster-level metrics describe, so they have a member do the work.
         if kernel.local.is_untrusted or (kernel.settings.client and request.is_scrape):
-            # If no member responds, the scrape fails. Without the cluster-level metrics, it would
-            # look like an all-clear.
-            response = await ask_member(
-                kernel,
-                GATHER,
-                encode_in_order(request),
-                timeout=inf,
-                # A gathering takes up to twice its timeout.
-                attempt_timeout=2 * timeout + GATEWAY_MARGIN,
-                is_final=is_denial,
-            )
-            return decode_cluster_report(response)
+            return await self._scrape_through_member(request, timeout)
 
         gathering = MetricGathering(kernel, self._ledger, request, timeout)
         report = await gathering.run(self._query)
         if request.purpose == "prometheus":
-            # Our reports warn the other targets if Prometheus has seen more than the ledger has.
+            # If the result couldn't be stored, Prometheus now knows more than the ledger. Our
+            # reports say so for a while, because its next scrape may go to another node.
             if gathering.is_recorded:
                 self._unrecorded_until = -inf
             else:
@@ -308,6 +298,20 @@ class MetricReporter:
             shared = request.select(from_families(registry.collect(has_sources=False)))
             report.instances.append(InstanceMetrics("simulation", service="", metrics=shared))
         return report
+
+    async def _scrape_through_member(self, request: MetricRequest, timeout: float) -> ClusterReport:
+        # If no member responds, the scrape fails. Without the cluster-level metrics, it would
+        # look like an all-clear.
+        response = await ask_member(
+            self._kernel,
+            GATHER,
+            encode_in_order(request),
+            timeout=inf,
+            # A gathering takes up to twice its timeout.
+            attempt_timeout=2 * timeout + GATEWAY_MARGIN,
+            is_final=is_denial,
+        )
+        return decode_cluster_report(response)
 
     async def _gather_for_client(self, call: IncomingCall) -> bytes:
         """Serve `GATHER`."""

@@ -140,13 +140,7 @@ class StatsdEncoder:
         """
         # Reduce the resolution to at most `FACTOR` buckets per power of two.
         factor = min(FACTOR, distribution.factor)
-        # Both factors are powers of two, so dropping an index's low bits merges adjacent buckets.
-        shift = (distribution.factor // factor).bit_length() - 1
-        buckets: dict[int, int] = {}
-        for index, count in distribution.buckets.items():
-            buckets[index >> shift] = buckets.get(index >> shift, 0) + count
-        if distribution.not_positive:
-            buckets[NOT_POSITIVE] = distribution.not_positive
+        buckets = _coarser_buckets(distribution, factor)
 
         # Only the growth since the last export is sent. These counts are the next export's
         # baseline.
@@ -277,3 +271,15 @@ class StatsdExporter(PeriodicExporter):
         for _ in self._encoder.lines(families):
             pass
         self._encoder.mark_sent()
+
+
+def _coarser_buckets(distribution: Distribution, factor: int) -> dict[int, int]:
+    """Return a distribution's counts by index, with only `factor` buckets per power of two."""
+    # Both factors are powers of two, so dropping an index's low bits merges adjacent buckets.
+    shift = (distribution.factor // factor).bit_length() - 1
+    buckets: dict[int, int] = {}
+    for index, count in distribution.buckets.items():
+        buckets[index >> shift] = buckets.get(index >> shift, 0) + count
+    if distribution.not_positive:
+        buckets[NOT_POSITIVE] = distribution.not_positive
+    return buckets

@@ -370,7 +370,7 @@ def test_calls_outlive_their_callers_and_count_once(seed: int, *, is_client: boo
 
         await call()
         assert await counted(cluster[3]) == {(made, made)}
-        cluster[3].history._archived = 0  # As if the acknowledgement had been lost.
+        cluster[3].history._last_archived = 0  # As if the acknowledgement had been lost.
         assert await counted(cluster[2]) == {(made, made)}
         await cluster.sleep(1.0)
         cluster.crash(3)

@@ -161,7 +161,8 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
         batch_size = itersize or limits.KV_BULK_KEYS
         deleted = 0
         with self._outage_policy():
-            # A hashed key can only be matched by reading its payload, which `_delete_matches` does.
+            # A hashed name doesn't show whether its key matches, so these are only candidates.
+            # `_delete_matches` reads the original key from the payload to decide.
             names = self._candidates(full_pattern)
             for start in range(0, len(names), batch_size):
                 deleted += self._delete_matches(names[start : start + batch_size], full_pattern)
