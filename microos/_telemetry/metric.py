@@ -304,13 +304,13 @@ class Metric(Generic[S]):
             )
         if name.endswith("_total") and self.kind != "counter":
             raise ValueError(f"metric {name!r}: only counter names may end with _total")
+        if isinstance(labels, str):
+            raise ValueError(f"metric {name!r}: labels must be a list of names; use [{labels!r}]")
         if "le" in labels or len(set(labels)) < len(labels):
             raise ValueError(
                 f"metric {name!r}: label names must be unique and must not include `le`, which "
                 f"Prometheus reserves for histograms; got {list(labels)}"
             )
-        if isinstance(labels, str):
-            raise ValueError(f"metric {name!r}: labels must be a list of names; use [{labels!r}]")
         for each in (name, *labels):
             if not NAME.fullmatch(each):
                 raise ValueError(

@@ -72,6 +72,8 @@ def test_invalid_declarations_are_reported() -> None:
         Gauge("or-ders", "Orders placed.", registry=registry)
     with pytest.raises(ValueError, match=r"use \['shop'\]"):
         Gauge("open", "Orders.", "shop", registry=registry)
+    with pytest.raises(ValueError, match=r"use \['table'\]"):  # It contains the reserved `le`.
+        Gauge("open", "Orders.", "table", registry=registry)
     with pytest.raises(ValueError, match="only counter names may end with _total"):
         Gauge("open_total", "Orders.", registry=registry)
     with pytest.raises(ValueError, match="must be unique and must not include `le`"):
