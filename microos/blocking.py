@@ -221,7 +221,8 @@ class LazyNode:
             if self._failure is not None and self._failure is not earlier_failure:
                 raise self._failure  # Another thread failed to open the node while we were waiting.
             if self._node is not None and front_ends_of(self._node).portal.has_ended:
-                # This re-raises the exception that stopped the node.
+                # The node has stopped by itself. Exiting its block re-raises the exception that
+                # stopped it, if there was one. Otherwise, we go on to open a new node.
                 self._detach().__exit__(None, None, None)
             if self._node is None:
                 if self._closing is not None:

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Callable
+from typing import NamedTuple
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
@@ -45,6 +46,13 @@ NO_CHECK_TIME = 0x200000
 
 RECORD_SIZE = 16384
 """Maximum bytes of plaintext in a TLS record (RFC 8446, §5.1)."""
+
+
+class _SslContexts(NamedTuple):
+    """The SSL contexts for the two sides of a connection."""
+
+    client: ssl.SSLContext
+    server: ssl.SSLContext
 
 
 class TlsContext:
@@ -79,29 +87,27 @@ class TlsContext:
         self._entropy = entropy
         self._private = private
 
-        self._version = -1
-        """The version of the keyring from which `_contexts` was built, or -1 before that."""
-        self._contexts: dict[bool, ssl.SSLContext] = {}
-        """The server's context under True, and the client's under False."""
-        self._current_contexts()  # Build them now, rather than during the first handshake.
+        self._keyring_version = keyring.version
+        """The version of the keyring from which `_contexts` was built."""
+        self._contexts = self._new_contexts()
 
     def dial(self) -> OpenSslSession:
         """Return a client-side session."""
-        context = self._current_contexts()[False]
+        context = self._current_contexts().client
         return OpenSslSession(context, self._keyring, server=False, label=self._label)
 
     def accept(self) -> OpenSslSession:
         """Return a server-side session."""
-        context = self._current_contexts()[True]
+        context = self._current_contexts().server
         return OpenSslSession(context, self._keyring, server=True, label=self._label)
 
-    def _current_contexts(self) -> dict[bool, ssl.SSLContext]:
-        if self._version != self._keyring.version:
-            self._version = self._keyring.version
+    def _current_contexts(self) -> _SslContexts:
+        if self._keyring_version != self._keyring.version:
+            self._keyring_version = self._keyring.version
             self._contexts = self._new_contexts()
         return self._contexts
 
-    def _new_contexts(self) -> dict[bool, ssl.SSLContext]:
+    def _new_contexts(self) -> _SslContexts:
         seeds = self._keyring.authorities()
         serial = int.from_bytes(self._entropy(SERIAL_BITS // 8), "big")
         key_id = self._keyring.primary_id
@@ -115,7 +121,10 @@ class TlsContext:
         )
         # The `ssl` module can load private keys only from files.
         with private_file(certificate + private) as path:
-            return {server: _context(server, path, trusted) for server in (False, True)}
+            return _SslContexts(
+                client=_context(server=False, chain=path, trusted=trusted),
+                server=_context(server=True, chain=path, trusted=trusted),
+            )
 
 
 def _context(server: bool, chain: str, trusted: bytes) -> ssl.SSLContext:

@@ -259,7 +259,7 @@ class FrameReader:
     def __init__(self) -> None:
         self._parts: list[bytes] = []
         """The chunks of the incomplete frame."""
-        self._size = 0
+        self._buffered = 0
         self._needed = limits.FRAME_HEADER
         """The number of bytes that must be buffered before parsing can make progress."""
         self.read_size = READ_SIZE
@@ -274,9 +274,9 @@ class FrameReader:
         # If an earlier read ended in the middle of a frame, this data continues it.
         if self._parts:
             self._parts.append(data)
-            self._size += len(data)
+            self._buffered += len(data)
             # Joining the chunks of a large frame after every read would take quadratic time.
-            if self._size < self._needed:
+            if self._buffered < self._needed:
                 return []
             return self._parse(b"".join(self._parts))
 
@@ -322,13 +322,18 @@ class FrameReader:
                 frames.append((channel, body))
             start = end
 
-        # Keep the incomplete frame for `feed`, and ask for larger reads if it is a large one.
-        has_rest = start < size
-        if has_rest or self._parts:  # Otherwise, the buffer was empty and stays empty.
-            self._parts = [data[start:]] if has_rest else []
-            self._size = size - start
+        if start < size:
+            # Keep the incomplete frame for `feed`, and ask for larger reads if it is a large one.
+            self._parts = [data[start:]]
+            self._buffered = size - start
             self._needed = needed
             self.read_size = BULK_READ_SIZE if needed > READ_SIZE else READ_SIZE
+        elif self._parts:
+            # Everything that was buffered has been parsed, so return to the initial state.
+            self._parts = []
+            self._buffered = 0
+            self._needed = header_size
+            self.read_size = READ_SIZE
         return frames
 
 

@@ -133,19 +133,21 @@ class CallStarter:
         ) -> Coroutine[Any, Any, Any]:
             return self._routing.call_on(path, callee, arguments, timeout, key, only, streams)
 
-        # Each step below wraps `call`, and supplies some of the arguments that `route` needs.
+        # If the call takes a stream, `call_with_arguments` sends its items while `route` runs.
         call: Callable[..., Any] = route
         if stream is not None:
             encode = contract.encode_item
-            call = partial(call_with_arguments, scheduler, contract.name, stream, encode, call)
+            call = partial(call_with_arguments, scheduler, contract.name, stream, encode, route)
         if not contract.yields:
             return _send_stream(scheduler, contract, values, call, self._has_middleware)
+
+        # The endpoint yields. The `Stream` will begin the call, and pass `streams` to it.
         if self._has_middleware:
             # Middleware operates on decoded values, so leave the encoding to the router.
-            call = partial(call, contract, values)
+            begin = partial(call, contract, values)
         else:
-            call = partial(call, contract.encoded, (contract.encode(values),))
-        return self._stream(scheduler, contract.name, contract.result_codec, call)
+            begin = partial(call, contract.encoded, (contract.encode(values),))
+        return self._stream(scheduler, contract.name, contract.result_codec, begin)
 
     @in_caller
     async def _call_unary(

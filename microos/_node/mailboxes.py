@@ -130,7 +130,7 @@ class Mailboxes:
         """This process's random address, which is part of its private mailboxes' names."""
         self._subscriptions: list[str] = []
         """The subscriptions to requests. A process that only sends to groups needs none."""
-        self._is_known = False
+        self._are_subscriptions_known = False
         """Whether the other processes have learned of those subscriptions."""
 
         self._mailboxes: dict[str, _Mailbox] = {}
@@ -196,7 +196,8 @@ class Mailboxes:
         """
         timeout = self._options.timeout
         if address == self.address:
-            timeout += ENTRY_MAX  # It is certainly there, but may be busy with many subscriptions.
+            # A request to ourselves needs no cluster, but we may be busy with many subscriptions.
+            timeout += ENTRY_MAX
         else:
             await self._bus.require_cluster(action, timeout)
         await self._listen()  # The replies arrive on this process's own topic.
@@ -225,7 +226,8 @@ class Mailboxes:
             del self._replies[number]
 
         if len(replies) < expected:
-            # A receiver has vanished. That is fine if it has stopped, but not if we are cut off.
+            # A receiver has vanished. If it has stopped, that is fine. If we have lost the cluster
+            # instead, it may still be running without having seen the request, so this raises.
             await self._bus.require_cluster(action, max(0.0, deadline - self._clock.now()))
         for reply in replies:
             if reply.error:
@@ -243,10 +245,10 @@ class Mailboxes:
         if not self._subscriptions:
             topics = [self._topic("process", address) for address in (self.address, EVERYONE)]
             self._subscriptions = [self._bus.listen(topic, self._receive) for topic in topics]
-        if not self._is_known:
+        if not self._are_subscriptions_known:
             for subscription in self._subscriptions:
                 await self._bus.wait_known(subscription)
-            self._is_known = True
+            self._are_subscriptions_known = True
 
     def _receive(self, data: bytes) -> None:
         received = _decode(data)
@@ -275,7 +277,9 @@ class Mailboxes:
 
         # Replying has to wait, which this callback can't do, so it happens in a task.
         async def send_reply() -> None:
-            if subscription is not None:  # `add` promises that every sender knows of it.
+            if subscription is not None:
+                # If we replied earlier, `add` could return while some senders still leave the new
+                # member out of the group's messages.
                 await self._bus.wait_known(subscription)
             await self._bus.publish(self._topic("process", request.sender), encode(reply))
 

@@ -452,9 +452,10 @@ class Node(NodeHandle):
         features = self._features
         consumer_groups = None
         worker = None
-        # While the lifespan hooks run, the caller is one of them. The consumers and the worker wait
-        # for the hooks, so waiting for them in turn would deadlock.
-        if not self._kernel.tasks.holds_application:
+        # The consumers and the worker start only after the lifespan hooks. If a hook has called
+        # this method, waiting for them would therefore deadlock.
+        are_hooks_running = self._kernel.tasks.holds_application
+        if not are_hooks_running:
             worker = features.task_worker
             if features.host.has_consumers:
                 consumer_groups = features.event_parts.consumer_groups
@@ -477,10 +478,10 @@ class Node(NodeHandle):
                 f"{not_ready}: it has not registered as a worker for its tasks; increase the "
                 "timeout, or check the log for warnings"
             )
-        waiting = () if consumer_groups is None else consumer_groups.waiting()
-        if waiting:
+        not_joined = () if consumer_groups is None else consumer_groups.waiting()
+        if not_joined:
             raise NoQuorumError(
-                f"{not_ready}: {waiting[0]} has not joined its consumer group; increase the "
+                f"{not_ready}: {not_joined[0]} has not joined its consumer group; increase the "
                 "timeout, or check the log for warnings"
             )
         missing = self._kernel.readiness.missing_data()

@@ -183,6 +183,11 @@ def command_scope(needed: str, scopes: Collection[str]) -> str:
     return next((scope for scope in (needed, *general) if scope in scopes), needed)
 
 
+def _grants_operation(scopes: Collection[str], needed: str) -> bool:
+    """Return whether `scopes` has an admin operation's own scope, or a more general one."""
+    return command_scope(needed, scopes) in scopes
+
+
 _POLICY_EDITS = ("policy.add", "policy.list", "policy.mode", "policy.remove")
 
 RESERVED_PREFIXES = ("microos.", "microos:")
@@ -393,6 +398,16 @@ class TokenAuthority:
         Return the new token, or an empty string if none is available by the deadline.
         """
         return ""
+
+
+def _credentials_for_admin(who: Actor) -> tuple[Identity | None, str]:
+    """Return the identity that counts for an admin operation, and the token's error, if any."""
+    if who.identity is None or not who.identity.audience:
+        return who.identity, who.token_error
+    # The token is meant for particular services. If it counted here, a service that has received it
+    # could replay it against the cluster.
+    audience = ", ".join(sorted(who.identity.audience))
+    return None, f"the token is restricted to calls to {audience}"
 
 
 class _Denial(NamedTuple):
@@ -616,24 +631,18 @@ class Authorizer:
         if self._is_exempt_from_scopes(who):
             return None
 
-        identity = who.identity
-        token_error = who.token_error
-        if identity is not None and identity.audience:
-            # The service that received this token could otherwise replay it against the cluster.
-            audience = ", ".join(sorted(identity.audience))
-            token_error = f"the token is restricted to calls to {audience}"
-            identity = None
-        scopes = None if identity is None else identity.scopes  # None means unauthenticated.
-        if scopes and ADMIN in scopes and operation in _POLICY_EDITS:
+        identity, token_error = _credentials_for_admin(who)
+        is_administrator = identity is not None and ADMIN in identity.scopes
+        if is_administrator and operation in _POLICY_EDITS:
             return None  # No rule can lock an administrator out of the policy.
 
-        # First, the caller needs the operation's scope, or a more general one.
+        # First, the caller needs the operation's scope.
         resource = COMMAND + operation
-        granted: Collection[str] = scopes or ()
         if who.kind == "console":  # The node's HTTP token may read everything, and change nothing.
-            granted = (ADMIN_READ,)
-        # `command_scope` returns the granted scope that suffices, or else the missing one.
-        if command_scope(scope, granted) not in granted:
+            has_scope = _grants_operation([ADMIN_READ], scope)
+        else:
+            has_scope = identity is not None and _grants_operation(identity.scopes, scope)
+        if not has_scope:
             is_enforced = self.mode == "enforce" or who.always_needs_scope
             return _Denial.for_scope(
                 resource, who.source, identity, scope, token_error, is_enforced=is_enforced
@@ -642,8 +651,12 @@ class Authorizer:
         # Second, the rules can still deny what the scope grants.
         if self.mode == "off":
             return None
-        held = frozenset() if identity is None else identity.held
-        decision = self.policy.decide(resource, who.source, scopes, held=held, scope=scope)
+        if identity is None:
+            decision = self.policy.decide(resource, who.source, None, scope=scope)
+        else:
+            decision = self.policy.decide(
+                resource, who.source, identity.scopes, held=identity.held, scope=scope
+            )
         if decision.allowed:
             return None
         is_enforced = self.mode == "enforce"
@@ -798,20 +811,20 @@ class Authorizer:
         if token and (identity is None or not recipient.accepts(identity)):
             identity, token_error = await in_node(self.identify(token, recipient))
 
-        # Read these before deciding. If the node's thread replaces the policy in the meantime, our
-        # outdated decision then goes into the cache that it has discarded.
-        admitted = self.admitted
-        is_known = self.is_known
+        # The node's thread may replace the policy while we decide, and it then replaces the cache
+        # too. Take the cache first, so that an outdated decision ends up in the discarded one.
+        cache = self.admitted
+        was_policy_known = self.is_known
         is_allowed = self.check(
             endpoint, source, identity, scope=scope, public=public, token_error=token_error
         )
 
         # Remember the decision, so that similar calls can skip this method. A denial that isn't
         # enforced is never cached, because it must be reported each time.
-        if is_allowed and is_known and identity is not None:
-            if len(admitted) >= limits.DECISIONS_MAX:
-                admitted.clear()
-            admitted[endpoint, sender, source, token] = identity
+        if is_allowed and was_policy_known and identity is not None:
+            if len(cache) >= limits.DECISIONS_MAX:
+                cache.clear()
+            cache[endpoint, sender, source, token] = identity
         return identity
 
     def check(
@@ -832,18 +845,18 @@ class Authorizer:
             scope, public: As declared by the endpoint.
             token_error: Why the token is invalid, if one was sent.
         """
-        scopes = None if identity is None else identity.scopes
-        if scope is not None and (scopes is None or scope not in scopes):
+        token_scopes = None if identity is None else identity.scopes
+        if scope is not None and (token_scopes is None or scope not in token_scopes):
             # A declared scope is required in every mode, whatever the rules say, so this raises.
             self._deny(_Denial.for_scope(resource, source, identity, scope, token_error))
 
-        # Then come the rules. Those that deny also match the scopes that the account holds but has
-        # left out of this token.
         if self.mode == "off":
             return True
-        held = frozenset() if identity is None else identity.held
+        # The rules also get all of the account's scopes. Otherwise, an account could evade a rule
+        # that denies one of them by leaving it out of its token.
+        account_scopes = frozenset() if identity is None else identity.held
         decision = self.policy.decide(
-            resource, source, scopes, held=held, scope=scope, public=public
+            resource, source, token_scopes, held=account_scopes, scope=scope, public=public
         )
         if not decision.allowed:
             is_enforced = self.mode == "enforce"

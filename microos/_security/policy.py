@@ -130,19 +130,20 @@ class CompiledPolicy:
         ]
         """The resource pattern and the source pattern of each rule."""
 
-        # The first rule for a kind of operation turns its default from allow into deny.
-        self._has_calls = False
-        self._has_commands = False
+        # Note which kinds of operation have any rules. A request that no rule matches is denied if
+        # its kind has rules, and allowed otherwise.
+        self._has_call_rules = False
+        self._has_admin_rules = False
         operations: dict[str, None] = {}
         for rule in self.rules:
             operation, slash, _ = rule.resource.partition("/")
             if slash:  # A data operation, as in `kv.write/carts`.
                 operations[operation] = None
             elif operation.startswith(COMMAND):
-                self._has_commands = True
+                self._has_admin_rules = True
             else:
-                self._has_calls = True
-        self._data = [_pattern(operation) for operation in operations]
+                self._has_call_rules = True
+        self._data_operations = [_pattern(operation) for operation in operations]
         """Patterns for the data operations that at least one rule covers."""
 
         self._matching: dict[tuple[str, str], tuple[bool, tuple[Rule, ...]]] = {}
@@ -180,24 +181,26 @@ class CompiledPolicy:
         self,
         resource: str,
         source: str,
-        scopes: frozenset[str] | None,
-        held: frozenset[str],
-        scope: str | None,
+        token_scopes: frozenset[str] | None,
+        account_scopes: frozenset[str],
+        declared_scope: str | None,
         public: bool,
     ) -> Decision:
         """Evaluate steps 2 and 3 of the module docstring, without the cache."""
-        has_rules, matching = self._rules_for(resource, source)
+        kind_has_rules, matching = self._rules_for(resource, source)
         for rule in matching:
-            if _applies_to_caller(rule, scopes, held):
+            if _applies_to_caller(rule, token_scopes, account_scopes):
                 return Decision(rule.allow, str(rule), rule)
 
         # No rule applies to this caller. A declared scope has already been checked in step 1.
-        if public or scope is not None:
+        if public or declared_scope is not None:
             return Decision(True, "no rule matches, and the endpoint's declaration permits access")
-        if not has_rules:
+        if not kind_has_rules:
             return Decision(True, "no rule covers this operation")
+
         # The request is denied. If a token could have changed that, say so.
-        if scopes is None and any(rule.allow for rule in matching):
+        is_unauthenticated = token_scopes is None
+        if is_unauthenticated and any(rule.allow for rule in matching):
             return Decision(False, "no rule allows unauthenticated access")
         return Decision(False, "no rule allows this operation")
 
@@ -228,10 +231,10 @@ class CompiledPolicy:
             self._matching.clear()
         operation, slash, _ = resource.partition("/")
         if slash:
-            has_rules = any(pattern.fullmatch(operation) for pattern in self._data)
+            has_rules = any(pattern.fullmatch(operation) for pattern in self._data_operations)
         else:
             is_command = resource.startswith(COMMAND)
-            has_rules = self._has_calls or (is_command and self._has_commands)
+            has_rules = self._has_call_rules or (is_command and self._has_admin_rules)
         matching = tuple(
             rule
             for rule, (resources, sources) in zip(self.rules, self._patterns, strict=True)

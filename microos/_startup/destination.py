@@ -58,11 +58,11 @@ def find_cluster(settings: Settings, *, has_services: bool, is_daemon: bool) -> 
     is_meant_as_member = is_daemon or settings.data_dir is not None
     is_script = not has_services and not is_daemon
 
-    # The seeds name the cluster. Unless this process is meant as a member, the nodes that `node`
-    # names are later asked to confirm that it is theirs too.
+    # The seeds or the join token name the cluster.
     if settings.seeds or settings.join_token is not None:
         if is_meant_as_member and not settings.client:
             return Destination(settings)
+        # `node` must not contradict them, so its nodes are later asked which cluster they are in.
         witnesses = tuple(node for node in nodes if node not in settings.seeds)
         return Destination(settings, witnesses=witnesses)
 
@@ -72,7 +72,8 @@ def find_cluster(settings: Settings, *, has_services: bool, is_daemon: bool) -> 
         targets = nodes or _directory(settings) or _named_by_environment()
         return Destination(settings, nodes=targets)
 
-    # `node` names another process, which this one can only join as a client.
+    # `node` names another process, which this one can only join as a client. A client stores
+    # nothing, so a server that is meant to store data must not silently become one.
     if nodes and not _is_one_of(settings, nodes):
         if is_meant_as_member and not is_script:
             raise SettingsError(

@@ -225,14 +225,15 @@ def opener(
                 "settings=... for settings"
             )
 
-    # Settle the settings. Only a daemon keeps its directory to itself.
+    is_daemon = not may_share  # Only a daemon keeps its directory to itself.
     chosen, was_networked = _choose_settings(settings, seeds, client=client)
-    destination = find_cluster(chosen, has_services=bool(services), is_daemon=not may_share)
+    destination = find_cluster(chosen, has_services=bool(services), is_daemon=is_daemon)
     chosen = destination.settings
     key_store = _client_key_store(chosen) or key_store
 
     check_system()
-    if may_share:  # A daemon runs no application code, but may read the application's settings.
+    # A daemon may have read the application's settings, but has none of its code to instrument.
+    if not is_daemon:
         instrument(chosen.trace)
     sentry.remember_scope()
 
@@ -252,15 +253,14 @@ def opener(
         credential_dir=member_dir or chosen.data_dir,
     )
 
-    # Unless this is a client that must join particular nodes, the settings are complete. If it
-    # knows all of those nodes by address, they simply become its seeds.
-    if nodes is None:
+    if nodes is None:  # There are no particular nodes to join, so the settings are complete.
         return _open_with(request, chosen)
-    if nodes and not any(map(is_directory, nodes)):
+    are_addresses_known = bool(nodes) and not any(map(is_directory, nodes))
+    if are_addresses_known:
         return _open_with(request, chosen.replace(seeds=nodes))
 
-    # The seeds aren't known until a local node has been asked for its address. That takes the
-    # command line's client, which loads every admin operation.
+    # The seeds aren't known until a local node has been asked for its address. Import the code for
+    # that only now, because it loads every admin operation.
     from microos._startup.directory_client import open_through_directory
 
     return partial(open_through_directory, nodes, chosen, partial(_open_with, request))
@@ -362,13 +362,14 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
             stack, request.settings, request.services, may_share=request.may_share
         )
         is_extra_worker = siblings is not None and disk is None
+        owns_shared_disk = siblings is not None and disk is not None
         clock = SystemClock()
         runtime = system(
             clock,
             disk or MemoryDisk().attach(),
             request.observe,
             data_dir=request.credential_dir,
-            is_shared=siblings is not None and disk is not None,
+            is_shared=owns_shared_disk,
             workers=siblings,
             is_worker=request.may_share and _is_worker_with_fixed_ports(request.settings),
         )
@@ -404,7 +405,8 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
 
             # Attach what only a real process has, as opposed to a simulated one.
             features.task_store.is_stray = request.is_stray
-            if not current.nodes:
+            is_first_node_of_process = not current.nodes
+            if is_first_node_of_process:
                 _identify_process(node, request.services)
             _watch_for_blocked_loop(node)
             if sharing is not None:
@@ -820,8 +822,10 @@ def _as_open_node(node: Node) -> Iterator[None]:
         with features.metric_reporter.reporting_process():
             yield
     finally:
-        if forks.process != opening_process and _shares_event_loop(node):
-            # This is a forked child, which must not stop its parent's node.
+        is_forked_child = forks.process != opening_process
+        if is_forked_child and _shares_event_loop(node):
+            # Unwinding any further would resume the inherited event loop, and shut down the
+            # parent's node from here. Exit the process instead.
             forks.exit_child(sys.exception())
         process_registry.node_sources.remove(metrics)
         recorders.remove(recorder)

@@ -189,10 +189,31 @@ def read_segment(data: bytes, salt: int) -> SegmentContents:
     Cost:
         O(bytes used). After an invalid record, every subsequent 8-byte offset is examined.
     """
+    batches, records_end = _read_batches(data, salt)
+    batches_end = batches[-1].end if batches else HEADER_SIZE
+
+    # The unused part of a segment is filled with zeros. Valid data, such as the header's CRC, can
+    # end in zeros too, and `max` keeps those from counting as unused.
+    data_end = max(batches_end, len(data.rstrip(b"\0")))
+
+    # Any data after the last valid record is either a torn write of the next batch, or corruption.
+    corrupt_at = None
+    if data_end > records_end:
+        next_number = len(batches) + 1
+        if not _is_torn(data, records_end, data_end, next_number, salt):
+            corrupt_at = records_end
+    return SegmentContents(tuple(batches), end=batches_end, used=data_end, corrupt_at=corrupt_at)
+
+
+def _read_batches(data: bytes, salt: int) -> tuple[list[WalBatch], int]:
+    """Return the complete batches, and the offset just past the last valid record.
+
+    That record may belong to an incomplete batch, which isn't returned.
+    """
     batches: list[WalBatch] = []
     records: list[WalRecord] = []  # Those of the batch that isn't complete yet.
-    offset = HEADER_SIZE  # The start of the next record.
-    end = HEADER_SIZE  # The end of the last complete batch.
+    batch_start = HEADER_SIZE
+    offset = HEADER_SIZE
     while (parsed := _record(data, offset, salt)) is not None:
         record, number, is_last = parsed
         if number != len(batches) + 1:  # Batches are consecutive, so this record is out of place.
@@ -200,18 +221,10 @@ def read_segment(data: bytes, salt: int) -> SegmentContents:
         records.append(record)
         offset += _size(len(record.payload))
         if is_last:
-            batches.append(WalBatch(number, start=end, end=offset, records=tuple(records)))
+            batches.append(WalBatch(number, start=batch_start, end=offset, records=tuple(records)))
             records.clear()
-            end = offset
-
-    # If only zeros follow the last valid record, the segment is intact or ends between two records
-    # of a torn batch. Anything else needs an explanation.
-    used = max(end, len(data.rstrip(b"\0")))
-    has_invalid_data = used > offset
-    next_number = len(batches) + 1
-    is_corrupt = has_invalid_data and not _is_torn(data, offset, used, next_number, salt)
-    corrupt_at = offset if is_corrupt else None
-    return SegmentContents(tuple(batches), end, used, corrupt_at)
+            batch_start = offset
+    return batches, offset
 
 
 def _encode(record: WalRecord, flags: int, number: int, salt: int) -> tuple[bytes, bytes, bytes]:

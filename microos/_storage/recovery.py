@@ -160,30 +160,33 @@ def _read(
     """
     names = sorted(segments)
     previous: SegmentHeader | None = None
-    seal: int | None = None
+    previous_seal: int | None = None
     for name in names:
         header = decode_header(segments[name])
         if header is None or segment_name(header.sequence) != name:
             raise _corruption_error(name, 0, "a segment header")
         _check_owner(header, identity, name)
-        # At this point, `seal` is still that of the previous segment, which this one must name.
         if previous is not None:
-            _check_succession(previous, seal, header)
+            _check_succession(previous, previous_seal, header)
 
         contents = read_segment(segments[name], header.salt)
-        # A valid segment can't be empty, because its first batch is synced before the file is
-        # renamed.
-        if contents.corrupt_at is not None or not contents.batches:
-            raise _corruption_error(name, contents.corrupt_at or HEADER_SIZE, "an intact record")
+        if contents.corrupt_at is not None:
+            raise _corruption_error(name, contents.corrupt_at, "an intact record")
+        # No crash can leave a segment empty, because it only gets its name once its first batch has
+        # been synced.
+        if not contents.batches:
+            raise _corruption_error(name, HEADER_SIZE, "an intact record")
 
         # A segment gets a successor only after its seal is durable, so only the last one may be
         # open or have a torn tail.
         seal = _seal_crc(header, contents)
-        is_complete = seal is not None and contents.used <= contents.end
+        has_torn_tail = contents.used > contents.end
+        is_complete = seal is not None and not has_torn_tail
         if not is_complete and name != names[-1]:
             raise _corruption_error(name, contents.end, "the seal of a full segment")
         yield name, header, contents, seal
         previous = header
+        previous_seal = seal
 
 
 def _check_succession(previous: SegmentHeader, seal: int | None, header: SegmentHeader) -> None:
@@ -310,7 +313,8 @@ class _LogState:
         last_index = entries[-1].index if entries else snapshot_index
         last_term = entries[-1].term if entries else snapshot_term
 
-        # A term is persisted no later than its first entry. If it is missing, its vote may be too.
+        # A term is persisted no later than its first entry, so an entry from a later term means
+        # that a hard state was lost. It may have held a vote, which this node could cast again.
         if last_term > self._hard_state.term:
             expected = f"the hard state of term {last_term}"
             raise _corruption_error(segment_name(first_segment), 0, expected)

@@ -266,7 +266,8 @@ class WriteAheadLog:
         previous = self._hard_state
         current = hard_state_of(group, previous)
         if self._entries_dropped and not records:
-            # The commit index may refer to entries that never reached the disk.
+            # A full disk has rejected the last entries, and the new commit index may refer to them.
+            # Keep the old one, so that it never covers entries that the log lacks.
             current = HardState(current.term, current.vote, previous.commit)
         self._hard_state = current
 
@@ -286,8 +287,10 @@ class WriteAheadLog:
             raise
         if records:
             self._entries_dropped = False
+        self._note_written(group)
 
-        # Keep track of which segments `compact` may delete.
+    def _note_written(self, group: Sequence[PersistBatch]) -> None:
+        """Update `_mark` and `_highest`, which determine the segments that `compact` may delete."""
         for batch in group:
             if batch.snapshot is not None:
                 # A received snapshot replaces the whole log, so no segment has entries to keep.

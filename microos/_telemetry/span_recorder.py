@@ -289,6 +289,7 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
         # whose parent is the remote caller's span, or 0 if there is no caller.
         is_root = self.parent == trace.parent
         if is_root:
+            # The buffered spans outlive the request, and would keep its long headers in memory.
             if trace.propagated:
                 trace.release_long_headers()
             if trace.is_retained or took >= recorder.slow:
@@ -394,6 +395,18 @@ def _is_client_error(error: BaseException) -> bool:
         status = getattr(error, "status_code", None) or getattr(error, "code", None)
         return isinstance(status, int) and status < SERVER_ERROR
     return is_callers_fault(error)
+
+
+def _attempts_of(span: RecordedSpan) -> tuple[CallAttempt, ...]:
+    """Return all attempts of a call, including a first one that wasn't recorded as such."""
+    if not span.node:
+        return span.attempts
+    # To save time, a call whose first attempt succeeds only records the node that responded.
+    # Reconstruct that attempt, which has the same timing as the call.
+    first = CallAttempt(
+        id=span.id + 1, node=span.node, started=span.started, duration=span.duration, error=""
+    )
+    return (first, *span.attempts)
 
 
 def _kind_of_trace(span: RecordedSpan) -> tuple[str, ...]:
@@ -573,19 +586,15 @@ class SpanRecorder:
 
         queued = self.retained.get(trace_id)
         if queued is None:
-            # A trace that isn't queued yet costs a token. First, refill the bucket.
-            self._allowed = min(BURST, self._allowed + (now - self._counted_at) * self._rate)
-            self._counted_at = now
-            needed = self._tokens_needed(span, kind, now, is_sample=is_sample)
-            if self._allowed < needed or len(self.retained) >= limits.TRACES_WAITING:
-                if span.parent == span.trace.parent:  # Count a trace once, at its root span.
+            if not self._admit_trace(span, kind, now, is_sample=is_sample):
+                is_root = span.parent == span.trace.parent
+                if is_root:  # Several spans of a trace may get here, but it must count only once.
                     self.dropped += 1
                 return
-            self._allowed -= 1.0
             # Hold on to the spans, because a busy node may evict them soon.
             self.retained[trace_id] = self._find([trace_id])[-limits.TRACE_SPANS_MAX :]
         elif len(queued) < limits.TRACE_SPANS_MAX:
-            # The trace has already been paid for, so this span simply joins it.
+            # The trace has already been admitted, so this span simply joins it.
             queued.append(span)
 
         # Traces of this kind are familiar now, so for a while they can't overdraw the bucket.
@@ -593,6 +602,20 @@ class SpanRecorder:
             if len(self._retained_at) >= limits.TRACES_WAITING:
                 self._retained_at = {}
             self._retained_at[kind] = now
+
+    def _admit_trace(
+        self, span: RecordedSpan, kind: tuple[str, ...], now: float, *, is_sample: bool
+    ) -> bool:
+        """Take a token for a new trace, or return False if the bucket or the queue forbids it."""
+        refill = (now - self._counted_at) * self._rate
+        self._allowed = min(BURST, self._allowed + refill)
+        self._counted_at = now
+
+        needed = self._tokens_needed(span, kind, now, is_sample=is_sample)
+        if self._allowed < needed or len(self.retained) >= limits.TRACES_WAITING:
+            return False
+        self._allowed -= 1.0
+        return True
 
     def _tokens_needed(
         self, span: RecordedSpan, kind: tuple[str, ...], now: float, *, is_sample: bool
@@ -685,19 +708,7 @@ class SpanRecorder:
             rejected=_is_rejection(span.error, is_failure=span.is_failure),
         )
 
-        # To save time, a call whose first attempt succeeds only records the node that responded.
-        # Reconstruct that attempt, which has the same timing as the call.
-        attempts = span.attempts
-        if span.node:
-            first = CallAttempt(
-                id=span.id + 1,
-                node=span.node,
-                started=span.started,
-                duration=span.duration,
-                error="",
-            )
-            attempts = (first, *attempts)
-        for attempt in attempts:
+        for attempt in _attempts_of(span):
             yield Span(
                 trace=trace.id.hex(),
                 id=f"{attempt.id:016x}",

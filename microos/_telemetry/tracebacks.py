@@ -82,14 +82,18 @@ def _flatten(
     seen.append(error)
 
     # As in Python's own tracebacks, an explicit cause takes precedence over the context.
-    earlier = error.__cause__
-    link = CAUSE
-    if earlier is None and not error.__suppress_context__:
-        earlier = error.__context__
-        link = CONTEXT
-    linked = [] if earlier is None else _flatten(earlier, heading, seen)
-    # The heading goes to the first exception of a chain. The others say how they are linked to it.
-    linked.append((link if linked else heading, error))
+    linked: list[tuple[str, BaseException]] = []
+    if error.__cause__ is not None:
+        linked = _flatten(error.__cause__, heading, seen)
+    elif error.__context__ is not None and not error.__suppress_context__:
+        linked = _flatten(error.__context__, heading, seen)
+
+    if not linked:  # This is the earliest exception of the chain.
+        linked.append((heading, error))
+    elif error.__cause__ is not None:
+        linked.append((CAUSE, error))
+    else:
+        linked.append((CONTEXT, error))
 
     if isinstance(error, BaseExceptionGroup):
         for number, member in enumerate(error.exceptions[:EXCEPTIONS_VISITED], 1):

@@ -59,28 +59,33 @@ def codec_of(hint: Any, where: str) -> Codec[Any]:
     Raises:
         TypeError: If values of this type can't survive a round trip.
     """
-    build: Callable[[Any, str | None], Codec[Any]] = _cached_codec
     try:
         hash(hint)
-    except TypeError:  # An annotation is unhashable, so the hint can't be a cache key.
-        build = _cached_codec.__wrapped__
+        is_cacheable = True
+    except TypeError:  # The hint has an unhashable annotation.
+        is_cacheable = False
 
     try:
-        # Include the repr in the cache key, because unions compare equal regardless of member order
-        # but pydantic is sensitive to that order.
+        if not is_cacheable:
+            return Codec(hint)
+        # `A | B` equals `B | A`, but pydantic treats them differently, so they must not share a
+        # cache entry. Their reprs tell them apart. A plain class needs no such help.
         spelling = None if type(hint) is type else repr(hint)
-        return build(hint, spelling)
+        return _cached_codec(hint, spelling)
     except (TypeError, NameError) as error:
-        # The libraries have no error codes, so go by the message to choose the best advice.
         problem = " ".join(str(error).split())  # On a single line.
-        remedy = SUPPORTED
-        if "unions" in problem:
-            remedy = "union members must be pydantic models or msgspec Structs with tag=True"
-        elif "ForwardRef" in problem:
-            remedy = "avoid forward references, and declare recursive aliases with TypeAliasType"
         raise TypeError(
-            f"{where}: the type {type_name(hint)} is not supported: {problem}; {remedy}"
+            f"{where}: the type {type_name(hint)} is not supported: {problem}; {_remedy(problem)}"
         ) from error
+
+
+def _remedy(problem: str) -> str:
+    """Return advice on an unsupported type. The libraries' errors have only a message to go by."""
+    if "unions" in problem:
+        return "union members must be pydantic models or msgspec Structs with tag=True"
+    if "ForwardRef" in problem:
+        return "avoid forward references, and declare recursive aliases with TypeAliasType"
+    return SUPPORTED
 
 
 def storage_codec_of(hint: Any, where: str) -> Codec[Any]:
@@ -242,9 +247,9 @@ class Codec(Generic[T]):
         if not self._may_change:
             return True
         changes = list(differences(value, decoded, self.shape))
-        for path, is_corrupted in changes:
-            if is_corrupted:
-                raise InvalidValueError(_LOSSY_ROUND_TRIP, path)
+        for change in changes:
+            if change.is_corruption:
+                raise InvalidValueError(_LOSSY_ROUND_TRIP, change.path)
         return not changes
 
     def _write(self, value: Any, format: Format, *, allows_substitutes: bool) -> bytes:
@@ -493,13 +498,13 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
                 raise error from None  # Omitting fields wasn't the problem.
             omitted = set()
 
-        # Each omitted field has received our own default. If that is always what the sender had, we
-        # are done. Otherwise, try again, and omit only those for which it is.
+        # Each omitted field has received our own default, which may differ from the value that was
+        # sent. Such a field must not be omitted, so we validate again with it included.
         models = list(_marked_models(plain, value, writer)) if marked_maps else []
-        restored = _restored_fields(models, omitted, writer)
-        if restored == omitted:
+        safe_to_omit = _restored_fields(models, omitted, writer)
+        if safe_to_omit == omitted:
             break
-        omitted = restored
+        omitted = safe_to_omit
 
     # pydantic regards the fields that we added back as set, although the sender never set them.
     for encoded, model in models:

@@ -11,7 +11,7 @@ from enum import Enum
 from itertools import chain
 from math import isfinite
 from types import NoneType
-from typing import Any, Literal, get_origin
+from typing import Any, Literal, NamedTuple, get_origin
 from uuid import UUID
 
 import msgspec
@@ -190,7 +190,8 @@ class ValueWriter:
     def _dict(self, value: Mapping[Any, Any], key_shape: Shape, item_shape: Shape) -> Any:
         """Convert a mapping to a map or, if the format can't express its keys, to tagged pairs."""
         write = self.write
-        # A tuple or a frozenset needs its tag, because a list couldn't be a key again.
+        # Tag a key that is a tuple or a frozenset. The reader would otherwise get a list, which is
+        # unhashable.
         keys = [
             key if type(key) is str else write(key, key_shape, is_ambiguous=_is_array(key))
             for key in value
@@ -453,17 +454,23 @@ def _distance(value: Any, member: Shape) -> tuple[int, int]:
     return level, mismatched_keys
 
 
+class ValueDifference(NamedTuple):
+    """A place where a value differs from its round-tripped copy."""
+
+    path: str
+    is_corruption: bool
+    """False if a validator merely normalized its input. A change to an object that had already been
+    validated can't be that, so it is always corruption.
+    """
+
+
 def differences(
     before: Any, after: Any, shape: Shape, path: str = "$", is_validated: bool = False
-) -> Iterator[tuple[str, bool]]:
-    """Yield the paths at which a value differs from its round-tripped copy.
-
-    Each path is paired with a flag. The flag is true if the difference is inside an object that had
-    already been validated, which means that the round trip corrupted the value. It is false if a
-    validator merely normalized the input.
+) -> Iterator[ValueDifference]:
+    """Yield the places where a value differs from its round-tripped copy.
 
     Args:
-        is_validated: Whether `before` is part of such an already validated object.
+        is_validated: Whether `before` is part of an object that had already been validated.
     """
     # First, settle the cases that need no look inside the value.
     if shape.kind == "union":
@@ -471,17 +478,19 @@ def differences(
     if before is after:
         return
     if before is None or after is None:
-        yield path, is_validated
+        yield ValueDifference(path, is_corruption=is_validated)
         return
     if shape.kind in ("scalar", "custom"):
         if _has_scalar_changed(before, after, is_validated):
-            yield path, is_validated
+            yield ValueDifference(path, is_corruption=is_validated)
         return
-    # An untyped value isn't validated, and one that had another type is supposed to be converted.
+    # There is nothing to compare if no type is declared. Nor is there if the original had another
+    # type, such as a dict in place of a record, because validation is supposed to convert that.
     if shape.kind == "any" or not is_instance(before, shape):
         return
     if not is_instance(after, shape):
-        yield path, True  # It was decoded as a different member of a union.
+        # It was decoded as a different member of a union.
+        yield ValueDifference(path, is_corruption=True)
         return
 
     # Both are records or collections of the declared type, so compare them part by part.
@@ -489,12 +498,12 @@ def differences(
         # The validators of such a record already ran when it was constructed.
         is_validated |= shape.is_pydantic or has_post_init(shape.cls)
         for name in _newly_set_fields(before, after, shape):
-            yield f"{path}.{name}", True
+            yield ValueDifference(f"{path}.{name}", is_corruption=True)
         parts = _fields_to_compare(before, after, shape)
     elif len(before) == len(after):
         parts = _items_to_compare(before, after, shape)
     else:  # Items were added or removed, so they can't be paired up.
-        yield path, is_validated
+        yield ValueDifference(path, is_corruption=is_validated)
         return
 
     for old, new, part_shape, step in parts:

@@ -374,7 +374,7 @@ class TokenIssuer:
         try:
             return check(token)
         except tokens.UnconfirmedTokenError:
-            pass  # The loop below asks a member.
+            pass  # Catching up wouldn't help. This takes a member's confirmation.
         except tokens.NewerTokenError:
             await self._log.catch_up()
         except tokens.UnknownKeyError:
@@ -384,8 +384,16 @@ class TokenIssuer:
                 reason = self._kernel.readiness.reason()
                 raise NoQuorumError(f"cannot verify tokens yet: {reason}") from None
 
-        # On a trusted node, the second check is final. Only an untrusted client goes on to ask a
-        # member, and it asks again if something is invalidated before the response arrives.
+        return await self._check_with_confirmation(check, token)
+
+    async def _check_with_confirmation(
+        self, check: Callable[[str], Identity], token: str
+    ) -> Identity:
+        """Run `check`, and ask a member about the token whenever `check` can't decide alone.
+
+        That only happens on an untrusted client. It may have to ask more than once, because a
+        response is outdated if anything is invalidated before it arrives.
+        """
         deadline = self._clock.now() + TIMEOUT
         while True:
             with suppress(tokens.UnconfirmedTokenError):

@@ -142,27 +142,35 @@ class ServiceToken:
         except UnconfirmedTokenError:
             pass  # The driver asks a member, and then calls this method again.
         except UnauthorizedError as error:
-            # If only the signing key has been revoked, the account keeps its permissions in this
-            # process during the renewal, so that reads and watches aren't denied in the meantime.
-            # So does an untrusted client, whose config would vanish from an anonymous projection,
-            # and whose requests are authorized by members anyway.
-            is_key_revoked = isinstance(error, UnknownKeyError)
-            keeps_permissions = is_key_revoked or self._kernel.local.is_untrusted
-            if not keeps_permissions:
-                self._access.own = None
-            # A trio event can't be cleared. Keep one that isn't set, because tasks may be waiting
-            # on it.
-            if self._is_valid.is_set():
-                self._is_valid = trio.Event()
-            self._must_renew.set()
+            self._on_invalidated(error)
         else:
-            # The token is still valid. Unless `auth.scopes` narrows it, it should carry all of the
-            # account's scopes, including any that were added since it was issued.
-            account = self._log.state_machine.accounts.get(own.name)
-            has_all_scopes = account is None or own.scopes.issuperset(account.scopes)
-            wants_all_scopes = not self._settings.scopes
-            if wants_all_scopes and not has_all_scopes:
+            if self._lacks_new_scopes(own):
                 self._must_renew.set()
+
+    def _on_invalidated(self, error: UnauthorizedError) -> None:
+        """Mark the token as invalid, and have `run` replace it."""
+        # In two cases, this process keeps the account's permissions during the renewal:
+        # - Only the signing key has been revoked. The account is fine, so its reads and watches
+        #   shouldn't be denied in the meantime.
+        # - This is an untrusted client, whose config would vanish if it became anonymous. Members
+        #   authorize its requests anyway.
+        is_key_revoked = isinstance(error, UnknownKeyError)
+        keeps_permissions = is_key_revoked or self._kernel.local.is_untrusted
+        if not keeps_permissions:
+            self._access.own = None
+
+        # A trio event can't be cleared, so replace it. If it isn't set, tasks may be waiting on it,
+        # and replacing it would strand them.
+        if self._is_valid.is_set():
+            self._is_valid = trio.Event()
+        self._must_renew.set()
+
+    def _lacks_new_scopes(self, own: Identity) -> bool:
+        """Return whether the account has gained scopes that its token is supposed to carry."""
+        if self._settings.scopes:
+            return False  # The token carries only the scopes in `auth.scopes`.
+        account = self._log.state_machine.accounts.get(own.name)
+        return account is not None and not own.scopes.issuperset(account.scopes)
 
     async def get(self, timeout: float) -> str:
         """Return the token, waiting for it if necessary. See `Auth.token` for the errors."""

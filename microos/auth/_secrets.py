@@ -18,7 +18,7 @@ import trio
 from microos._base.types import registered_id
 from microos._cluster.kernel import Kernel
 from microos._security.access import ADMIN, actor
-from microos._security.web_request import current_sender
+from microos._security.web_request import RequestSender, current_sender
 from microos._telemetry.log_record import log_event
 from microos.auth import _passwords as passwords
 from microos.auth._guesses import VIA, GuessLimiter, MachineGuessLimiter
@@ -63,21 +63,27 @@ class SecretChecker:
             return None
 
         proxies = self._kernel.settings.http.trusted_proxies
-        now = self._clock.now()
-        if sender.is_unknown_proxy(proxies) and now >= self._warned_at + PROXY_WARNING_INTERVAL:
-            self._warned_at = now
-            log_event(
-                self._kernel.telemetry.emit,
-                "warning",
-                "auth.untrusted_proxy",
-                address=sender.peer,
-                advice="if this is your proxy, add it to the setting http.trusted_proxies",
-            )
-
+        if sender.is_unknown_proxy(proxies):
+            self._warn_about_proxy(sender)
         if sender.hides_client(proxies):
-            # Charging the proxy would let one stranger use up the attempts of every customer.
+            # Failed attempts are limited per address. With the proxy's address, one stranger could
+            # use up the attempts of every customer behind it.
             return None
         return sender.client(proxies)
+
+    def _warn_about_proxy(self, sender: RequestSender) -> None:
+        """Warn that a proxy isn't trusted, at most once per `PROXY_WARNING_INTERVAL`."""
+        now = self._clock.now()
+        if now < self._warned_at + PROXY_WARNING_INTERVAL:
+            return
+        self._warned_at = now
+        log_event(
+            self._kernel.telemetry.emit,
+            "warning",
+            "auth.untrusted_proxy",
+            address=sender.peer,
+            advice="if this is your proxy, add it to the setting http.trusted_proxies",
+        )
 
     async def hashed(self, name: str, secret: str) -> str:
         """Return the hash of a secret that was chosen for the account `name`.
@@ -96,24 +102,27 @@ class SecretChecker:
         """Return the account if the secret is correct. See `Accounts.authenticate`."""
         name = normalize_name(credentials.name)
         secret = credentials.secret or ""
-        address, machine = _source_of(credentials)
-        # A browser that has logged in before counts as a client of its own, whatever its address.
+
+        # Failed attempts are limited per client, which is normally an address. A browser that has
+        # logged in before is a client of its own, so others at its address can't lock it out.
+        client, machine = _source_of(credentials)
         device = f"browser {sha256(credentials.device.encode()).hexdigest()[:32]}"
         if credentials.device and self._guesses.is_familiar(name, device):
-            address = device
+            client = device
 
         account = self._find_account(name, credentials.is_user)
-        matches = await self._verify(name, secret, account, address, machine)
+        matches = await self._verify(name, secret, account, client, machine)
         if not matches:
             await self._log.catch_up()  # The secret may just have been set on another node.
-        current = self._find_account(name, credentials.is_user)
-        if current is not None and current is not account:
-            # The account changed while we were verifying the secret or catching up.
-            account = current
-            matches = await self._verify(name, secret, account, address, machine)
+
+        # If the account changed while we were verifying or catching up, the result is outdated.
+        latest = self._find_account(name, credentials.is_user)
+        if latest is not None and latest is not account:
+            account = latest
+            matches = await self._verify(name, secret, account, client, machine)
 
         if account is None or not matches:
-            self._log_wrong_secret(name, address)
+            self._log_wrong_secret(name, client)
             raise UnauthorizedError("incorrect account name or secret", reason="invalid_client")
         # Remember the browser, so that it has attempts of its own next time.
         if credentials.device:
@@ -171,15 +180,17 @@ class SecretChecker:
             address: The client to charge for a failure.
             machine: The untrusted machine that the attempt came through, or an empty string.
         """
-        # No secret matches an empty hash. Returning early would reveal which accounts exist.
+        # A missing or disabled account gets an empty hash, which no secret matches. If we returned
+        # early instead, the quick response would reveal which accounts exist.
         stored_hash = "" if account is None or account.is_disabled else account.secret
-        # This comes before the limits, so that no stranger can lock out a generated secret.
+        # A generated secret can't be guessed, so accept it before checking the limits. Otherwise, a
+        # stranger's wrong guesses could lock its owner out.
         if passwords.matches_generated(secret, stored_hash):
             return True
 
         self._check_limits(name, address, machine)
         async with self._hashes:
-            # Concurrent guesses all pass the first check before any of them has failed.
+            # Check again, because other guesses may have failed while we waited for our turn.
             self._check_limits(name, address, machine)
             matches = await self._run_in_thread(passwords.verify_secret, secret, stored_hash)
             if matches:

@@ -286,7 +286,8 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         if command.invalidates:
             self.keys.clear()
         current_id = next(reversed(self.keys), "")
-        # If several nodes rotate the key at the same time, only the first one's key is added.
+        # `command.after` is the key that its sender meant to replace. If another one is current,
+        # a second node has rotated the key in the meantime, and one rotation is enough.
         has_lost_race = current_id != "" and current_id != command.after
         if has_lost_race or command.key.id in self.keys:
             return AuthCommandApplied()
@@ -301,8 +302,8 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
                 reason="count",
             )
 
+        # If the replaced key is still there, keep it until the last token that it signed expires.
         if current_id in self.keys:
-            # Keep the replaced key until the last token that it signed has expired.
             self.keys[current_id] = msgspec.structs.replace(
                 self.keys[current_id],
                 replaced=max(1, now),  # 0 would mark the key as current.
@@ -436,15 +437,16 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
             )
 
         # Log time stands still while the cluster is down, so these checks use the wall clock.
-        if command.audit_context.time >= login.expires:
+        unix_time_ms = command.audit_context.time
+        if unix_time_ms >= login.expires:
             del self.logins[login.id]
             raise _invalid_grant("the login has reached its maximum age (auth.login_ttl)")
-        if command.audit_context.time >= login.refreshed + LOGIN_TTL * 1000:
+        if unix_time_ms >= login.refreshed + LOGIN_TTL * 1000:
             del self.logins[login.id]
             raise _invalid_grant("the refresh token has expired")
 
-        # `refresh` and `previous` are the digests of the current token and of the one before it.
-        # Any other token of this login has been used up, so it must have leaked.
+        # The client must present the login's current token. If it missed our last response, it may
+        # briefly retry with the previous one. Any other token is used up, so it must have leaked.
         is_retry = command.refresh == login.previous and now < login.previous_ends
         if command.refresh != login.refresh and not is_retry:
             self._revoke(login.id, login.account, now)
@@ -461,7 +463,7 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
             login,
             refresh=command.next,
             ends=now + LOGIN_TTL * SECOND,
-            refreshed=command.audit_context.time,
+            refreshed=unix_time_ms,
             previous=command.refresh,
             previous_ends=previous_ends,
         )

@@ -152,6 +152,24 @@ def _expiry_of(key: SigningKey) -> float:
     return key.expires / 1000 or inf
 
 
+def _check_validity_period(claims: _TokenClaims, key_expiry: float, now: float) -> None:
+    """Raise `UnauthorizedError` unless a token and its key are valid at Unix time `now`."""
+    if claims.exp + LEEWAY <= now:
+        raise invalid_token("expired", "it has expired")
+    if key_expiry <= now:
+        raise invalid_token("expired", "its signing key has expired")
+    if max(claims.iat, claims.nbf) - LEEWAY > now:
+        raise invalid_token("premature", "it is not yet valid; check for clock skew between hosts")
+
+
+def _audience_of(claims: _TokenClaims, cluster: str) -> frozenset[str]:
+    """Return the services to which a token is restricted, or an empty set if any accepts it."""
+    if claims.cnf.node:
+        return frozenset()  # A bound token is restricted by its holder; see `TokenRecipient`.
+    audience = frozenset([claims.aud] if isinstance(claims.aud, str) else claims.aud)
+    return frozenset() if cluster in audience else audience
+
+
 def base64url(data: bytes) -> str:
     """Encode data as unpadded base64url, as OAuth and JOSE require (RFC 7515)."""
     return urlsafe_b64encode(data).decode().rstrip("=")
@@ -358,22 +376,7 @@ class TokenCodec:
         if origin != issuer:
             raise _foreign_token(origin)
 
-        now = self._wall()
-        if claims.exp + LEEWAY <= now:
-            raise invalid_token("expired", "it has expired")
-        if key_expiry <= now:
-            raise invalid_token("expired", "its signing key has expired")
-        if max(claims.iat, claims.nbf) - LEEWAY > now:
-            raise invalid_token(
-                "premature", "it is not yet valid; check for clock skew between hosts"
-            )
-
-        # In an `Identity`, an empty audience means that any service accepts the token.
-        audience = frozenset([claims.aud] if isinstance(claims.aud, str) else claims.aud)
-        if issuer in audience:
-            audience = frozenset()  # It is valid for the whole cluster.
-        if claims.cnf.node:
-            audience = frozenset()  # Its holder restricts it instead; see `TokenRecipient`.
+        _check_validity_period(claims, key_expiry, self._wall())
 
         # Either method raises if the token has been revoked, and otherwise returns all of the
         # scopes that its account holds.
@@ -382,8 +385,9 @@ class TokenCodec:
             claims.sub,
             frozenset(claims.scope.split()),
             client=claims.client_id,
-            audience=audience,
-            # `cached_identity` adds the leeway, which applies to tokens but not to keys.
+            audience=_audience_of(claims, issuer),
+            # A cached identity is accepted until `expires + LEEWAY`. A key gets no leeway, so
+            # subtract it in advance.
             expires=min(claims.exp, key_expiry - LEEWAY),
             metadata=claims.meta,
             token=token,

@@ -131,13 +131,15 @@ class ClusterDocuments:
             has_secrets = has_secrets or may_contain_secrets(document)
             value = merge(value, msgspec.msgpack.decode(document))
 
-        # `resolve` follows the path too, and decrypts or masks the secrets on the way. An untrusted
-        # client has no keys, so it looks up the plaintexts that a member has sent it.
         if has_secrets:
-            plaintexts = self.state_machine.plaintexts if self._kernel.local.is_untrusted else None
-            if proposed and plaintexts is not None:
-                plaintexts = {**plaintexts, **proposed}
+            # An untrusted client has no keys, so it looks up the plaintexts that it already knows.
+            plaintexts = None
+            if self._kernel.local.is_untrusted:
+                plaintexts = self.state_machine.plaintexts
+                if proposed:
+                    plaintexts = {**plaintexts, **proposed}
             reader = secret_reader(secrets, self._kernel.keyring, namespace, plaintexts)
+            # This follows the path like the loop below, and decrypts or masks the secrets.
             return resolve(value, path, reader)
 
         # The path's first segment names the document.
@@ -354,7 +356,8 @@ class ClusterDocuments:
         else:
             return  # A delete stores no value.
         decode_plain(data)  # This raises if the value is malformed.
-        # A client with write-only access can't see the secrets that it would overwrite.
+        # The client makes this check too, but with write-only access, it can't see the secrets that
+        # it would overwrite.
         self.protect_secrets(path, data, command.namespace, is_secret=False)
 
     async def _reencrypt(self) -> None:

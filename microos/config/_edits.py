@@ -57,11 +57,10 @@ class ConfigEdits:
         if not errors:
             return (), unresponsive
 
-        # Find the errors that the document already has. They count only if this write touches their
-        # field.
-        document = current.document if current else encode_value(path, {})
-        existing, _ = await self._values.check(command.name, document, timeout / 2)
-        caused = [error for error in errors if error not in existing or _overlaps(error, path)]
+        # The write is to blame for new errors, and for old ones in the field that it sets.
+        current_document = current.document if current else encode_value(path, {})
+        old_errors, _ = await self._values.check(command.name, current_document, timeout / 2)
+        caused = [error for error in errors if error not in old_errors or _overlaps(error, path)]
         return tuple(caused), unresponsive
 
 

@@ -106,20 +106,23 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         """Apply a command, in time proportional to the size of the document."""
         _validate(command)
         key = (command.namespace, command.name)
-        current = self.get(*key)  # None if the document is missing or deleted.
-        before = self._latest(key)  # In those cases, a placeholder at version 0 or a tombstone.
+        # `current` is None if the document doesn't exist. `before` still has a version number then,
+        # because it is the document's tombstone, or version 0 if there is none.
+        current = self.get(*key)
+        before = self._latest(key)
         _check_version(command, current, before.version)
-        document = _document_after(command, current)
-        current_document = None if current is None else current.document
-        if isinstance(command, DeleteDocument) and document == current_document:
+
+        old_document = None if current is None else current.document
+        new_document = _document_after(command, current)
+        if isinstance(command, DeleteDocument) and new_document == old_document:
             return DocumentWritten(before.version, before.revision)  # Nothing to delete.
-        self._check_capacity(command.name, current, document)
+        self._check_capacity(command.name, current, new_document)
 
         # Nothing can fail from here on, so a rejected command leaves no trace.
         item = StoredDocument(
             namespace=command.namespace,
             name=command.name,
-            document=document or b"",  # An empty document is a tombstone.
+            document=new_document or b"",  # An empty document is a tombstone.
             version=Version(before.version + 1),  # It continues from a tombstone too.
             revision=Revision(pack_position(stamp.epoch, stamp.index)),
             author=command.author,
@@ -130,7 +133,7 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         if before.version:
             self._add_to_history(before)
         self.audit.append(_audit_record(item))
-        events.append(DocumentChanged(*key, item.version, item.revision, document, item.author))
+        events.append(DocumentChanged(*key, item.version, item.revision, new_document, item.author))
         return DocumentWritten(item.version, item.revision)
 
     # Only `_forget` and `_store` modify the document tables.

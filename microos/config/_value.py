@@ -146,8 +146,8 @@ class ConfigValue(Handle, Generic[T]):
         self._codec: Codec[T] = storage_codec_of(of, f"config {path!r}")
         self._environment = resolver.environment(path, self._codec)
         self._namespace = namespace
-        self._valid = b""
-        """The last valid value in encoded form, or empty if no valid value has been read yet."""
+        self._last_valid: bytes | None = None
+        """The last valid value in encoded form, or None if no valid value has been read yet."""
         self._last_error = ""
         """The validation error last reported for the current value, to avoid logging it twice."""
 
@@ -173,28 +173,29 @@ class ConfigValue(Handle, Generic[T]):
         try:
             value = self._typed(plain)
         except RejectedError as error:
-            # A deleted value must not live on, and there may be no earlier value to fall back to.
-            if plain is None or not self._valid:
+            is_deleted = plain is None  # A deleted value must not live on as the fallback.
+            if is_deleted or self._last_valid is None:
                 raise
-
-            # Every read ends up here until the value is fixed, so log each problem only once.
-            reason = str(error.__cause__)
-            is_new = reason != self._last_error
-            self._last_error = reason
-            if is_new:
-                log_event(
-                    self._kernel.runtime.observe,
-                    "warning",
-                    "config.value_ignored",
-                    path=self._path,
-                    reason=reason,
-                )
-            return self._typed(msgspec.msgpack.decode(self._valid))
+            self._warn_once(str(error.__cause__))
+            return self._typed(msgspec.msgpack.decode(self._last_valid))
 
         # Keep the value encoded, so that the caller can't mutate the fallback.
-        self._valid = encode_in_order(plain)
+        self._last_valid = encode_in_order(plain)
         self._last_error = ""
         return value
+
+    def _warn_once(self, reason: str) -> None:
+        """Log why the value is ignored, unless an earlier read has just logged the same reason."""
+        if reason == self._last_error:
+            return
+        self._last_error = reason
+        log_event(
+            self._kernel.runtime.observe,
+            "warning",
+            "config.value_ignored",
+            path=self._path,
+            reason=reason,
+        )
 
     @property
     def version(self) -> int:

@@ -344,14 +344,7 @@ class CassandraBackend:
         fetch_size = query.limit if query.limit and not client_side else FETCH_SIZE
 
         with self._connected():  # Keep the session open, because result pages are fetched lazily.
-            results = []
-            for where, values in clauses:
-                if after is not None:
-                    where = f'token("_id") > token(?) AND {where}'
-                    values = [after, *values]
-                statement = f"{select} WHERE {where} ALLOW FILTERING"
-                # Wrap the result set in an iterator, because it restarts on every call to `iter`.
-                results.append(chain(self._execute(statement, values, fetch_size)))
+            results = [self._scan(select, clause, after, fetch_size) for clause in clauses]
 
             # Each clause's rows arrive in token order. Merging them preserves it, which is what
             # allows the next page to resume after a row.
@@ -366,6 +359,18 @@ class CassandraBackend:
                 field_values = columns[len(COLUMNS) :]
                 if all(map(_satisfies, client_side, field_values)):
                     yield StoredRow(*columns[: len(COLUMNS)]), sort_value
+
+    def _scan(
+        self, select: str, clause: _WhereClause, after: str | None, fetch_size: int
+    ) -> Iterator[Any]:
+        """Start a query for the rows that match a clause and follow the row with the ID `after`."""
+        where, values = clause
+        if after is not None:
+            where = f'token("_id") > token(?) AND {where}'
+            values = [after, *values]
+        result_set = self._execute(f"{select} WHERE {where} ALLOW FILTERING", values, fetch_size)
+        # A result set restarts on every call to `iter`, so hide it behind an iterator that doesn't.
+        return chain(result_set)
 
     def purge(self, table: str, now: int) -> bool:
         """See `DatabaseBackend`."""
@@ -450,6 +455,7 @@ class CassandraBackend:
             with self._connecting:
                 client.users -= 1
                 # An abandoned thread, such as a health check, may have connected after `close`.
+                # Nothing else would ever shut that session down, so its last user discards it.
                 if self._is_closed and self._client is client and not client.users:
                     self._client = None
             self._close_if_unused(client)
