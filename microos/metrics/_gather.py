@@ -333,7 +333,7 @@ class _InstanceCombiner:
         totals = self._ledger.counts.get(label, InstanceTotals())
         for report in reports:
             totals = totals.with_report(report.reporter, cumulative(report.metrics))
-        totals = totals.without_callees(self._callees)
+        totals = totals.with_only_callees(self._callees)
         parts = [self._select(part) for part in (totals.exited, *totals.entries.values())]
         if self._request.is_scrape:
             # The exposition only has one bucket per power of two.
