@@ -335,14 +335,9 @@ class ClusterTraffic:
         self._points = {name: self._decode_points(node) for name, node in reports.nodes.items()}
         """Each node's own point for each interval."""
 
-        # An unavailable archive (None) contributes no calls, just like an empty one. The two differ
-        # in whether an interval without calls is known to have been idle.
         archive = _decode_archive(reports, length)
-        archived = archive or {}
-        self._calls = [
-            list(self._calls_at(number, archived.get(number, ArchivedPoint(since=0))))
-            for number in self._numbers
-        ]
+        self._calls = [list(self._calls_at(number, archive)) for number in self._numbers]
+        """The calls of each interval, each with its source, its kind and its name."""
         self._seconds = self._measured_seconds(archive)
         """For how many seconds of each interval the calls are known."""
 
@@ -385,11 +380,18 @@ class ClusterTraffic:
             for n in self._numbers
         ]
 
-    def _calls_at(self, number: int, archived: ArchivedPoint) -> Iterator[_SourcedCalls]:
-        """Yield each call of one interval exactly once."""
+    def _calls_at(
+        self, number: int, archive: dict[int, ArchivedPoint] | None
+    ) -> Iterator[_SourcedCalls]:
+        """Yield each call of one interval exactly once. `archive` is None if it is unavailable."""
         position = number - self._numbers.start
         by_node = {name: points[position] for name, points in self._points.items()}
         yield from _of_kind("handler", by_node.items())
+
+        if archive is not None and number in archive:
+            archived = archive[number]
+        else:
+            archived = ArchivedPoint(since=number * self._length)  # A point without any calls.
 
         # There are two overlapping accounts of the other calls, so they must not be added up.
         from_running = [

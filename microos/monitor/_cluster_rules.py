@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from statistics import median_low
+from typing import NamedTuple
 
 from microos._base import limits
 from microos._base.types import is_loopback_host, is_untrusted, region_of
@@ -27,6 +28,9 @@ DISK_STALL = 5.0
 
 DEATH_WINDOW = 60.0
 """Seconds for which the death of a node is reported if the cluster doesn't depend on that node."""
+
+UNKNOWN_TIME = 0.0
+"""The `since` of a finding whose start is unknown. The evaluator then uses the time it noticed."""
 
 CLOCK_SKEW_MAX = 0.5
 """The maximum clock skew between nodes that doesn't trigger a warning, in seconds."""
@@ -52,8 +56,8 @@ def _check_leader(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             "running nodes"
         )
 
-    # The last death only dates the outage if the deaths alone have cost the majority. Otherwise
-    # `since` is 0, for unknown, and the evaluator uses the time at which it noticed.
+    # If a majority is down, the outage began with the last of those deaths. Otherwise it has some
+    # other cause, such as a partition, and we can't tell when it began.
     down = _voters_down(snapshot)
     is_majority_lost = 2 * len(down) >= len(own.voters)
     yield Finding(
@@ -66,15 +70,18 @@ def _check_leader(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             f"{own.reason}"
         ),
         advice=advice,
-        since=_last_death(down, snapshot) if is_majority_lost else 0.0,
+        since=_last_death(down, snapshot) if is_majority_lost else UNKNOWN_TIME,
     )
 
 
 def _check_quorum_at_risk(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report that the cluster still has a quorum, but can't afford to lose another voter."""
     own = snapshot.own
-    # One or two voters never tolerate a failure, which `_check_voter_count` reports.
-    if not own.leader or len(own.voters) <= 2 or own.voters_may_fail:
+    if not own.leader or own.voters_may_fail != 0:
         return
+    if len(own.voters) <= 2:
+        return  # So few voters never tolerate a failure, which `_check_voter_count` reports.
+
     problem = (
         f"one more failure among the voters {format_names(own.voters)} would make config "
         "changes, locks and events unavailable"
@@ -236,27 +243,37 @@ def _check_memory(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             )
 
 
+class _EngineFailure(NamedTuple):
+    """One node's report that it can't use an engine. Reports are ordered by their age."""
+
+    age: float
+    node: str
+    problem: str
+
+
 def _check_engines(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report each failing engine once, with the problem of the node that noticed it first."""
-    failing: dict[tuple[str, str], list[tuple[float, str, str]]] = {}
+    failures_by_engine: dict[tuple[str, str], list[_EngineFailure]] = {}
     for node in snapshot.nodes:
         for setting, url, problem, age in node.symptoms.engines:
             if problem:
-                failing.setdefault((setting, url), []).append((age, node.name, problem))
-    for (setting, url), reports in failing.items():
-        age, _, problem = max(reports)
-        names = format_names(sorted({name for _, name, _ in reports}))
+                failure = _EngineFailure(age, node.name, problem)
+                failures_by_engine.setdefault((setting, url), []).append(failure)
+
+    for (setting, url), failures in failures_by_engine.items():
+        oldest = max(failures)
+        names = format_names(sorted({failure.node for failure in failures}))
         yield Finding(
             "engine_down",
             "critical",
             kind="cluster",
             subject=setting,
-            problem=f"{names} cannot use {url} (`{setting}`): {problem}",
+            problem=f"{names} cannot use {url} (`{setting}`): {oldest.problem}",
             advice=(
                 "check that server, the network path to it and the credentials; nodes reconnect "
                 "automatically"
             ),
-            since=snapshot.time - age,
+            since=snapshot.time - oldest.age,
         )
 
 
@@ -356,16 +373,21 @@ def _check_data_loss(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         )
 
 
+def _should_have_responded(node: NodeSnapshot, snapshot: ClusterSnapshot) -> bool:
+    """Return whether it is a sign of trouble if the node didn't respond to our query."""
+    if node.state == "dead":
+        return False
+    if node.is_dialable:
+        return True
+    # A client behind NAT may never have received our query. Its silence only counts if it also
+    # ignored the network test, which the other members forward to it.
+    return node.name in snapshot.expected_testers and node.name not in snapshot.reachability
+
+
 def _check_unresponsive(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report the live nodes that didn't respond, or that responded but aren't ready."""
     for node in snapshot.nodes:
-        # A client behind NAT may never have received our query. Its silence only counts if it also
-        # ignored the reachability test, which members forward to it.
-        ignored_test = (
-            node.name in snapshot.asked_to_test and node.name not in snapshot.reachability
-        )
-        should_have_responded = node.state != "dead" and (node.is_dialable or ignored_test)
-        if node.usage is None and should_have_responded:
+        if not node.has_responded and _should_have_responded(node, snapshot):
             yield Finding(
                 "node_unresponsive",
                 "critical",
@@ -431,7 +453,7 @@ def _check_disk_latency(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         elif latency > threshold:
             level = "warning"
             symptom = f"is slow: an fsync takes {1000 * latency:.0f} ms"
-            since = 0.0  # Unknown, so the evaluator uses the time at which it noticed.
+            since = UNKNOWN_TIME
         else:
             continue
         yield Finding(
@@ -538,33 +560,47 @@ def _check_voter_placement(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     if len(voters) <= 2:
         return  # No placement would survive a failure, which `_check_voter_count` reports.
 
+    majority = _place_with_majority(voters, snapshot)
+    if majority is None:
+        return
+    kind, place, count = majority
+
+    # The join command is quoted in backticks. Put the zone's variable after the opening one.
+    command = snapshot.join_command.replace("`", "`MICROOS_RING__ZONE=OTHER ", 1)
+    yield Finding(
+        "voter_placement",
+        "warning",
+        kind="cluster",
+        subject="",
+        problem=(
+            f"{kind} {place} has {count} of {len(voters)} voters, so losing it would make config "
+            "changes, locks and events unavailable"
+        ),
+        advice=(
+            f"start nodes in at least three {kind}s; a single small node in the third {kind} is "
+            f"enough: {command}"
+        ),
+    )
+
+
+def _place_with_majority(
+    voters: list[NodeSnapshot], snapshot: ClusterSnapshot
+) -> tuple[str, str, int] | None:
+    """Return the kind, name and voter count of a region or zone with a majority of the voters."""
     # A zone defaults to the node's host. A cluster on loopback isn't meant to outlive its machine.
     zones = [node.advert.zone for node in voters if not is_loopback_host(node.advert.zone)]
+
     # Only a zone of the form `REGION/ZONE` names a region.
     regions = [region_of(zone) for zone in zones if "/" in zone]
     if len({region_of(node.advert.zone) for node in snapshot.nodes}) == 1:
         regions = []  # A single-region cluster isn't expected to survive a regional outage.
 
-    # The command is quoted in backticks, so this puts the variable in front of it.
-    command = snapshot.join_command.replace("`", "`MICROOS_RING__ZONE=OTHER ", 1)
+    # Regions come first, because spreading the voters across them also spreads them across zones.
     for kind, places in (("region", regions), ("zone", zones)):
         for place, count in Counter(places).items():
             if place and 2 * count > len(voters):
-                yield Finding(
-                    "voter_placement",
-                    "warning",
-                    kind="cluster",
-                    subject="",
-                    problem=(
-                        f"{kind} {place} has {count} of {len(voters)} voters, so losing it would "
-                        "make config changes, locks and events unavailable"
-                    ),
-                    advice=(
-                        f"start nodes in at least three {kind}s; a single small node in the third "
-                        f"{kind} is enough: {command}"
-                    ),
-                )
-                return  # Spreading voters across regions also spreads them across zones.
+                return kind, place, count
+    return None
 
 
 def _check_other_clusters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
@@ -609,14 +645,11 @@ def _check_versions(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     own = snapshot.own
     versions = {node.usage.version for node in snapshot.nodes if node.usage}
 
-    # A dead node's version may be unknown, and `_check_dead_nodes` already reports the node.
-    reachable = {node.name for node in snapshot.nodes if node.state != "dead"}
-    # These nodes are too old for the cluster version to advance.
-    held_by = [name for name in own.version_held_by if name in reachable]
-
-    # A replaced node shares its successor's name, and its version may be unknown. Ignore it if the
-    # cluster version is already the latest, since there is no upgrade to block.
-    if held_by and own.cluster_version < CLUSTER_VERSION:
+    # `version_held_by` also lists members whose version is merely unknown, such as dead ones, which
+    # `_check_dead_nodes` reports. If the cluster version is the latest, nothing is held back.
+    live_names = {node.name for node in snapshot.nodes if node.state != "dead"}
+    outdated = [name for name in own.version_held_by if name in live_names]
+    if outdated and own.cluster_version < CLUSTER_VERSION:
         yield Finding(
             "mixed_versions",
             "warning",
@@ -624,7 +657,7 @@ def _check_versions(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             subject="",
             problem=(
                 "new features are disabled, because an older version of microos is running on "
-                f"{format_names(held_by)}"
+                f"{format_names(outdated)}"
             ),
             advice="upgrade those nodes, one at a time",
         )

@@ -114,10 +114,10 @@ class DialBack:
                 )
             return True
 
-        # Only a conclusive failure is reported, and only once: `readiness.unreachable` holds the
-        # explanation until a dial-back succeeds.
+        # Some results prove nothing, such as that of a peer which didn't try to dial us.
         failures = [result for result in results if result.dial_back in _SYMPTOMS]
-        if failures and not (readiness.unreachable or kernel.members.is_departing):
+        is_already_reported = bool(readiness.unreachable)
+        if failures and not is_already_reported and not kernel.members.is_departing:
             readiness.unreachable = self._explain(failures[0])
             log_event(
                 kernel.telemetry.emit, "warning", "node.unreachable", reason=readiness.unreachable
@@ -193,7 +193,7 @@ class DialBack:
             result = await check_tcp(
                 self._links, address, node_id, PathRequest(), DIAL_BACK_TIMEOUT
             )
-            # This result supersedes any earlier failure, whatever it is.
+            # Forget any earlier failure. A new one is then inserted last, as the most recent.
             self._failures.pop(node_id, None)
             if result.outcome == "ok":
                 return "ok"

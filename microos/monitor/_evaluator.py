@@ -199,23 +199,35 @@ class HealthEvaluator:
         network = self._network_results
         if self._clock.now() - network.started < 2 * NETWORK_TEST_INTERVAL:
             reports = current_reports(network.reports, self._kernel.members.all())
-            snapshot = replace(snapshot, reachability=reports, asked_to_test=network.asked)
+            snapshot = replace(
+                snapshot, reachability=reports, expected_testers=network.expected_testers
+            )
 
-        # A finding keeps the time that it was first given, so that it doesn't look new every time.
-        # A new one has the time that its rule gives it or, if that is 0, the time of the snapshot.
-        first_found = {
+        findings = diagnose(replace(snapshot, seen=self._seen))
+        self._findings = self._with_dates_and_links(findings, snapshot.time)
+        self._remember_outages(snapshot.time)
+
+    def _with_dates_and_links(self, findings: list[Finding], now: float) -> list[Finding]:
+        """Return the findings with the start times and the links that their rules left open."""
+        # A finding that we have reported before keeps its time, or it would look new every time.
+        reported_since = {
             (each.check, each.subject): each.since
             for each in self._findings
             if each.check not in DATED_CHECKS
         }
-        findings = []
-        for finding in diagnose(replace(snapshot, seen=self._seen)):
+
+        completed = []
+        for finding in findings:
             key = (finding.check, finding.subject)
-            since = first_found.get(key, finding.since or snapshot.time)
+            if key in reported_since:
+                since = reported_since[key]
+            elif finding.since:
+                since = finding.since
+            else:
+                since = now  # The rule can't tell when the problem began.
             links = finding.links or (subject_link(finding.kind, finding.subject),)
-            findings.append(replace(finding, since=since, links=links))
-        self._findings = findings
-        self._remember_outages(snapshot.time)
+            completed.append(replace(finding, since=since, links=links))
+        return completed
 
     def _remember_outages(self, now: float) -> None:
         """Note the current outages, whose failed calls remain in the history after they end."""
@@ -242,26 +254,34 @@ class HealthEvaluator:
     async def _test_network(self, snapshot: ClusterSnapshot, timeout: float) -> None:
         """Have every node test its paths, and update the findings with the results."""
         started = self._clock.now()
-        before = self._processes()
+        processes_before = self._processes()
 
         # Other members forward the request to the nodes that didn't respond to this one.
-        unreached = [node.name for node in snapshot.nodes if node.usage is None]
+        unreached = [node.name for node in snapshot.nodes if not node.has_responded]
         reports: dict[str, ReachabilityReport] = {}
         with suppress(MicroosError):  # The nodes are reported as untested.
             wait = NETWORK_TEST_WAIT_FACTOR * timeout
             reports = await self._node.reports.run_network_tests(unreached, wait)
 
-        # A node that was stopped or restarted in the meantime wasn't expected to respond.
-        after = self._processes()
-        changed = {name for name, _boot in before ^ after}
-        unchanged = {name for name, _boot in before & after}
+        # A node that started, stopped or restarted during the test may have been unreachable for
+        # that reason alone, so discard the results about it.
+        processes_after = self._processes()
+        changed = {name for name, _boot in processes_before.symmetric_difference(processes_after)}
         reports = without_targets(reports, changed)
-        asked = frozenset(node.name for node in snapshot.nodes if node.state != "dead") & unchanged
+
+        # Likewise, only a node that was up throughout can be blamed for not reporting.
+        unchanged = {name for name, _boot in processes_before.intersection(processes_after)}
+        expected_testers = frozenset(
+            node.name for node in snapshot.nodes if node.state != "dead" and node.name in unchanged
+        )
 
         # Tests can overlap, and a slow one must not overwrite the results of a later one.
         if started >= self._network_results.started:
             self._network_results = _NetworkResults(
-                started=started, reports=reports, asked=asked, symptoms=_network_symptoms(snapshot)
+                started=started,
+                reports=reports,
+                expected_testers=expected_testers,
+                symptoms=_network_symptoms(snapshot),
             )
             self._diagnose()
 
@@ -277,7 +297,8 @@ class HealthEvaluator:
 class _NetworkResults(Struct, frozen=True):
     started: float = -inf
     reports: dict[str, ReachabilityReport] = {}
-    asked: frozenset[str] = frozenset()
+    expected_testers: frozenset[str] = frozenset()
+    """The nodes that were up throughout the test, and so should have reported."""
     symptoms: frozenset[str] = frozenset()
     """The result of `_network_symptoms` when the test started."""
 
@@ -287,7 +308,7 @@ def _network_symptoms(snapshot: ClusterSnapshot) -> frozenset[str]:
     return frozenset(
         node.name
         for node in snapshot.nodes
-        if node.usage is None
+        if node.usage is None  # The node didn't respond.
         or node.usage.unheard
         or node.symptoms.circuits
         or node.symptoms.is_missing_services

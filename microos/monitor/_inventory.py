@@ -308,7 +308,8 @@ class Inventory:
             elif loss is not None:
                 has_lasted = now >= loss.at + RESTART_GRACE
                 if has_lasted and entry is None and not is_stale:
-                    continue  # The leader has had time to record the service, and hasn't.
+                    # If the service were expected to run, the leader would have listed it by now.
+                    continue
                 is_overdue = loss.is_crash or has_lasted
                 since = self.to_wall(loss.at)
                 yield Outage("service", name, since, is_overdue, last_node=loss.last_node)

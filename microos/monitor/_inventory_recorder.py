@@ -104,9 +104,9 @@ class InventoryRecorder:
         that need no further command from `_force_removed`.
         """
         wall = self._clock.wall()
-        running = self._unrecorded_services()
-        down = self._unrecorded_losses()
-        voters = list(self._unrecorded_voters())
+        services_running = self._unrecorded_services()
+        services_down = self._unrecorded_losses()
+        voters_to_record = list(self._unrecorded_voters())
 
         voters_down = []
         retired = []
@@ -117,20 +117,20 @@ class InventoryRecorder:
             elif not isinstance(state, Outage):
                 continue  # The voter is up.
             elif voter.is_durable and voter.node_id in self._force_removed:
-                # It can't return, so mark it like a voter without a data directory, which retires
-                # once it has lost its vote.
-                voters.append(replace(voter, is_durable=False))
+                # A voter with a data directory is normally expected back, but this one can't
+                # return. Record it as having none, so that it retires once it has lost its vote.
+                voters_to_record.append(replace(voter, is_durable=False))
                 still_to_mark.add(voter.node_id)
             elif not voter.down_since and self._has_lasted(wall - state.since):
                 # The inventory still lists it as running.
                 voters_down.append((voter.node_id, state.since))
 
-        # The command may yet fail, so keep these IDs until the inventory shows the mark.
+        # The command may yet fail, so keep each ID until the inventory shows it as not durable.
         self._force_removed = still_to_mark
         return UpdateInventory(
-            running=running,
-            voters=tuple(voters),
-            down=down,
+            running=services_running,
+            voters=tuple(voters_to_record),
+            down=services_down,
             voters_down=tuple(voters_down),
             retired=tuple(retired),
         )

@@ -91,7 +91,7 @@ def check_network(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     yield from _diagnose_rejections(snapshot)
     yield from diagnose_missing_services(reports)
     # The nodes that didn't respond at all are reported as unresponsive.
-    silent = snapshot.asked_to_test - reports.keys()
+    silent = snapshot.expected_testers - reports.keys()
     if untested := [node.name for node in snapshot.nodes if node.usage and node.name in silent]:
         yield Finding(
             "network_untested",
@@ -160,12 +160,12 @@ def _path_failures(reports: Mapping[str, ReachabilityReport]) -> Iterator[_PathF
     """Group the failed tests by target and cause."""
     # The reports are by tester, so regroup their results by the target's name and address.
     by_target: dict[tuple[str, Address], dict[str, PathResult]] = defaultdict(dict)
-    blocked: set[tuple[str, str]] = set()  # The (tester, target) pairs for which TCP failed.
+    tcp_failures: set[tuple[str, str]] = set()  # Each is a tester and its target.
     for tester, report in sorted(reports.items()):
         for path in report.paths:
             by_target[path.name, path.address][tester] = path
             if path.tcp.outcome != "ok":
-                blocked.add((tester, path.name))
+                tcp_failures.add((tester, path.name))
 
     sources = _observed_sources(reports)
     for (target, address), paths in sorted(by_target.items()):
@@ -174,8 +174,10 @@ def _path_failures(reports: Mapping[str, ReachabilityReport]) -> Iterator[_PathF
         seen_as = _translated_sources(address, paths, sources[target])
         testers_by_cause: dict[str, list[str]] = defaultdict(list)
         for tester, path in paths.items():
-            # Whatever blocks TCP in the opposite direction also explains a missing UDP echo.
-            if path.tcp.outcome == "ok" and (target, tester) in blocked:
+            # A UDP echo has to travel back to the tester. If the target can't reach the tester, the
+            # finding about that covers the missing echo too.
+            is_way_back_blocked = (target, tester) in tcp_failures
+            if path.tcp.outcome == "ok" and is_way_back_blocked:
                 continue
             if cause := _cause(path, is_behind_nat=bool(seen_as)):
                 testers_by_cause[cause].append(tester)
@@ -200,10 +202,12 @@ def _describe_failure(
     # Gossip falls back to TCP, and a slow connection still works.
     blocks_traffic = protocol == "TCP" and cause != "slow"
     affects_everyone = len(testers) == len(paths)
-    affects_calls = any(paths[tester].is_called for tester in testers)
+    callers = [tester for tester in testers if paths[tester].is_called]
+    affects_calls = bool(callers)
 
     # A long list is abbreviated, so it starts with the nodes whose calls are affected.
-    names = format_names(sorted(testers, key=lambda tester: not paths[tester].is_called))
+    others = [tester for tester in testers if tester not in callers]
+    names = format_names(callers + others)
     details = f"{protocol} port {path.address.port}"
     if cause == "nat":
         details += f", seen as {format_names(seen_as)}"

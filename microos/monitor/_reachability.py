@@ -301,12 +301,12 @@ class ReachabilityTester:
             tcp = await check_tcp(self._links, path.address, node_id, request, NETWORK_TEST_TIMEOUT)
             # If TCP works or merely stalls, the echoes add to the diagnosis. After any other
             # failure, the finding about TCP will cover UDP as well, so stop waiting for them.
-            if tcp.outcome not in ("ok", "mtu", "stalled"):
+            are_echoes_relevant = tcp.outcome in ("ok", "mtu", "stalled")
+            if not are_echoes_relevant:
                 nursery.cancel_scope.cancel()
-                uses_udp = False
 
         udp: UdpOutcome
-        if not uses_udp:
+        if not uses_udp or not are_echoes_relevant:
             udp = "untested"
         elif large in echoed:
             udp = "ok"

@@ -232,6 +232,7 @@ class HealthReports:
             # Ignore database checks, since queries can be routed through another node.
             if result.state == "critical" and not result.service.startswith("db.")
         }
+        failing = "; ".join(notes_by_problem.keys())
 
         # The reason may quote addresses and exceptions. The summary must not, because anyone may
         # ask for it. Both end up empty if nothing is wrong.
@@ -244,10 +245,8 @@ class HealthReports:
             summary = "the node lacks some of its data; `microos status` says which"
         else:
             reason = "; ".join(f"{problem}: {note}" for problem, note in notes_by_problem.items())
-            summary = "; ".join(notes_by_problem)
-        return Readiness(
-            reason=reason, summary=summary, checks=checks, failing="; ".join(notes_by_problem)
-        )
+            summary = failing
+        return Readiness(reason=reason, summary=summary, checks=checks, failing=failing)
 
     async def query_checks(
         self, service: str, nodes: Collection[str] | None, timeout: float
@@ -357,17 +356,17 @@ class HealthReports:
         symptoms = collect_symptoms(self._kernel, self._routing, self._kv)
         # Asking a slow disk for its free space would make the whole node look unresponsive.
         is_slow = max(symptoms.sync_latency, symptoms.sync_pending) > DISK_WAIT
-        usage = await self._resource_usage(reads_disk=not is_slow, has_handlers=False)
+        usage = await self._resource_usage(reads_disk=not is_slow, includes_handlers=False)
         return encode((usage, encode(symptoms)))
 
     async def _resource_usage(
-        self, *, reads_disk: bool = True, has_handlers: bool = True
+        self, *, reads_disk: bool = True, includes_handlers: bool = True
     ) -> ResourceUsage:
         """Return what this process is using, and why the node isn't ready, if it isn't.
 
         Args:
             reads_disk: Whether to ask the disk for its size and free space, which may be slow.
-            has_handlers: Whether to include the statistics of the request handlers.
+            includes_handlers: Whether to include the statistics of the request handlers.
         """
         kernel = self._kernel
         free = size = 0.0  # Zero stands for a disk that is absent, unreadable or wasn't asked.
@@ -377,7 +376,7 @@ class HealthReports:
 
         metrics = kernel.telemetry.metrics.by_name
         families = [*process.collect(), metrics["microos_loop_delay_seconds"].collect()]
-        if has_handlers:
+        if includes_handlers:
             families.append(metrics["microos_handler_duration_seconds"].collect())
         usage = usage_from_metrics(kernel.name, {family.name: family for family in families})
 

@@ -113,8 +113,8 @@ class _RootCauses:
             case "replacement_paused":
                 return "no_leader" in self._checks
             case "node_down":
-                # A critical one means that the cluster itself depends on the node, which the
-                # finding about its service wouldn't say.
+                # The finding that a service is down covers the death of its last host. A critical
+                # death is still reported, because the cluster itself depends on that node.
                 ran_down_service = subject in self._last_hosts.values()
                 is_minor = finding.level != "critical"
                 return "no_leader" in self._checks or (ran_down_service and is_minor)
@@ -130,7 +130,7 @@ class _RootCauses:
                 is_unserved = any(each.name == subject and not each.has_workers for each in counts)
                 return is_unserved and service_of(subject) in self._down_services
             case check:
-                # This leaves the loss of redundancy that the dead nodes account for.
+                # `under_replicated` and `quorum_at_risk` may follow from the nodes that are dead.
                 return check in self._explained_risks
 
     def amend(self, finding: Finding) -> Finding:

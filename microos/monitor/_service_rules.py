@@ -86,12 +86,18 @@ def _check_health(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 
 def _check_crashes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
-    running = {
+    """Report the services whose processes keep dying."""
+    instance_counts = {
         each.service: each.passing + each.warning + each.critical for each in snapshot.services
     }
     for service, times in sorted(snapshot.crashes.items()):
-        is_frequent = len(times) >= CRASHES_MIN and len(times) > running.get(service, 0)
-        if is_frequent and snapshot.time - times[0] < CRASH_QUIET_PERIOD:
+        # One failed host may take many instances with it, which doesn't make a crash loop.
+        if len(times) < CRASHES_MIN or len(times) <= instance_counts.get(service, 0):
+            continue
+
+        latest_crash = times[0]
+        first_crash = times[-1]
+        if snapshot.time - latest_crash < CRASH_QUIET_PERIOD:
             yield Finding(
                 "crash_loop",
                 "warning",
@@ -105,7 +111,7 @@ def _check_crashes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                     "investigate why its processes are dying; "
                     f"`microos services {service} --history` lists the recent restarts"
                 ),
-                since=times[-1],
+                since=first_crash,
             )
 
 
@@ -121,8 +127,8 @@ def _check_error_rates(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         for service, endpoints in calls_by_service.items()
         if any(map(is_failing, endpoints.values()))
     }
-    worst_first = sorted(totals, key=lambda name: -totals[name].errors / totals[name].count)
-    for service in worst_first:
+    error_rates = {service: total.errors / total.count for service, total in totals.items()}
+    for service in sorted(totals, key=lambda name: error_rates[name], reverse=True):
         endpoints = calls_by_service[service]
         failing = {name: calls for name, calls in endpoints.items() if is_failing(calls)}
         failing_total = _total(failing.values())

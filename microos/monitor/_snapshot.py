@@ -79,6 +79,14 @@ class HealthSources(msgspec.Struct, frozen=True, kw_only=True):
     task_inspector: TaskInspector
 
 
+_STATE_NAMES: dict[MemberState, Literal["alive", "suspect", "dead"]] = {
+    MemberState.ALIVE: "alive",
+    MemberState.SUSPECT: "suspect",
+    MemberState.DEAD: "dead",
+}
+"""The name of each state that a listed member can have. Members that have left aren't listed."""
+
+
 class NodeSnapshot(msgspec.Struct, frozen=True):
     """The state of one member."""
 
@@ -103,6 +111,11 @@ class NodeSnapshot(msgspec.Struct, frozen=True):
     """When the process became ready, as Unix time, or infinity while it starts or stops."""
     may_hold_log: bool = True
     """False for a client, and for a worker that shares another one's data directory."""
+
+    @property
+    def has_responded(self) -> bool:
+        """Whether the member responded to the query for its usage and symptoms."""
+        return self.usage is not None
 
 
 class ClusterSnapshot(msgspec.Struct, frozen=True):
@@ -138,8 +151,8 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """The last loss of in-memory data, if it was recent."""
     reachability: dict[str, ReachabilityReport] = {}
     """The reachability test results of each node that reported them in time, keyed by node name."""
-    asked_to_test: frozenset[str] = frozenset()
-    """The names of the nodes that were asked for test results."""
+    expected_testers: frozenset[str] = frozenset()
+    """The names of the nodes that were up throughout the network test, and should have reported."""
     time: float = 0.0
     """When the snapshot was taken, as Unix time."""
     outages: tuple[Outage, ...] = ()
@@ -344,8 +357,7 @@ class _SnapshotReader:
         return NodeSnapshot(
             name=member.name,
             address=str(member.address),
-            # This follows the order of `MemberState`. Members that have left never get here.
-            state=("alive", "suspect", "dead")[member.state],
+            state=_STATE_NAMES[member.state],
             advert=advert_of(member),
             owns_keys=member.node_id in owners,
             usage=usage,

@@ -166,19 +166,21 @@ def _check_quota(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         return  # No function has a backlog.
 
     # A backlog may grow to `SHARE_OF_FREE_SPACE` times the space that it leaves free, so its limit
-    # is the solution of `share = SHARE_OF_FREE_SPACE * (left_by_others - share)`.
-    left_by_others = tasks.quota - tasks.backlog_size + tasks.largest_size
-    share = max(1.0, left_by_others * SHARE_OF_FREE_SPACE / (SHARE_OF_FREE_SPACE + 1))
-    used = tasks.largest_size / share
+    # is the solution of `limit = SHARE_OF_FREE_SPACE * (available - limit)`.
+    used_by_others = tasks.backlog_size - tasks.largest_size
+    available = tasks.quota - used_by_others
+    limit = available * SHARE_OF_FREE_SPACE / (SHARE_OF_FREE_SPACE + 1)
+    # The limit is zero or less if the other backlogs fill the whole quota.
+    fraction_used = tasks.largest_size / max(1.0, limit)
 
-    if used > QUOTA_WARNING:
+    if fraction_used > QUOTA_WARNING:
         function = tasks.largest or "one function"
         yield Finding(
             check="task_quota",
-            level="critical" if used > QUOTA_CRITICAL else "warning",
+            level="critical" if fraction_used > QUOTA_CRITICAL else "warning",
             kind="cluster",
             subject="",
-            problem=f"the backlog of {function} uses {min(used, 1):.0%} of its "
+            problem=f"the backlog of {function} uses {min(fraction_used, 1):.0%} of its "
             f"share of the task quota of {tasks.quota / limits.MIB:.3g} MiB, beyond which "
             "enqueuing it fails",
             advice="add workers, cancel waiting tasks, or raise `task.quota` on the voters",

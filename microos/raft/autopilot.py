@@ -240,11 +240,12 @@ def _learners(view: AutopilotInput) -> ConfigurationChange | None:
     learners = [node_id for node_id in holders if node_id not in configuration.voters]
     outside = _live_outsiders(view)
 
-    # Learners fill the places among the `log_replicas` that the voters leave. If too many holders
-    # of the log are shutting down, we want some more beyond that limit.
+    # Learners fill the places among the `log_replicas` that the voters leave.
     voter_count = len(holders) - len(learners)
     room = max(0, view.log_replicas - voter_count)
     wanted = set(_best_learners(view, learners, outside, room))
+    # Holders that are shutting down still take up places. Exceed the limit if too few others
+    # remain, or the log could be lost when they have all stopped.
     wanted.update(_staying_holders(view, holders, outside))
 
     # Additions come first, so that a learner is only removed once its replacement is in the group.
@@ -429,12 +430,14 @@ def _drop_voters(view: AutopilotInput, voting: list[NodeId]) -> list[NodeId]:
     def suitability(node_id: NodeId) -> tuple[object, ...]:
         """Return a key that sorts the least suitable voter first. Earlier criteria weigh more."""
         others = [other for other in voting if other != node_id]
+        # A higher penalty makes a voter less suitable, so it has to sort first.
+        fit = [-penalty for penalty in _penalties(view, node_id, others)]
         return (
             not _is_decommissioned(view, node_id),
             not _is_stopping(view, node_id),
             _is_eligible(view, node_id),
             _is_healthy(view, node_id),
-            [-penalty for penalty in _penalties(view, node_id, others)],
+            fit,
         )
 
     # The second sort is stable, so among equally suitable voters, the highest ID is dropped first.

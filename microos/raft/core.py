@@ -829,8 +829,10 @@ class Raft:
             # commit them.
             self._commit_to(min(message.commit, response.index))
 
-        # A request that only advanced the commit index needs no response.
-        needs_response = message.entries or response.reject or self.commit == commit_before
+        # An empty append either announces a commit index, which needs no response, or asks whether
+        # our log matches the leader's. We take it for the former if it advanced our commit index.
+        is_announcement = not message.entries and self.commit != commit_before
+        needs_response = response.reject or not is_announcement
         if needs_response:
             self._writes.promise(sender, response)
 

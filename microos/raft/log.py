@@ -106,7 +106,8 @@ class RaftLog:
 
         if entries[0].index > 1:
             # An append names the term of the entry that precedes it. We don't know that term for
-            # the oldest entry, so it can only serve as the predecessor of the others.
+            # the oldest entry (unless it is entry 1, which follows term 0), so we could never send
+            # it. It only serves as the predecessor of the others.
             oldest = entries.pop(0)
             self._start_after(oldest)
         self._extend(entries)

@@ -252,25 +252,24 @@ class RaftMessageDecoder(Decoder[Message]):
 
 def _check_append(message: AppendRequest) -> None:
     """Raise `RemoteProtocolError` unless the entries could be a section of a leader's log."""
-    index = message.previous_index
-    term = message.previous_term
+    previous_index = message.previous_index
+    previous_term = message.previous_term
     # Only the position before the first entry has index 0, and only it has term 0.
-    if (index == 0) != (term == 0):
+    if (previous_index == 0) != (previous_term == 0):
         raise RemoteProtocolError(
-            f"expected index and term to be both 0 or both nonzero, got {index}/{term}"
+            "expected index and term to be both 0 or both nonzero, "
+            f"got {previous_index}/{previous_term}"
         )
 
-    for entry in message.entries:
-        # `index` is what this entry must have, and `term` is that of its predecessor.
-        index = Index(index + 1)
-        # Terms never decrease along a log, and no entry is newer than the leader that sends it.
-        is_term_possible = max(term, 1) <= entry.term <= message.term
-        if entry.index != index or not is_term_possible:
+    for expected_index, entry in enumerate(message.entries, start=previous_index + 1):
+        # Terms start at 1 and never decrease, and no entry is newer than the leader that sends it.
+        is_term_possible = max(previous_term, 1) <= entry.term <= message.term
+        if entry.index != expected_index or not is_term_possible:
             raise RemoteProtocolError(
-                f"expected entry {index} with a term in {term}..{message.term}, "
+                f"expected entry {expected_index} with a term in {previous_term}..{message.term}, "
                 f"got entry {entry.index} with term {entry.term}"
             )
-        term = entry.term
+        previous_term = entry.term
 
         # Non-monotonic timestamps are accepted here and clamped when the entry is applied.
         if not 0 <= entry.time <= TIME_MAX or len(entry.data) > limits.COMMAND_MAX:

@@ -114,8 +114,8 @@ class FollowerProgress:
         """Index of the snapshot being transferred, or 0 if there is none."""
         self.sent_commit = Index(0)
         """The highest commit index sent to the follower in an append."""
-        self.backtracked_ms = 0
-        """The timestamp of the last heartbeat that preceded the outstanding backtracking append."""
+        self.prior_heartbeat_ms = 0
+        """The timestamp of the last heartbeat that preceded the latest append."""
         self.catch_up: CatchUp | None = None
 
     @property

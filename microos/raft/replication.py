@@ -183,8 +183,12 @@ class LogReplication:
         if previous_term is None:  # The entries that the follower needs have been compacted.
             return self._snapshot_message(node_id, progress)
 
+        has_entries_to_send = lacks_entries and not progress.window.full
+        if not has_entries_to_send and not empty:
+            return None  # The window is full, so the entries have to wait for a response.
+
         entries: tuple[RaftEntry, ...] = ()
-        if lacks_entries and not progress.window.full:
+        if has_entries_to_send:
             # Using at most half of the window leaves room for a second append in flight.
             entries = self._log.slice(
                 progress.next,
@@ -192,17 +196,16 @@ class LogReplication:
                 bytes_max=min(APPEND_BYTES_MAX, progress.window.limit.size // 2),
                 count_max=self._settings.append_entries_max,
             )
-        elif not empty:
-            return None  # The window is full, so the entries have to wait for a response.
         elif progress.state is ProgressState.BACKTRACK:
-            # Omit the commit index. Backtracking requires a response, and followers don't respond
-            # to a request that only advances the commit index.
+            # Backtracking needs a response, and a follower doesn't respond to an empty append that
+            # advances its commit index. So we leave the commit index out.
             commit = Index(0)
 
         last = Index(previous + len(entries))
         size = sum(map(entry_size, entries))
-        # Only the response to a later heartbeat can show that this append was lost.
-        progress.backtracked_ms = self.heartbeat_ms
+        # Note which heartbeat preceded this append. If the follower responds to a later one without
+        # having responded to the append, the append was lost.
+        progress.prior_heartbeat_ms = self.heartbeat_ms
         progress.sent(last, len(entries), size, commit)
         return AppendRequest(self._term, previous, previous_term, commit, entries)
 
@@ -277,7 +280,7 @@ class LogReplication:
         progress.active = True
         if 0 < sent_ms <= now_ms:
             progress.window.limit.measure(sent_ms / 1000.0, now_ms / 1000.0)
-            if progress.state is ProgressState.BACKTRACK and sent_ms <= progress.backtracked_ms:
+            if progress.state is ProgressState.BACKTRACK and sent_ms <= progress.prior_heartbeat_ms:
                 return  # The append is still in transit, and repeating it would clog a slow link.
         progress.paused = False
         if progress.match < self._log.last_index or progress.state is ProgressState.BACKTRACK:
@@ -310,30 +313,36 @@ class LogReplication:
             last: The index of the new snapshot.
             first: The first entry that is kept in any case.
         """
-        retained = first
-        # Finding this limit scans the log, so we put it off until a follower needs it.
-        oldest_affordable: Index | None = None
+        behind: dict[NodeId, CatchUp] = {}
         for node_id, progress in self.progress.items():
-            catch_up = progress.catch_up
-            if catch_up is None:
+            if progress.catch_up is None:
                 continue  # We only retain entries for a follower that is new or got a snapshot.
-            needed = progress.needed
-            is_replaying = progress.state is ProgressState.REPLICATE
-            if needed >= first:
-                # It needs nothing extra this time, but it only counts as caught up once it is
-                # receiving entries. A snapshot may still be in transit at the next compaction.
-                if is_replaying:
-                    progress.catch_up = None
-                continue
+            if progress.needed < first:
+                behind[node_id] = progress.catch_up
+            elif progress.state is ProgressState.REPLICATE:
+                # It has caught up. In any other state, a snapshot may still be in transit at the
+                # next compaction, and the follower will need the entries that follow it.
+                progress.catch_up = None
 
-            # The follower needs entries that would be discarded. We keep up to `catch_up_bytes`.
-            if oldest_affordable is None:
-                oldest_affordable = self._log.first_within(last, self._settings.catch_up_bytes)
+        if not behind:
+            return first
+        return self._retain_for(behind, last, first)
+
+    def _retain_for(self, behind: dict[NodeId, CatchUp], last: Index, first: Index) -> Index:
+        """Like `retain`, for followers that need entries before `first`.
+
+        We keep at most `catch_up_bytes` of entries, and give up on a follower that needs more.
+        """
+        oldest_affordable = self._log.first_within(last, self._settings.catch_up_bytes)
+        retained = first
+        for node_id, catch_up in behind.items():
+            progress = self.progress[node_id]
+            needed = progress.needed
             is_over_budget = needed < oldest_affordable
 
             # Report a follower that keeps losing ground, or that this compaction cuts off.
             lag = last + 1 - needed
-            if is_replaying:
+            if progress.state is ProgressState.REPLICATE:
                 catch_up.record_lag(lag)
             loses_entries_now = is_over_budget and needed >= self._log.first_index
             if catch_up.setbacks == SETBACKS_MAX or loses_entries_now:

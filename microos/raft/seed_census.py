@@ -82,15 +82,16 @@ class SeedCensus:
         doubtful: list[str] = []
         if not self._seeds.expected:
             doubtful = [entry for entry in entries if _is_doubtful(entry, survey)]
-        nominated = {entry: _nodes_at(entry, survey) for entry in entries}
-        for entry in doubtful:
-            nominated[entry] = ()
+        nominated = {
+            entry: () if entry in doubtful else _nodes_at(entry, survey) for entry in entries
+        }
         self.view = SeedView(self._seeds, tuple(nominated.values()))
 
-        # Add those that our peers reach. The node behind a doubtful name isn't nominated by us,
-        # but may nominate itself, in which case it needs our view too.
-        reached = self._combine_views(survey.live)
-        seed_nodes = set[NodeId]().union(*reached)
+        # The seed nodes are those that any entry reaches, from here or from one of our peers.
+        nodes_by_entry = self._combine_views(survey.live)
+        seed_nodes = {node_id for nodes in nodes_by_entry for node_id in nodes}
+
+        # They all get our view. So does the node behind a doubtful name, which may nominate itself.
         audience = set(seed_nodes)
         for entry in doubtful:
             audience.update(_nodes_at(entry, survey))
@@ -101,7 +102,7 @@ class SeedCensus:
         else:
             quorum, self.problem = self._quorum_by_entries(
                 node_count=len(seed_nodes),
-                filled=sum(1 for nodes in reached if nodes),
+                filled=sum(1 for nodes in nodes_by_entry if nodes),
                 nominated=nominated,
                 doubtful=doubtful,
                 live=survey.live,
@@ -152,8 +153,9 @@ class SeedCensus:
         majority = entry_count // 2 + 1
         quorum = majority
 
-        # If several entries reach the same node, a majority may never exist. Exactly half then
-        # suffices if it includes the nodes listed by IP address, in which any two halves overlap.
+        # If several entries reach the same node, there may be too few nodes for a majority. Exactly
+        # half then suffices, provided that it includes the nodes that are listed by IP address.
+        # Any other such half includes them too, so two quorums still can't be disjoint.
         has_duplicates = filled > node_count
         is_tie = 2 * node_count == entry_count and has_duplicates
         if is_tie and self._has_literals(live):
@@ -161,7 +163,7 @@ class SeedCensus:
 
         problem = _ambiguity(nominated, node_count)
         if problem or filled < majority:
-            # We can't rule out a second cluster, so ask for more nodes than there are.
+            # We can't rule out a second cluster, so block the vote with an unattainable quorum.
             quorum = max(quorum, node_count + 1)
 
         if node_count < quorum and not problem:

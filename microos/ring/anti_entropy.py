@@ -121,7 +121,7 @@ class AntiEntropy:
         """The progress of each replica that is not in sync, by slot."""
         self._fill_at = inf
         """When to compare those replicas with their sources next."""
-        self._full_at = -inf
+        self._out_of_memory_at = -inf
         """The time at which filling a replica last failed for lack of memory."""
         self._out_of_memory_slots: dict[int, None] = {}
         """Slots whose replica couldn't be filled because the store ran out of memory."""
@@ -148,7 +148,7 @@ class AntiEntropy:
         """When the data fetched so far would have finished arriving at the permitted rate."""
         self._throttled: deque[SlotPull] = deque()
         """Slot transfers that are delayed by the rate limit."""
-        self._page_load = 1.0
+        self._pages_per_request = 1.0
         """The recent peak size of a transfer request, in full pages. It decays over time."""
         self.bytes_pulled = 0
 
@@ -328,25 +328,25 @@ class AntiEntropy:
         ring = self.replica.ring
         me = self.replica.me
 
-        # Find the sources that don't count yet. For a while, we wait for all that are up, even if
-        # fewer would do, because a write at consistency level `one` may be on just one of them.
-        # This inlines `_sources`, because it runs for every filling slot ten times per second.
+        # Find the other live owners that haven't been merged while they were in sync. This inlines
+        # `_sources`, because it runs for every filling slot ten times per second.
         uncounted = []
         for owner in ring.current(slot):
             if owner == me or owner in fill.counted or owner in ring.decommissioned:
                 continue
             if now < fill.since + EXTRA_SOURCES_WAIT and self.context.is_up(owner):
+                # Wait a while even if we have enough sources without this one, because it may have
+                # the only copy of a write at consistency level `one`.
                 return
             uncounted.append(owner)
 
-        # Once all sources have been merged, there is nothing left to fetch, even if too few of them
-        # are in sync. Only enough in-sync sources can prove that an entry was deleted, though.
-        has_enough_sources = self._has_enough_sources(slot, fill)
-        has_merged_all = all(owner in fill.merged for owner in uncounted)
-        if not (has_enough_sources or has_merged_all):
-            return
-        if has_enough_sources:
+        if self._has_enough_sources(slot, fill):
+            # Together, these sources have every acknowledged write. An old entry of ours that none
+            # of them lists must therefore have been deleted.
             self._drop_unconfirmed(slot, fill)
+        elif any(owner not in fill.merged for owner in uncounted):
+            return
+        # Otherwise too few sources are in sync, but we have merged them all, so waiting is useless.
 
         del self._fills[slot]
         self._out_of_memory_slots.pop(slot, None)
@@ -379,7 +379,7 @@ class AntiEntropy:
         """Compare each filling replica with the sources that it hasn't merged yet."""
         ring = self.replica.ring
         available = {owner for owner in ring.holdings if self._is_available_source(owner)}
-        is_backing_off = now < self._full_at + OUT_OF_MEMORY_RETRY_DELAY
+        is_backing_off = now < self._out_of_memory_at + OUT_OF_MEMORY_RETRY_DELAY
 
         # One request to each owner covers all the slots that it is a source for.
         digests_by_owner: dict[ReplicaOwner, dict[int, int]] = {}
@@ -471,16 +471,16 @@ class AntiEntropy:
         self.entries_filled += stored
         if is_full:
             self._out_of_memory_slots[slot] = None
-            self._full_at = now
+            self._out_of_memory_at = now
 
     def _measure_page(self, entries: int, size: int) -> None:
         load = max(entries / limits.KV_PAGE_NAMES, size / limits.KV_PAGE_BYTES)
         # The lower bound keeps the number of concurrent transfers within `TRANSFERS_MAX`.
         load_min = PAGES_IN_FLIGHT / TRANSFERS_MAX
-        self._page_load = max(load, 0.9 * self._page_load, load_min)
+        self._pages_per_request = max(load, 0.9 * self._pages_per_request, load_min)
 
     def _begin_transfers(self) -> None:
-        window = max(TRANSFERS_MIN, int(PAGES_IN_FLIGHT / self._page_load))
+        window = max(TRANSFERS_MIN, int(PAGES_IN_FLIGHT / self._pages_per_request))
         while self._transfers and self._running < window:
             self._running += 1
             self._transfers.popleft().list_names()
@@ -640,8 +640,9 @@ class AntiEntropy:
 
         # Normally, only the slot's first owner starts a purge. The second one joins in above a
         # pressure of 2, and the third one above 3.
-        rank = owners.index(replica.me)
-        if rank > 0 and pressure <= rank + 1:
+        place = owners.index(replica.me) + 1
+        is_our_turn = place == 1 or pressure > place
+        if not is_our_turn:
             return
 
         # The higher the pressure, the younger the tombstones that we purge.
@@ -649,7 +650,8 @@ class AntiEntropy:
         if pressure > 1.0:
             age = min(age, self._settings.drop_grace / pressure)
 
-        # Turn that age into a version, which begins with a time in milliseconds and a counter.
+        # Build the version that a write of that age would have. A version begins with a stamp from
+        # the version clock, whose upper bits are the time in milliseconds.
         age_ms = int(age * 1000.0)
         cutoff_stamp = replica.stamps.peek(now) - (age_ms << COUNTER_BITS)
         cutoff = version_bytes(max(0, cutoff_stamp), writer=0)

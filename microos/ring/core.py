@@ -521,8 +521,9 @@ class StoreCore:
             is_update: Whether this is the read that starts an update or the write that completes
                 one.
         """
+        # An update is a read followed by a write. Its read stays at the front of the key's queue,
+        # as a reservation for its origin, so that no other write gets between the two.
         is_read = entry is None
-        # The read that starts an update will reserve the front of the queue for its origin.
         updater = origin if is_update and is_read else None
         operation = ConditionalWrite(
             self, number, slot, name, deadline, entry=entry, condition=condition, updater=updater
@@ -608,7 +609,8 @@ class StoreCore:
 
         # A request may arrive several times, but must be executed only once. A duplicate either
         # waits for the original to finish, or gets the outcome that was recorded for it.
-        if self._deduplicator.join(request, handle):
+        is_waiting_for_original = self._deduplicator.join(request, handle)
+        if is_waiting_for_original:
             return None
         outcome = self._deduplicator.outcome(request)
         if outcome is not None:
@@ -833,19 +835,18 @@ class StoreCore:
         if count > 1:  # A node without outstanding requests is left out rather than set to 0.
             self.outstanding_counts[owner.node_id] = count - 1
 
-        # A response counts as lost if its timestamp is absurd, or if it or its request was delayed
-        # for too long (`transit.py`).
+        # In three cases, we treat a response as if it had been lost.
         if response is not None:
             try:
                 self.stamps.observe(response.stamp, now)
             except RemoteProtocolError:
-                response = None
+                response = None  # Its timestamp is absurd.
                 sent = True
-            else:
-                if response.code & ReplicaCode.LATE:
-                    response = None
-                else:
-                    response = self._transit.received(response, owner.node_id, now)
+        if response is not None and response.code & ReplicaCode.LATE:
+            response = None  # Our request arrived too late, or its outcome isn't known yet.
+        if response is not None:
+            # This returns None if the response itself was in transit for too long.
+            response = self._transit.received(response, owner.node_id, now)
 
         if not isinstance(requester, RingOperation):
             # The fast path and anti-entropy have no phases, and expect every outcome.

@@ -355,10 +355,11 @@ def _validate_proposal(state: RingState, command: ProposeRingEpoch) -> RingComma
     if rejection is not None:
         return rejection
 
-    # The proposer's gossip may be older than the ring. Admitting a node's earlier boot would
-    # decommission the process that is running now.
+    # The proposer's gossip may be older than the ring, and so list processes that are gone.
     if any(member.owner in state.decommissioned for member in command.members):
         return _stale("a proposed member has been decommissioned")
+
+    # Admitting a node's earlier boot would decommission the process that is running now.
     for member in command.members:
         if member.node_id not in state.newest:
             continue  # The ring knows of no other boot of this node.

@@ -245,7 +245,7 @@ class FastPathBatcher(Generic[W]):
         """The ring revision at the time the first unsent batch was created. Responses for slots
         that have changed since then don't count toward a quorum.
         """
-        self._batches: deque[InFlightBatch] = deque()
+        self._in_flight: deque[InFlightBatch] = deque()
         """Requests that haven't timed out yet, oldest first."""
 
     def observe_latency(self, seconds: float) -> None:
@@ -262,28 +262,30 @@ class FastPathBatcher(Generic[W]):
 
     def send(self) -> None:
         """Send the collected batches, split into pages."""
-        batches = self.unsent
+        unsent = self.unsent
         self.unsent = {}
         context = self._context
 
+        # Only the first request in `_in_flight` is checked for a timeout, so they must stay sorted
+        # by `late_at`, even if `response_timeout` has shrunk since the last one was sent.
         late_at = context.now + self.response_timeout
-        if self._batches and late_at < self._batches[-1].late_at:
-            # Keep the deque sorted by deadline even though the response timeout varies.
-            late_at = self._batches[-1].late_at
+        if self._in_flight and late_at < self._in_flight[-1].late_at:
+            late_at = self._in_flight[-1].late_at
 
         # The owners were chosen on the ring of this revision, which may no longer be the latest.
         revision = self._revision
+        # Every request carries our version clock, so that the owner can advance its own to match.
         stamp = context.stamps.peek(context.now)
-        for owner, unsent in batches.items():
-            fits = len(unsent.items) <= limits.KV_BATCH_MAX and unsent.size <= limits.KV_PAGE_BYTES
-            pages = (unsent,) if fits else self._pages(unsent)
+        for owner, batch in unsent.items():
+            fits = len(batch.items) <= limits.KV_BATCH_MAX and batch.size <= limits.KV_PAGE_BYTES
+            pages = (batch,) if fits else self._pages(batch)
             for page in pages:
-                batch = InFlightBatch(
+                in_flight = InFlightBatch(
                     self, page.numbers, page.clocks, revision, sent=context.now, late_at=late_at
                 )
-                self._track(batch)
+                self._track(in_flight)
                 request = self._request(owner, revision, stamp, tuple(page.items), page.full_reads)
-                context.send_background_request(batch, owner, request)
+                context.send_background_request(in_flight, owner, request)
 
     def _pages(self, batch: UnsentBatch) -> Iterator[UnsentBatch]:
         sizes = [self._size(item) for item in batch.items]
@@ -297,7 +299,7 @@ class FastPathBatcher(Generic[W]):
 
     def _track(self, batch: InFlightBatch) -> None:
         """Start the timers for a request."""
-        self._batches.append(batch)
+        self._in_flight.append(batch)
 
     def _size(self, item: Any) -> int:
         raise NotImplementedError
@@ -326,13 +328,13 @@ class FastPathBatcher(Generic[W]):
 
     def _overdue(self, now: float) -> Iterator[InFlightBatch]:
         """Remove and yield the batches that have timed out."""
-        while self._batches and self._batches[0].late_at <= now:
-            yield self._batches.popleft()
+        while self._in_flight and self._in_flight[0].late_at <= now:
+            yield self._in_flight.popleft()
 
     @property
     def deadline(self) -> float:
         """When to call `wake` next."""
-        batches = self._batches
+        batches = self._in_flight
         while batches:
             oldest = batches[0]
             if oldest.numbers or oldest.clocks:
@@ -349,7 +351,7 @@ class FastPathBatcher(Generic[W]):
 
     def check(self) -> None:
         """Assert that the batches are ordered by timeout."""
-        times = [batch.late_at for batch in self._batches]
+        times = [batch.late_at for batch in self._in_flight]
         assert times == sorted(times)
 
 
@@ -414,17 +416,18 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
             slot, name, deadline, consistency_one, is_owner, needed
         )
 
-        # Rotate the owners to balance the load. Concurrent reads that only need versions share one
-        # request. Those that need entries are spread, because each response only holds one page.
-        joins_unsent_batch = is_owner and self.unsent
-        if not joins_unsent_batch:
+        # Move on to the next owner, to balance the load. The exception is a read for which we have
+        # the entry and only need versions. Those are small, so it can share the request of an
+        # earlier read, whereas entries would soon overflow the one page that a response holds.
+        shares_request = is_owner and self.unsent
+        if not shares_request:
             self._rotation += 1
-        first = self._rotation
-        for rotation in range(first, first + needed):
-            owner = others[rotation % len(others)]
+
+        for position in range(needed):
+            owner = others[(self._rotation + position) % len(others)]
             batch = self.unsent.get(owner) or self._new_batch(owner)
             batch.size += len(name)
-            if rotation == first and not is_owner:
+            if position == 0 and not is_owner:
                 # We have no replica, so this owner must send the entry. A request lists such keys
                 # before those for which it only asks for the version.
                 batch.numbers.insert(batch.full_reads, number)
@@ -584,9 +587,9 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         if needed > pending:
             return False  # Too few owners are up.
 
-        since = int(context.now * 1000.0)
+        now_ms = int(context.now * 1000.0)
         write = FastPathWrite(
-            slot, name, entry, since, deadline, consistency_one, needed, pending, route
+            slot, name, entry, now_ms, deadline, consistency_one, needed, pending, route
         )
         self._waiting[number] = write
         if needed:
@@ -611,7 +614,7 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
             self._give_up(number, write)
 
     def _track(self, batch: InFlightBatch) -> None:
-        self._batches.append(batch)
+        self._in_flight.append(batch)
         if batch.clocks:
             hedge_at = batch.sent + max(HEDGE_DELAY, LATE_FACTOR * self._latency)
             self._hedges.append((hedge_at, batch))
@@ -623,7 +626,7 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         # The core has already advanced our clock to the owner's, so all that is left is to count
         # the response. It doesn't count if the owner uses a different ring revision or one of its
         # replicas is out of sync, because its clock may then lag behind acknowledged writes.
-        is_valid = (
+        is_clock_usable = (
             isinstance(response, MultiWriteResponse)
             and response.code == ReplicaCode.OK
             and response.revision == revision
@@ -636,7 +639,7 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
             if write is None or write.has_version:
                 continue  # It has left the fast path, or got its clocks from other owners.
             write.pending -= 1
-            if is_valid:
+            if is_clock_usable:
                 write.needed -= 1
 
             if write.needed == 0:
@@ -647,7 +650,7 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
                     self._write(number, write, route)
             elif write.pending < write.needed:
                 self._give_up(number, write)  # Too few owners are left to complete the quorum.
-            elif write.spare and not is_valid:
+            elif write.spare and not is_clock_usable:
                 self._ask_spare_owners(number, write)
 
     def _write(self, number: int, write: FastPathWrite, route: SlotRoute) -> None:
@@ -717,11 +720,8 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         """
         waiting = self._waiting
         ring = self._context.replica.ring
-        codes = b""  # This stays empty if the request has failed.
-        owner_revision = 0
-        if isinstance(response, MultiWriteResponse) and len(response.codes) == len(numbers):
-            codes = response.codes
-            owner_revision = response.revision
+        if not isinstance(response, MultiWriteResponse) or len(response.codes) != len(numbers):
+            response = None  # A response without a code for each write counts as a failure.
 
         for index, number in enumerate(numbers):
             write = waiting.get(number)
@@ -731,9 +731,9 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
 
             # An owner that hasn't seen the slot's reset yet will discard what it has stored, so
             # its response counts no more than a failed request does.
-            if codes and owner_revision >= ring.resets[write.slot]:
+            if response is not None and response.revision >= ring.resets[write.slot]:
                 # Any flag other than `NEWER_VERSION` is a problem for the slow path to handle.
-                is_rejected = codes[index] & ~ReplicaCode.NEWER_VERSION
+                is_rejected = response.codes[index] & ~ReplicaCode.NEWER_VERSION
                 has_slot_changed = ring.positions[write.slot] > revision
                 if is_rejected or has_slot_changed:
                     self._give_up(number, write)
@@ -766,7 +766,7 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
 
     @property
     def deadline(self) -> float:
-        late_at = super().deadline if self._batches else inf
+        late_at = super().deadline if self._in_flight else inf
         while self._hedges:
             hedge_at, batch = self._hedges[0]
             if batch.clocks:

@@ -46,7 +46,7 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
     names: list[tuple[int, bytes]]
     _results: list[Any] = field(default_factory=list)
     _assignments: dict[ReplicaOwner, _KeyAssignment] = field(default_factory=dict)
-    _heads: dict[int, bytes] = field(default_factory=dict)
+    _first_heads: dict[int, bytes] = field(default_factory=dict)
     """The first version reported for each key that has no local replica, by index."""
     _entries: dict[int, bytes | None] = field(default_factory=dict)
     """The entry received for each key that has no local replica, by index."""
@@ -56,7 +56,7 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
     def _begin(self, now: float) -> None:
         self._results = [UNDECIDED] * len(self.names)
         self._assignments = {}
-        self._heads = {}
+        self._first_heads = {}
         self._entries = {}
         self._assign_keys(int(now * 1000.0))
         self._wake_by(now + self.context.hedge_delay)
@@ -74,30 +74,30 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
             route = self.routes.for_slot(slot)
             if route is None or (route.is_owner and slot not in synced):
                 continue  # The slot isn't settled, or our own replica can't vote yet.
-            # This is the number of other owners whose response the key needs.
-            needed = 1 if self.consistency_one else route.needed
+            needed = 1 if self.consistency_one else route.needed  # Not counting this node.
             others = route.readable(needed)
 
-            if route.is_owner:
-                # We have the entry, so at most one other owner has to confirm its version.
-                if self.consistency_one or needed == 0:
-                    entry = store.use(slot, name, now_ms)
-                    self._results[index] = None if entry is None else to_wire(entry, now_ms)
-                elif needed == 1 and others:
-                    witness = self._choose(others)
-                    self._assignments[witness].head_only.append(index)
-                continue
-
-            # One owner sends the entry and, if a quorum takes two, another one confirms it.
-            if needed == 1:
-                # There will be no second response, so pretend that a matching one has arrived.
-                self._heads[index] = ANY_VERSION
-            if needed <= min(len(others), 2):
+            if route.is_owner and (self.consistency_one or needed == 0):
+                # The local replica suffices.
+                entry = store.use(slot, name, now_ms)
+                self._results[index] = None if entry is None else to_wire(entry, now_ms)
+            elif needed > len(others):
+                continue  # Too few owners are up.
+            elif route.is_owner and needed == 1:
+                # We have the entry, and another owner confirms its version.
+                witness = self._choose(others)
+                self._assignments[witness].head_only.append(index)
+            elif not route.is_owner and needed == 1:
+                # One owner sends the entry. Nobody has to confirm it, so any version will do.
                 source = self._choose(others)
                 self._assignments[source].full.append(index)
-                if needed == 2:
-                    witness = self._choose(others, exclude=source)
-                    self._assignments[witness].head_only.append(index)
+                self._first_heads[index] = ANY_VERSION
+            elif not route.is_owner and needed == 2:
+                # One owner sends the entry, and another one confirms its version.
+                source = self._choose(others)
+                self._assignments[source].full.append(index)
+                witness = self._choose(others, exclude=source)
+                self._assignments[witness].head_only.append(index)
 
     def _choose(
         self, owners: tuple[ReplicaOwner, ...], exclude: ReplicaOwner | None = None
@@ -141,7 +141,7 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
         """
         # The loop runs for every key, so the attributes are only looked up once.
         names = self.names
-        heads = self._heads
+        first_heads = self._first_heads
         entries = self._entries
         results = self._results
         slot_revisions = self.context.ring.positions  # When each slot last changed.
@@ -158,10 +158,10 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
             # and otherwise the one that came with this response or with the other owner's.
             if slot in synced:
                 entry = store.use(slot, name, now_ms)
-            elif index not in heads:  # This is the first of two responses.
-                heads[index] = head
+            elif index not in first_heads:  # This is the first of two responses.
+                first_heads[index] = head
                 continue
-            elif heads[index] in (ANY_VERSION, head) and index in entries:
+            elif first_heads[index] in (ANY_VERSION, head) and index in entries:
                 entry = entries[index]
             else:  # The replicas disagree, or the entry didn't fit in the response.
                 continue

@@ -127,7 +127,7 @@ class RingPlanner:
         # What the planner has been told.
         self._state = RingState()
         self._views: dict[NodeId, RingMemberView] = {}
-        self._score = 0
+        self._health_score = 0
         """The leader's own health score. The higher it is, the less we trust its failure detection.
         """
         self._missing: dict[NodeId, float] = {}
@@ -173,7 +173,7 @@ class RingPlanner:
                 self._on_state(message, now)
             case RingMemberTable():
                 self._views = {view.node_id: view for view in message.members}
-                self._score = message.score
+                self._health_score = message.score
             case InSyncReport():
                 self._on_report(message)
             case RingCommandFinished():
@@ -367,9 +367,9 @@ class RingPlanner:
 
     def _due(self, dead: dict[NodeId, float], now: float) -> list[NodeId]:
         """Return the dead members whose replacement delay has elapsed."""
-        if self._score >= SCORE_MAX:
+        if self._health_score >= SCORE_MAX:
             return []
-        wait = self._settings.replace_after * (1 + self._score)
+        wait = self._settings.replace_after * (1 + self._health_score)
         for since in dead.values():
             if since + wait > now:
                 self._wake_by(since + wait)
@@ -422,7 +422,8 @@ class RingPlanner:
             else:
                 members[view.node_id] = member
 
-        # One process on probation may complete the replica sets, since it can't be their majority.
+        # If the ring is one member short of full replica sets, we admit one process on probation
+        # anyway. It is only one of each slot's owners, so a quorum survives if it crashes again.
         if on_probation and len(members) == REPLICAS - 1:
             admitted = on_probation[0]
             members[admitted.node_id] = admitted

@@ -340,8 +340,9 @@ class Replica:
                 code |= rejection.code
             codes.append(code)
 
-        # The response's own code says whether the sender may choose versions by our clock. We don't
-        # know for which slots it will do so, so all of our replicas must be in sync.
+        # The sender also uses this response to read our clock, so that its next versions exceed
+        # those that we store. A replica that is not in sync may have missed higher ones. We don't
+        # know which slots the sender will write to, so we warn it if any replica is in that state.
         clock_code = ReplicaCode.BEHIND if revision > ring.revision else ReplicaCode.OK
         has_unsynced_replicas = len(self.synced) < self._current_count
         if has_unsynced_replicas:
@@ -472,10 +473,11 @@ class Replica:
             # The watermark stands in for a purged tombstone, which the next ballot has to exceed.
             return self._respond(ReplicaCode.REJECTED, now, promised=self.store.gc_watermark(slot))
 
-        # The only other rejection is for a newer unconditional write. That one is ordered later
-        # and simply supersedes the proposal, which therefore still counts as accepted.
+        # The entry is now stored, or else a newer unconditional write has superseded it, which
+        # counts as accepted too. Either way, the stored version now keeps older ballots out, so
+        # the promise is no longer needed.
         if promised == ballot:
-            self._promises.pop((slot, name), None)  # The stored version now keeps older ones out.
+            self._promises.pop((slot, name), None)
         return self._respond(ReplicaCode.OK, now)
 
     def _promised(self, slot: int, name: bytes) -> bytes:

@@ -74,17 +74,22 @@ class ScanOperation(RingOperation, eq=False):
         ring = self.context.ring
         if ring.revision > self.revision:
             self.begin(now)
-        elif self._has_quorums():
+            return
+
+        slot = self._first_slot_without_quorum()
+        if slot is None:
             self.context.finish(self, self._page())
-        elif not self._outstanding:
+            return
+
+        self.slot = slot  # If the scan times out, its error names this slot's owners.
+        if not self._outstanding:
             self._to_retry = dict.fromkeys(ring.holdings)
             self._wake_by(now + RETRY_BACKOFF.initial)
 
-    def _has_quorums(self) -> bool:
-        """Return whether a quorum of every slot's owners has responded.
+    def _first_slot_without_quorum(self) -> int | None:
+        """Return the first slot for which too few owners have responded, or None if there is none.
 
-        If not, `slot` is set to the first slot without a quorum, for the error message. This takes
-        about 2 µs per slot if any owner is missing or out of sync.
+        This takes about 2 µs per slot if any owner is missing or out of sync.
         """
         ring = self.context.ring
 
@@ -100,7 +105,7 @@ class ScanOperation(RingOperation, eq=False):
         # Usually, all owners have responded and are in sync, so there is no need to count.
         have_all_responded = len(self._responses) == len(ring.holdings)
         if have_all_responded and not any(unsynced_slots.values()):
-            return True
+            return None
 
         for slot, replica_sets in enumerate(ring.replica_sets):
             votes = QuorumTracker(replica_sets)
@@ -108,9 +113,8 @@ class ScanOperation(RingOperation, eq=False):
                 if owner in unsynced_slots:
                     votes.add(owner, synced=slot not in unsynced_slots[owner])
             if not votes.done:
-                self.slot = slot
-                return False
-        return True
+                return slot
+        return None
 
     def _page(self) -> ScanPage:
         responses = self._responses.values()

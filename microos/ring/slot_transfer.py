@@ -333,7 +333,8 @@ class SlotPull(SlotTransfer):
                 # A promise is in the way, and only a newer ballot can decide about the entry.
                 self.anti_entropy.context.resolve(self.slot, name)
             elif rejection.code == ReplicaCode.FULL and not is_evictable(entry):
-                # A replica is complete without an evictable value, which may vanish at any time.
+                # The replica stays incomplete. An evictable value wouldn't count as missing,
+                # because it may vanish at any time anyway.
                 self._is_out_of_memory = True
 
         if is_fill:

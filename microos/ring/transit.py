@@ -104,7 +104,8 @@ class TransitClock:
         sender_clock = message.stamp >> COUNTER_BITS
         clock_lag = our_clock - sender_clock
 
-        # The second one compares the two uptimes. Their offset exceeds its baseline by the delay.
+        # The second one compares our uptime now with the sender's when it sent the message. That
+        # offset is the same for all undelayed messages (the baseline), so any excess is a delay.
         offset = self._uptime_ms(now) - message.sent
         peer = self._peers.get(sender)
         if peer is None:  # With nothing to compare it to, a first message counts as undelayed.
@@ -118,7 +119,8 @@ class TransitClock:
         if clock_lag > 0 and offset > baseline:
             delay = min(clock_lag, offset - baseline)
 
-        # Whatever we don't attribute to the delay becomes the sender's new baseline.
+        # The rest of the offset becomes the new baseline. Otherwise clock drift, or a restart of
+        # the sender, would look like a delay forever.
         self._peers[sender] = offset - delay, first_contact
         self._peers.move_to_end(sender)
         if len(self._peers) > PEERS_MAX:

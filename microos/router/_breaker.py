@@ -106,11 +106,11 @@ class Circuit:
         """How often the circuit has opened since it last closed. Each time doubles the cooldown."""
 
         # The outcomes since the last state change.
-        self._consecutive = 0.0
+        self._consecutive_failures = 0.0
         """The total weight of the failures since the last success."""
         self._successes = 0
         """The number of trial calls that have succeeded while the circuit is half-open."""
-        self._half_ends = 0.0
+        self._half_ends_at = 0.0
         """The time at which the current half of the sliding window ends."""
         self._current = WindowHalf()
         self._previous = WindowHalf()
@@ -149,8 +149,8 @@ class Circuit:
     def succeed(self, now: float) -> bool:
         """Record the success of a call sent since the last state change."""
         if self.state == CircuitState.CLOSED:
-            self._consecutive = 0.0
-            if now >= self._half_ends:
+            self._consecutive_failures = 0.0
+            if now >= self._half_ends_at:
                 self._begin_half(now)
             self._current.calls += 1
         elif self.state == CircuitState.HALF_OPEN:
@@ -170,12 +170,12 @@ class Circuit:
             weight: The severity relative to an ordinary failure, in (0, 1].
         """
         if self.state == CircuitState.CLOSED:
-            self._consecutive += weight
-            if now >= self._half_ends:
+            self._consecutive_failures += weight
+            if now >= self._half_ends_at:
                 self._begin_half(now)
             self._current.calls += 1
             self._current.failures += weight
-            if self._consecutive >= self._settings.consecutive or self._is_ratio_reached():
+            if self._consecutive_failures >= self._settings.consecutive or self._is_ratio_reached():
                 self._open(now, random)
                 return True
         elif self.state == CircuitState.HALF_OPEN:
@@ -195,7 +195,7 @@ class Circuit:
         self.state = state
         self.generation += 1
         self.trial_calls = self._successes = 0
-        self._consecutive = 0.0
+        self._consecutive_failures = 0.0
         self._current = WindowHalf()
         self._previous = WindowHalf()
 
@@ -203,10 +203,10 @@ class Circuit:
         """Slide the window forward, so that its current half contains `now`."""
         width = self._settings.window / 2
         # After a pause in the calls, the half that has ended is too old to count.
-        is_adjacent = now < self._half_ends + width
+        is_adjacent = now < self._half_ends_at + width
         self._previous = self._current if is_adjacent else WindowHalf()
         self._current = WindowHalf()
-        self._half_ends = (now // width + 1) * width
+        self._half_ends_at = (now // width + 1) * width
 
     def _is_ratio_reached(self) -> bool:
         calls = self._current.calls + self._previous.calls
@@ -218,7 +218,7 @@ class Circuit:
         assert 0 <= self.trial_calls <= self._settings.trial_calls
         assert self.trial_calls == 0 or self.state == CircuitState.HALF_OPEN
         assert 0 <= self._successes < SUCCESSES_TO_CLOSE
-        assert 0.0 <= self._consecutive < self._settings.consecutive
+        assert 0.0 <= self._consecutive_failures < self._settings.consecutive
         assert all(half.failures <= half.calls for half in (self._current, self._previous))
         assert (self._openings == 0) == (self.state == CircuitState.CLOSED)
 

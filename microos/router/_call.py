@@ -383,6 +383,7 @@ class CallDispatcher:
                 # Rebuilding the application's exception class runs its code, so it needs the
                 # executor.
                 restored = await self._executor(partial(restore, to_raise))
+                # A plain `raise` would add `error` to the traceback, as the context.
                 raise restored from restored.__cause__
             if to_raise is error:
                 raise
@@ -390,7 +391,8 @@ class CallDispatcher:
 
         # The call has succeeded. Tell its span what became of this attempt.
         instance = attempt.instance
-        if call.instance is not instance:  # A hedge responded first.
+        has_hedge_won = call.instance is not instance  # `call.instance` is the one that responded.
+        if has_hedge_won:
             call._span.record_attempt(number, instance.name, now - attempt.since, CANCELLED)
         elif number == 1:  # The only attempt needs no record apart from the call's span.
             call._span.node = instance.name
@@ -509,23 +511,26 @@ def _record_failure(
     if never_started(error):
         call._started -= 1  # `_attempt` had assumed that a handler would start.
 
-    # Tell the balancer and the circuit breaker. An error that isn't ours is normally a
-    # cancellation, which is an ordinary way to end a stream and so isn't recorded for one.
+    # Tell the balancer and the circuit breaker.
     streams = call._streams
     with shared_state.lock:
         if isinstance(error, MicroosError):
             # A stream that fails after its first item doesn't count against the instance.
             if streams is None or not streams.have_started:
                 attempt.failed(error, now)
-        elif now >= call.deadline and streams is None:
+        elif streams is not None:
+            pass  # Any other error is normally a cancellation, an ordinary way to end a stream.
+        elif now >= call.deadline:
             # A cancellation at or after the deadline is a timeout in all but name.
             attempt.timed_out(now)
-        elif streams is None:
-            # A caller with its own, shorter timeout would otherwise hide an instance that hangs.
+        else:
+            # Record how long the caller waited before it cancelled. Otherwise a caller with its
+            # own, shorter timeout would hide an instance that hangs.
             attempt.measure(error, now)
         attempt.close()
 
-    # Without a load report, the error comes from the transport rather than from the handler.
+    # Every response reports the callee's load, so an error without one means that no response
+    # arrived. Replace it with one that names the endpoint and the node.
     if isinstance(error, UncertainError) and load_of(error) is None:
         error = _no_response_error(call, call.deadline - attempt.since, error)
     call._span.record_attempt(number, attempt.instance.name, now - attempt.since, error)

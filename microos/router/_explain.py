@@ -34,6 +34,11 @@ class Demotion(IntEnum):
     NOT_LOCAL = auto()
     NONE = auto()
 
+    @property
+    def severity(self) -> int:
+        """A number that is 0 for `NONE`, and higher for more severe demotions."""
+        return Demotion.NONE - self
+
 
 Demotions = Iterator[tuple[Demotion, str]]
 """The demotions that apply to an instance, each with its explanation."""
@@ -84,6 +89,7 @@ def rank(endpoint: RoutedEndpoint, now: float) -> list[RankedCandidate]:
     sort_keys = {}
     for candidate in service.balancer.candidates:
         instance = service.instances[candidate.node_id]
+        # The score estimates the instance's load, so lower is better.
         score = service.balancer.score(candidate, now) * penalties.get(candidate.node_id, 1.0)
 
         # Collect every reason why the router would rather not pick this instance.
@@ -93,28 +99,34 @@ def rank(endpoint: RoutedEndpoint, now: float) -> list[RankedCandidate]:
         if candidate in passed_over:
             demotions[Demotion.NOT_LOCAL] = LOCAL_PREFERRED
 
-        # Explain them, most severe first. Slow start and high latency follow, but they aren't
-        # demotions, because the score already accounts for them.
-        reasons = [demotions[each] for each in sorted(demotions)]
-        if candidate.node_id in penalties:
-            reasons.append("recovered; traffic is ramping up")
-        slowness = candidate.current_slowness(now)
-        if slowness >= SLOW_THRESHOLD:
-            reasons.append(f"latency is {slowness:.1f} times the average")
+        # Instances rank by their most severe demotion, and the score breaks ties.
+        severity = max((demotion.severity for demotion in demotions), default=0)
+        sort_keys[candidate] = (severity, score, candidate.node_id)
+
+        is_recovering = candidate.node_id in penalties
         ranked = RankedInstance(
             node=instance.name,
             version=instance.version,
             zone=instance.zone,
             score=round(score, 3),
-            reasons=tuple(reasons),
+            reasons=_reasons(
+                demotions, is_recovering=is_recovering, slowness=candidate.current_slowness(now)
+            ),
         )
         rows.append(RankedCandidate(candidate, ranked))
-
-        # The milder an instance's worst demotion, the better its rank, and load breaks ties.
-        # Severe demotions have low values, hence the `min` and the negation.
-        worst = min(demotions, default=Demotion.NONE)
-        sort_keys[candidate] = (-worst, score, candidate.node_id)
     return sorted(rows, key=lambda row: sort_keys[row.candidate])
+
+
+def _reasons(
+    demotions: dict[Demotion, str], *, is_recovering: bool, slowness: float
+) -> tuple[str, ...]:
+    """Explain an instance's demotions, most severe first, and then what has raised its score."""
+    reasons = [demotions[each] for each in sorted(demotions)]
+    if is_recovering:
+        reasons.append("recovered; traffic is ramping up")
+    if slowness >= SLOW_THRESHOLD:
+        reasons.append(f"latency is {slowness:.1f} times the average")
+    return tuple(reasons)
 
 
 def _passed_over_for_local(endpoint: RoutedEndpoint, now: float) -> list[Candidate]:

@@ -73,9 +73,9 @@ class HedgedRequest:
 
         # Choose an instance as if for a retry after all requests in flight had timed out.
         unanswered = (self._request.attempt, *self._in_flight)
-        tried = dict(retry_state.nodes)
+        tried = dict(retry_state.nodes)  # Maps each node that was tried to whether it responded.
         for attempt in unanswered:
-            tried[attempt.node_id] = False  # It hasn't responded.
+            tried[attempt.node_id] = False
         try:
             candidate = endpoint.choose(
                 now, call.key, call._only, tried=tried, declined=retry_state.declined

@@ -55,7 +55,7 @@ HEALTHY = ClusterSnapshot(
     services=(ServiceHealth("shop", "passing", 3, 0, 0),),
     groups=(GroupInfo("mailer", ("order.*",), ("a",), 10, 0),),
     reachability=dict.fromkeys("abcd", ReachabilityReport()),
-    asked_to_test=frozenset("abcd"),
+    expected_testers=frozenset("abcd"),
     time=NOW,
 )
 

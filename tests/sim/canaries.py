@@ -440,7 +440,7 @@ CANARIES = (
         replacement=(
             "continue\n"
             "                write.needed -= 1\n"
-            "                if codes[index] & ReplicaCode.NEWER_VERSION:\n"
+            "                if response.codes[index] & ReplicaCode.NEWER_VERSION:\n"
             "                    write.entry = bytes(VERSION_SIZE) + write.entry[VERSION_SIZE:]\n"
             "                    self._give_up(number, write)\n"
             "                    continue\n"
