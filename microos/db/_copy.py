@@ -59,8 +59,9 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
 
         # Assign the ID last, so that the cluster rejects an incomplete copy.
         # `identify` returns the existing ID, and stores the proposed one only if there is none.
-        id = old.identify(os.urandom(16).hex())
-        if new.identify(id) != id:
+        source_id = old.identify(os.urandom(16).hex())
+        target_id = new.identify(source_id)
+        if target_id != source_id:
             raise ConflictError(
                 "the records were copied, but the target database already had an ID of its own; "
                 "run `microos db deregister NAME` before you serve it",

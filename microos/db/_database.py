@@ -355,12 +355,12 @@ class Database:
         # An expired row is absent as far as the caller is concerned, but until it has been purged,
         # the backend must replace it rather than insert a new one.
         stored_version = 0 if stored is None else stored.version
-        # The version must increase even if the clock hasn't.
-        version = max(now, stored_version + 1)
-        created = version if current is None else current.created
+        # A version is the time of the write, except that it must increase even if the clock hasn't.
+        new_version = max(now, stored_version + 1)
+        created = new_version if current is None else current.created
         expires = NEVER if ttl is None else int(min(now + ttl * 1e6, NEVER))
 
-        row = StoredRow(id, version, created, expires, data)
+        row = StoredRow(id, new_version, created, expires, data)
         return [
             RowWrite(schema.name, row, values, version=stored_version),
             *outbox.writes(schema.name, row, events),

@@ -168,7 +168,8 @@ class Databases(Handle):
         endpoint = _DatabaseEndpoint(f"db.{database}.{function}", function in IDEMPOTENT, decode)
         # Application code accesses the database under its own service identity, even while handling
         # a user's request. Admin operations retain their caller's identity.
-        identity = acting_as(None) if actor.get() is None else nullcontext()
+        is_admin_operation = actor.get() is not None
+        identity = nullcontext() if is_admin_operation else acting_as(None)
         discovery_deadline = self._clock.now() + DISCOVERY_TIMEOUT
         # `call_on` takes its arguments by position. The last three are `key`, `only` and `streams`.
         call = (self._routing.call_on, endpoint, arguments, timeout, None, None, None)

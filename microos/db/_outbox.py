@@ -79,11 +79,13 @@ async def relay(store: OutboxStore, writer: EventWriter, clock: Clock) -> None:
     retry_at = clock.now()
     report_at = clock.now() + REPORT_INTERVAL
     while True:
-        # Give the rejected topics another chance now and then. Raising is how a rejection gets
-        # logged, but it restarts the relay, so do that only once it has run for `REPORT_INTERVAL`.
+        # Give the rejected topics another chance now and then.
         if clock.now() >= retry_at:
+            # The node only logs a rejection if we raise it. That also restarts the relay, and with
+            # it `report_at`, so a rejection is logged at most once per `REPORT_INTERVAL`.
             if rejected and clock.now() > report_at:
-                raise next(iter(rejected.values()))
+                first_error = next(iter(rejected.values()))
+                raise first_error
             rejected.clear()
             retry_at = clock.now() + SLOW_POLL_INTERVAL
 

@@ -111,7 +111,7 @@ class ServedDatabase:
         self._config = config
         self._assignments = assignments(config)
         self._node = node
-        self._template = url
+        self._url_template = url
         self._threads = threads
 
         self._workers = DatabaseThreadPool(threads)
@@ -178,7 +178,8 @@ class ServedDatabase:
             if not database.backend.blocks:
                 # An in-memory database never waits, so a thread would only add latency.
                 return function(database)
-            if item is None or not database.has_batches:
+            can_batch = item is not None and database.has_batches
+            if not can_batch:
                 return await workers.run(partial(function, database))
             # The pool calls `batch` instead of `function` if similar requests are waiting.
             batch = database.write_batch if writes else database.read_batch
@@ -290,7 +291,7 @@ class ServedDatabase:
 
     def announce(self) -> None:
         """Announce the database to all members."""
-        labels = {"kind": re.split("[+:]", self._template)[0], "id": self._id}
+        labels = {"kind": re.split("[+:]", self._url_template)[0], "id": self._id}
         if self._has_used_outbox:
             labels["outbox"] = "yes"
         self._discovery.announce(self.service, labels=labels)
@@ -347,7 +348,7 @@ class ServedDatabase:
 
     async def _resolve_url(self) -> tuple[str, list[str]]:
         """Return the URL with its placeholders filled in, and the config values that fill them."""
-        paths = re.findall(PLACEHOLDER, self._template)
+        paths = re.findall(PLACEHOLDER, self._url_template)
         if any(self._config.get(path) is None for path in paths):
             # This node's copy of the configuration may be stale.
             await self._kernel.log.barrier(timeout=CLAIM_TIMEOUT)
@@ -359,7 +360,7 @@ class ServedDatabase:
                 f"not set; pipe it into `microos config set {path} - --text --secret`",
                 reason="storage",
             )
-        url = self._template
+        url = self._url_template
         for path, value in zip(paths, values, strict=True):
             url = url.replace(f"{{{path}}}", quote(str(value), safe=""))
         return url, [str(value) for value in values]

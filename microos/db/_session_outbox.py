@@ -144,7 +144,8 @@ class Outbox:
         """Insert an event's row with a synchronous session or connection, and return its ID."""
         connection = session
         if hasattr(session, "flush"):
-            # Take the row locks before the event gets its position. See the module docstring.
+            # Flush first, which locks the changed rows. Otherwise, two transactions that change the
+            # same row could insert their events in one order and commit in the other.
             session.flush()
             # A session may be bound to several databases, so ask for the one with our table.
             connection = session.connection(bind_arguments={"clause": self._statement})
@@ -163,7 +164,7 @@ class Outbox:
                 "schema isn't translated"
             )
 
-        row = make_row()  # After the flush, a mapped value has its generated columns.
+        row = make_row()  # Only after the flush does an ORM object have its generated columns.
         connection.execute(self._statement, row)
         return str(row["id"])
 

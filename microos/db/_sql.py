@@ -129,7 +129,7 @@ class SQLBackend(SQLConnections):
     def identify(self, proposed: str) -> str:
         """Return the database's ID, storing `proposed` if it has none. Health checks call this."""
         if self._file_identity() != self._file:
-            # The file was deleted or replaced, and open connections would keep it.
+            # The SQLite file was deleted or replaced, but open connections still use the old one.
             self.sqlalchemy_engine.dispose()
         self.require_primary()
 

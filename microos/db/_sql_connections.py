@@ -165,8 +165,8 @@ class SQLConnections:
             # writers.
             self._writing = threading.Lock()
 
-        url, self._options = _connect_arguments(self.url)
-        self.sqlalchemy_engine = self._create_sqlalchemy_engine(url, size)
+        driver_url, self._options = _connect_arguments(self.url)
+        self.sqlalchemy_engine = self._create_sqlalchemy_engine(driver_url, size)
         self.driver: Any = self.sqlalchemy_engine.dialect.loaded_dbapi
         if self.kind == "mysql":
             self._check_mysql_options()
@@ -260,12 +260,13 @@ class SQLConnections:
                     f"set_config('idle_in_transaction_session_timeout', '{IDLE_TIMEOUT}s', false), "
                     "pg_backend_pid()"
                 )
-                # A matching process ID rules out a pooler such as PgBouncer, whose server
-                # connections don't share prepared statements.
                 *_settings, server_pid = cursor.fetchone()
-                if server_pid == connection.info.backend_pid:
-                    # `_connect_arguments` has disabled prepared statements. An unreachable
-                    # threshold allows them, but only where a query asks for one.
+
+                # We connect without prepared statements, because a pooler such as PgBouncer may run
+                # each query on another server connection. A pooler reports a made-up process ID.
+                is_direct = server_pid == connection.info.backend_pid
+                if is_direct:
+                    # Turn them on, with a threshold so high that only a query that asks gets one.
                     connection.prepare_threshold = sys.maxsize
 
     def _require_open(self, connection: Any, *_: object) -> None:

@@ -65,7 +65,7 @@ class DatabaseThreadPool:
         """The number of jobs whose callers timed out or were cancelled while the job was queued."""
         self._lock = threading.Lock()
         """Prevents a worker from exiting on an empty queue while a job is being added."""
-        self._first: _DatabaseJob | None = None
+        self._job_on_pipe: _DatabaseJob | None = None
         """The job whose completion is signaled through the pipe."""
         self._output, self._input = os.pipe()
         for end in (self._output, self._input):
@@ -95,8 +95,8 @@ class DatabaseThreadPool:
         job = _DatabaseJob(function, batch, item)
         # Only one task can wait on the pipe, which is the faster way to be woken. The others wait
         # for their `done` events.
-        if self._first is None:
-            self._first = job
+        if self._job_on_pipe is None:
+            self._job_on_pipe = job
 
         # Queue the job and reserve a thread in one step, so that no worker exits in between.
         with self._lock:
@@ -111,13 +111,13 @@ class DatabaseThreadPool:
         try:
             if needs_thread:
                 self._start_thread()
-            if self._first is job:
-                await self._wait_first(job)
+            if self._job_on_pipe is job:
+                await self._wait_on_pipe(job)
             else:
                 await job.done.wait()
         finally:
-            if self._first is job:
-                self._first = None
+            if self._job_on_pipe is job:
+                self._job_on_pipe = None
             if not job.has_ended:
                 # Withdraw the job, so that it doesn't start after its caller has given up.
                 # `remove` raises `ValueError` if a thread has already taken it.
@@ -130,7 +130,7 @@ class DatabaseThreadPool:
         result: R = job.result
         return result
 
-    async def _wait_first(self, job: _DatabaseJob) -> None:
+    async def _wait_on_pipe(self, job: _DatabaseJob) -> None:
         while not job.has_ended:  # The wakeup may have been meant for an earlier, cancelled job.
             await trio.lowlevel.wait_readable(self._output)
             os.read(self._output, 100)
@@ -175,10 +175,10 @@ class DatabaseThreadPool:
         """Hand the results to the waiting tasks, from a worker thread."""
         others = []
         for job, result in zip(jobs, results, strict=True):
-            # Store the result first, because `_wait_first` may see `has_ended` at any moment.
+            # Store the result first, because `_wait_on_pipe` may see `has_ended` at any moment.
             job.result = result
             job.has_ended = True
-            if job is self._first:
+            if job is self._job_on_pipe:
                 os.write(self._input, b"\0")
             else:
                 others.append(job)

@@ -115,15 +115,17 @@ class ServiceCatalog:
     def count_recent(self, service: str) -> int:
         """Count a service's instances, including those whose nodes died in the last minute."""
         now = self._clock.now()
-        count, expiry = self._recent.get(service, (0, -inf))
-        if now < expiry:
-            return count
+        cached = self._recent.get(service)
+        if cached is not None:
+            count, valid_until = cached
+            if now < valid_until:
+                return count
 
         members = self._kernel.members.all()
-        taken = _names_and_addresses_in_use(members)
+        in_use = _names_and_addresses_in_use(members)
         expiries = []  # For each instance that counts, the time at which it no longer will.
         for member in members:
-            is_replaced = member.name in taken or member.address in taken
+            is_replaced = member.name in in_use or member.address in in_use
             if member.state <= MemberState.SUSPECT:  # It is alive or suspect.
                 counts_until = inf
             elif member.state is MemberState.DEAD and not is_replaced:
@@ -148,7 +150,7 @@ class ServiceCatalog:
         # If this node may be the partitioned one, some dead members stay listed for a while.
         # `retained` maps each of them to the time at which that ends.
         retained = self.self_preservation.update(members, self._clock.now())
-        # No change of membership marks the end of a retention, so that needs a timer.
+        # The member table doesn't change when a retention ends, so only a timer can rebuild then.
         self._stop_timer()
         if retained:
             self._stop_timer = self._clock.call_at(min(retained.values()), self._rebuild)

@@ -59,10 +59,11 @@ class SelfPreservation:
         has_several_missing = missing_count >= MISSING_MIN
         self.is_stale = missing_count > states[MemberState.ALIVE]
 
+        was_partitioned = self._until == inf
         if self.is_stale and has_several_missing:
             # This looks like a partition, so retain the missing members for as long as it lasts.
             self._until = inf
-        elif self._until == inf:
+        elif was_partitioned:
             # Contact has just been restored, so give the remaining members time to return as well.
             self._until = now + window
 
@@ -75,9 +76,7 @@ class SelfPreservation:
 
         # While there are suspects, these deaths may yet turn out to be part of a partition.
         is_undecided = states[MemberState.SUSPECT] > 0 and has_several_missing
-        until = inf if is_undecided else self._until
-        ends = {node_id: min(until, died_at + RETENTION_MAX) for node_id, died_at in deaths.items()}
-        return {node_id: end for node_id, end in ends.items() if now < end}
+        return _retained(deaths, now, until=inf if is_undecided else self._until)
 
     def _unproven_deaths(
         self, members: Sequence[GossipMember], now: float, window: float
@@ -91,3 +90,13 @@ class SelfPreservation:
             if member.node_id in self._missing or now - member.since < window:
                 deaths[member.node_id] = member.since
         return deaths
+
+
+def _retained(deaths: Mapping[NodeId, float], now: float, until: float) -> dict[NodeId, float]:
+    """Return the dead members whose retention hasn't expired yet, each with its expiry time."""
+    retained = {}
+    for node_id, died_at in deaths.items():
+        expires_at = min(until, died_at + RETENTION_MAX)
+        if now < expires_at:
+            retained[node_id] = expires_at
+    return retained

@@ -122,7 +122,9 @@ class Attempt(BatchJob):
             else:
                 value = msgspec.Raw(packed_value(record, subscriber.value_type))
         except (ValueError, RecursionError) as error:
-            self._on_start()  # This counts as an attempt, like a value of the wrong type.
+            # Mark the attempt as started, or it wouldn't count toward the retry limit, and the
+            # event would be redelivered forever.
+            self._on_start()
             endpoint = self._runner.declared.name
             reason = f"{endpoint} failed to decode the event: {error}"
             raise RejectedError(reason, endpoint=endpoint) from error
@@ -279,6 +281,10 @@ class AttemptRunner:
             "`Service.on`"
         )
 
+    @property
+    def _is_closing(self) -> bool:
+        return self._all_returned is not None
+
     async def _close(self) -> None:
         self._all_returned = trio.Event()
         for attempt in self._running:
@@ -307,7 +313,8 @@ class AttemptRunner:
 
     async def _report_failure(self, _: trio.CancelScope, attempt: Attempt) -> None:
         """Report an attempt that didn't succeed, once its handler has exited."""
-        await trio.lowlevel.checkpoint_if_cancelled()  # The membership's end isn't a failure.
+        # Stop here if the membership's end has cancelled us, because that isn't a failure.
+        await trio.lowlevel.checkpoint_if_cancelled()
         error = attempt.error
         if error is not None and not isinstance(error, MicroosError):
             raise error  # The handler's own exceptions have been converted, so this is a bug.
@@ -330,12 +337,13 @@ class AttemptRunner:
             with self._leases.stopping.cancels():
                 await self._clock.sleep_until(until)
 
-        if self._all_returned is not None:
+        if self._is_closing:
             return  # The membership has ended meanwhile.
         self._settle(attempt)
         # Neither an attempt that never reached the handler nor one that the shutdown may have
         # broken counts toward the retry limit.
-        if attempt.withdraw() or self._leases.stopping.is_reached:
+        never_started = attempt.withdraw()
+        if never_started or self._leases.stopping.is_reached:
             self._outcomes.not_started(attempt.stored)
         else:
             self._outcomes.failed(attempt.stored, error)

@@ -112,8 +112,10 @@ class EventChunk:
         """Yield the events at `indexes` that match the filter."""
         # Each topic is examined only once. These two lists are indexed by topic number.
         topic_is_wanted = [event_filter.matches_topic(topic) for topic in self.topics]
-        if not any(topic_is_wanted) or event_filter.partitions == 0:
+        partition_mask = event_filter.partitions
+        if not any(topic_is_wanted) or partition_mask == 0:
             return
+        # The filter can skip old events on platform topics. Elsewhere, 0 precedes every position.
         skip_until = [
             event_filter.platform_after if topic.startswith(PLATFORM_PREFIX) else 0
             for topic in self.topics
@@ -121,7 +123,6 @@ class EventChunk:
 
         # `key_hash` uses the position only for events without a key, so any will do here.
         wanted_key = key_hash(event_filter.key, position=0) if event_filter.key else None
-        partition_mask = event_filter.partitions
         needs_record = event_filter.needs_record
         topic_numbers = self._numbers
 

@@ -144,7 +144,8 @@ class DelegatedOperations:
         )
 
         position = await self._dead_letters.query(request, self._clock.now() + READ_WAIT)
-        if position == 0:
+        has_expired = position == 0
+        if has_expired:
             problem = f"event {stored.position:x} expired before it could be dead-lettered"
             log_event(
                 self._kernel.runtime.observe,

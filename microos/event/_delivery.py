@@ -332,7 +332,8 @@ class ConsumerCore:
         if self._is_read_paused:
             return None
         if self._bytes >= limits.EVENTS_PENDING_BYTES:
-            # No partition can accept an event, and those in step would be read regardless.
+            # Memory is full. The loop below can only exclude partitions that are out of step, so
+            # take them all out of step.
             for partition in self._partitions.values():
                 self._leave_step(partition)
 
@@ -434,15 +435,16 @@ class ConsumerCore:
             return  # The partition has been released, or isn't part of this read.
         self._update_position(partition)
 
-        # A lagging key has a read position of its own, behind that of its partition. An event at or
-        # before the applicable position is wanted only if the previous owner left it
-        # unacknowledged.
+        # A lagging key has a read position of its own, behind that of its partition.
         is_lagging = stored.key in partition.lagging
-        is_new = stored.position > partition.lagging.get(stored.key, partition.position)
+        read_position = partition.lagging.get(stored.key, partition.position)
+        is_new = stored.position > read_position
         if is_new and is_lagging and stored.key not in partition.rereading:
             return  # Earlier events with this key must be read first.
+        # A read may start early for the sake of another partition or key. Of the events that it
+        # repeats, we only want those that the previous owner left unacknowledged.
         if not is_new and stored.position not in partition.inherited:
-            return  # The read started earlier for the sake of another partition or key.
+            return
 
         if not self._can_read(partition):
             # The partition has filled up. It sits out the rest of this read, and resumes here.
@@ -572,9 +574,10 @@ class ConsumerCore:
             self._deliver(event, work)
         self._startable.clear()
 
-        # Reserve handler capacity for events whose attempt must be committed before delivery.
-        # Otherwise, a backlog would starve them.
-        work_limit = len(work) + self._free_capacity - len(self._doubtful)
+        # Leave room for the events that are waiting to be announced. Otherwise, a backlog of ready
+        # events would always take the capacity first, and they would never start.
+        room = self._free_capacity - len(self._doubtful)
+        work_limit = len(work) + room
         while self._ready and len(work) < work_limit:
             self._deliver(self._ready.popleft(), work)
         return work
@@ -731,9 +734,10 @@ class ConsumerCore:
             releases = partition.is_revoked and not partition.running
             if partition.has_progress or releases or includes_idle:
                 progress.append(self._progress(partition, queued, releases=releases))
-                # Queued events can start running at any time, so include them in the next commit
-                # too.
-                partition.has_progress = not partition.pending.keys().isdisjoint(queued)
+                # A queued event can reach its handler without the core being told, which changes
+                # its attempts, so its partition must be in the next commit too.
+                has_queued_events = not partition.pending.keys().isdisjoint(queued)
+                partition.has_progress = has_queued_events
             if releases:
                 self._drop(partition)
                 self._releasing |= {partition.number}
@@ -759,10 +763,12 @@ class ConsumerCore:
         partition.listed_until = until
 
         events = []
-        for position in [each for each in partition.pending if each <= until]:
-            event = partition.pending[position]
-            # An announced event is about to start, unless this commit gives up its partition.
-            is_in_flight = event.is_running or (event.is_announced and not releases)
+        for position, event in partition.pending.items():
+            if position > until:
+                continue
+            # An announced event starts after this commit, unless that gives up its partition.
+            is_about_to_start = event.is_announced and not event.is_running and not releases
+            is_in_flight = event.is_running or is_about_to_start
             attempts = event.attempts
             if self.is_leaving:
                 # If the process is killed while it stops, the event isn't to blame (see `leave`).
@@ -770,7 +776,7 @@ class ConsumerCore:
                 if event.is_running:
                     attempts = max(0, attempts - 1)
             elif event.is_suspect:
-                if is_in_flight and not event.is_running:
+                if is_about_to_start:
                     # Count the attempt in advance, since a crash would prevent any later commit.
                     attempts += 1
             elif position in queued:

@@ -390,13 +390,14 @@ class Events(Handle):
         if not self._kernel.local.is_untrusted:
             self._parts.consumer_groups.state_machine.authorize_deletion(group, self._access)
 
-        # With a broker, the deletion takes two steps, and an error in the second must mention the
-        # first. If the group has consumers, we skip the first, and the command is rejected.
-        change = MultiStepChange()
+        change = MultiStepChange()  # If the command fails, its error mentions the deleted offsets.
+        # A group that still has consumers must keep its offsets, because the command will fail.
         if self._broker is not None and not info.consumers:
-            # The offsets go first, because only a listed group can be deleted again.
+            # We contact the broker directly, so no member can authorize this step for a client.
             if not self._access.runs(info.service):
                 self._access.require_scope("event.delete_group", "microos:event:write")
+            # Delete the offsets first. If we deleted the group first and then failed, a retry would
+            # find no group, and the offsets would stay behind.
             await self._broker.delete_group(group)
             change.progress = f"the offsets of consumer group {group!r} were deleted"
         with change:

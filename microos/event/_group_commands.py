@@ -10,6 +10,9 @@ import msgspec
 from microos._base import limits
 from microos.event._record import PARTITIONS
 
+CRASHES_MAX = 2
+"""The cap on a partition's crash count. Consumers only tell apart none, one and several crashes."""
+
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.SERVICE_NAME_LENGTH)]
 _Text = Annotated[str, msgspec.Meta(max_length=limits.EVENT_STRING_LENGTH)]
 _Position = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
@@ -49,7 +52,7 @@ class PartitionProgress(msgspec.Struct, frozen=True, array_like=True):
     pending: Annotated[
         tuple[UnackedEvent, ...], msgspec.Meta(max_length=2 * limits.EVENTS_PENDING)
     ] = ()
-    crashes: Annotated[int, msgspec.Meta(ge=0, le=2)] = 0
+    crashes: Annotated[int, msgspec.Meta(ge=0, le=CRASHES_MAX)] = 0
     """The number of consecutive owners, capped at two, that crashed with events in doubt."""
     releases: bool = False
     """Whether the owner releases the partition with this commit."""

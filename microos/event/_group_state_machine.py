@@ -37,6 +37,7 @@ from microos._security.audit import AuditRecord, AuditSnapshot, AuditTrail
 from microos.errors import ConflictError, LimitError, UnauthorizedError
 from microos.event._chunk import ALL_PARTITIONS, EventChunk, EventFilter
 from microos.event._group_commands import (
+    CRASHES_MAX,
     Command,
     CommitOffsets,
     DeleteGroup,
@@ -186,10 +187,11 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> GroupCommandApplied:
         """Apply one command from an open session. Cost: O(consumers in the group)."""
-        # If a guard fails, the group has been deleted in the meantime, and the command is ignored.
+        # The cases with an `if` ignore a command whose group has been deleted in the meantime.
         match command:
             case JoinGroup():
-                # This may delete a group of the same name, so it precedes the test for `is_new`.
+                # An untrusted client's group may have to give up the name. The join then creates a
+                # new group, so this must precede the test for `is_new`.
                 self._make_way(command, stamp, events)
                 is_new = command.group not in self.groups
                 self._join((session, command.consumer), command, events)
@@ -352,6 +354,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             partition = group.partitions[progress.partition]
             if partition.owner != consumer:
                 continue  # Only its owner may move a partition's offset.
+            # `releases` applies to this commit only, so the next owner must not inherit it.
             partition.progress = msgspec.structs.replace(progress, releases=False)
             if progress.releases:
                 partition.owner = None
@@ -361,8 +364,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         if body.still_owned is not None:
             state.is_stopping = True
             must_rebalance = True
-            # A stopping consumer never takes up the partitions that it was assigned too late, so
-            # it would never release them either.
+            # We may have assigned it more partitions after it began to stop. It won't take those
+            # up, so it would never release them either, and we have to do that for it.
             for number, partition in self.owned(body.group, consumer).items():
                 if number not in body.still_owned:
                     partition.owner = None
@@ -494,8 +497,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         if group is None or not any(consumer in removed for consumer, _ in group.consumers):
             return
 
-        # Find out who wasn't stopping before the removal discards the consumers' states.
-        staying = group.staying()
+        # Note this first, because the removal discards the states that tell who was stopping.
+        were_not_stopping = group.staying()
         group.consumers = [
             (consumer, state) for consumer, state in group.consumers if consumer not in removed
         ]
@@ -503,9 +506,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             if partition.owner not in removed:
                 continue
             # A consumer that was stopping had no more events to start, so it left none in doubt.
-            if crashed and partition.owner in staying:
-                # Consumers only distinguish between no crash, one, and several.
-                crashes = min(2, partition.progress.crashes + 1)
+            if crashed and partition.owner in were_not_stopping:
+                crashes = min(CRASHES_MAX, partition.progress.crashes + 1)
                 partition.progress = msgspec.structs.replace(partition.progress, crashes=crashes)
             partition.owner = None
         self._rebalance(name, events)
@@ -515,30 +517,34 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         group = self.groups[name]
         consumers = group.staying()
         events.append(GroupChanged(name))
+        if not consumers:
+            for partition in group.partitions:
+                self._assign(partition, None)
+            return
 
+        # Each consumer gets `share` partitions. The remainder are extras, at most one for each.
+        share, extras_left = divmod(PARTITIONS, len(consumers))
         counts: dict[ConsumerId | None, int] = dict.fromkeys(consumers, 0)
-        # Each consumer gets `share` partitions, and `spare` of the consumers get one more.
-        share, spare = divmod(PARTITIONS, len(consumers)) if consumers else (0, 0)
 
-        # A partition stays with the consumer that it is meant for, unless that one has enough.
+        # A partition remains with its successor or else its owner, if that consumer is staying in
+        # the group and doesn't have enough yet.
         moving: list[GroupPartition] = []
         for partition in group.partitions:
-            # `counts` has a key for each staying consumer, so a departed one is passed over.
             consumer = partition.next if partition.next in counts else partition.owner
-            limit = share + 1 if spare else share
-            if consumer not in counts or counts[consumer] >= limit:
+            is_staying = consumer in counts
+            limit = share + 1 if extras_left else share
+            if is_staying and counts[consumer] < limit:
+                self._assign(partition, consumer)
+                counts[consumer] += 1
+                if counts[consumer] > share:
+                    extras_left -= 1
+            else:
                 moving.append(partition)
-                continue
-            counts[consumer] += 1
-            if counts[consumer] > share:
-                spare -= 1  # This consumer has taken one of the extra partitions.
-            self._assign(partition, consumer)
 
-        # Each of the others goes to the consumer with the fewest, or to nobody if there is none.
         for partition in moving:
-            consumer = min(consumers, key=counts.__getitem__, default=None)
-            counts[consumer] = counts.get(consumer, 0) + 1
-            self._assign(partition, consumer)
+            least_loaded = min(consumers, key=lambda consumer: counts[consumer])
+            self._assign(partition, least_loaded)
+            counts[least_loaded] += 1
 
     @staticmethod
     def _assign(partition: GroupPartition, consumer: ConsumerId | None) -> None:

@@ -89,9 +89,9 @@ class IdWindow:
 
         # Searching the raw bytes is fast, but only a match at the start of an entry is a hash.
         offset = bucket.find(hashed)
-        while offset > 0 and offset % _entry.size != 0:
+        while offset != -1 and offset % _entry.size != 0:
             offset = bucket.find(hashed, offset + 1)
-        if offset < 0:
+        if offset == -1:
             return None
         entry: tuple[bytes, int] = _entry.unpack_from(bucket, offset)
         _, position = entry

@@ -213,8 +213,8 @@ class _InterestPeer:
         self.has_work = trio.Event()
         self.refresh_at = -inf
         """When to send it an update even if nothing has changed."""
-        self.silence = 0
-        """The steps for which subscriptions have waited for it since its last acknowledgment."""
+        self.silent_steps = 0
+        """How long it has kept us waiting for an acknowledgment, as `_count_silence` counts."""
         self.is_full = False
         """Whether it ignored some of our latest additions for lack of room."""
 
@@ -233,7 +233,7 @@ class _InterestPeer:
 
     def delays(self, name: str) -> bool:
         """Return whether a new subscription has to wait for this peer."""
-        return self.is_live and self.silence < SILENCE_STEPS and self.backlog.holds(name)
+        return self.is_live and self.silent_steps < SILENCE_STEPS and self.backlog.holds(name)
 
     def delays_first_message(self) -> bool:
         """Return whether this peer has yet to tell us of subscriptions or subscribers."""
@@ -466,7 +466,8 @@ class SubscriptionDirectory:
                 ungrouped.append((target,))
         receivers = (*ungrouped, *map(tuple, groups.values()))
 
-        # Publishers skip `is_informed` for a cached topic, so cache nothing until that is true.
+        # Until we have heard from our peers, the result may be incomplete. Don't cache it, because
+        # publishers only wait for those peers if the topic isn't cached.
         if self._is_informed:
             if len(self.cache) >= limits.TOPIC_CACHE_SIZE:
                 self.cache.clear()
@@ -526,8 +527,8 @@ class SubscriptionDirectory:
             await self._clock.sleep_until(self._clock.now() + WAIT_MAX / SILENCE_STEPS)
             for peer in self._peers.values():
                 if peer.is_live and (peer.backlog.added or peer.backlog.in_flight):
-                    peer.silence += 1
-                    if peer.silence == SILENCE_STEPS:
+                    peer.silent_steps += 1
+                    if peer.silent_steps == SILENCE_STEPS:
                         self._wake(self._waiting)
         self._is_counting_silence = False
 
@@ -624,7 +625,7 @@ class SubscriptionDirectory:
         is_live = member.state is not MemberState.DEAD
         if is_live != peer.is_live:
             peer.is_live = is_live
-            peer.silence = 0  # It deserves to be waited for again.
+            peer.silent_steps = 0  # It deserves to be waited for again.
             peer.refresh()
             self._wake_all()
 
@@ -717,7 +718,7 @@ class SubscriptionDirectory:
             self._forget(peer)
             return
         peer.heard_at = self._clock.now()
-        peer.silence = 0
+        peer.silent_steps = 0
 
         # The peer lacks our earlier updates, so send all subscriptions again, immediately.
         if ack.status is InterestStatus.START_OVER:

@@ -64,18 +64,15 @@ class LagMeter:
         """
         self._forget_deleted_groups()
 
-        # Count the pending events that the scan won't see, and fetch the oldest of them.
+        # The scan won't see the pending events up to its start, so count those separately.
         after = self._scan_start(name, group)
-        pending = []
-        for partition in group.partitions:
-            pending += [
-                event.position for event in partition.progress.pending if event.position <= after
-            ]
-        pending_count = len(pending)
-        oldest_events: Sequence[StoredEvent] = ()
+        pending = _pending_positions(group, until=after)
+        oldest: StoredEvent | None = None
         if pending:
             from_oldest = PageIterator(self._reads, group.event_filter(), after=min(pending) - 1)
-            oldest_events = await anext(from_oldest, ())
+            first_page: Sequence[StoredEvent] = await anext(from_oldest, ())
+            if first_page:
+                oldest = first_page[0]
 
         # Scan the rest of the log.
         is_handled = group.progress()
@@ -85,17 +82,17 @@ class LagMeter:
         async for page in pages:
             unhandled = [stored for stored in page if not is_handled(stored.position, stored.key)]
             unhandled_count += len(unhandled)
-            if not oldest_events:
-                oldest_events = unhandled
+            if oldest is None and unhandled:
+                oldest = unhandled[0]
             # While everything so far is handled and no chunk was skipped, the next scan can start
             # here.
             if unhandled_count == 0 and pages.missing == 0:
                 self._handled_until[name] = _CleanScan(group, patterns, pages.position)
-            if pending_count + unhandled_count >= LAG_MAX:
+            if len(pending) + unhandled_count >= LAG_MAX:
                 break
 
-        oldest = decode_record(oldest_events[0].record).time / 1e6 if oldest_events else 0.0
-        return pending_count + unhandled_count, oldest
+        oldest_time = 0.0 if oldest is None else decode_record(oldest.record).time / 1e6
+        return len(pending) + unhandled_count, oldest_time
 
     def _scan_start(self, name: str, group: ConsumerGroup) -> int:
         """Return a position up to which only a group's pending events are unhandled."""
@@ -116,3 +113,13 @@ class LagMeter:
             self._handled_until = {
                 name: scan for name, scan in self._handled_until.items() if name in groups
             }
+
+
+def _pending_positions(group: ConsumerGroup, until: int) -> list[int]:
+    """Return the positions up to `until` that a group's commits list as pending."""
+    return [
+        event.position
+        for partition in group.partitions
+        for event in partition.progress.pending
+        if event.position <= until
+    ]

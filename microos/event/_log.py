@@ -257,8 +257,7 @@ class EventLog:
         missing = 0
         # A candidate is either a chunk in memory, or only the descriptor of a closed one.
         for number, candidate in enumerate(self._chunks(event_filter, after, reverse=reverse)):
-            # A chunk that is skipped never reaches the checkpoint below, and there can be
-            # thousands.
+            # Yield between chunks too. Otherwise, skipping thousands of them would block the loop.
             if number > 0:
                 await trio.lowlevel.checkpoint()
             if not any(map(event_filter.matches_topic, candidate.topics)):

@@ -95,7 +95,42 @@ _Fallbacks = Sequence[SubscriptionTarget]
 
 NO_FALLBACKS: _Fallbacks = ()
 
-_OnResponse = Callable[[Outcome | list[int]], None]
+_decode_indexes: Decoder[list[int]] = Decoder(list[int])
+
+
+class _Undelivered(msgspec.Struct, frozen=True):
+    """The deliveries that didn't reach their subscriptions, by their index in the batch.
+
+    On the wire, both sets share one list, in which an unreadable delivery appears as `~index`.
+    """
+
+    rejected: set[int]
+    """Those that the receiving node has rejected."""
+    unreadable: set[int]
+    """Those that weren't sent, because the receiving node may not read their topic."""
+
+    @staticmethod
+    def from_bytes(body: bytes) -> _Undelivered:
+        indexes = _decode_indexes(body)
+        return _Undelivered(
+            rejected={index for index in indexes if index >= 0},
+            unreadable={~index for index in indexes if index < 0},
+        )
+
+    def to_bytes(self) -> bytes:
+        return encode([~index for index in sorted(self.unreadable)] + sorted(self.rejected))
+
+    def failed(self, fallbacks: Sequence[_Fallbacks]) -> set[int]:
+        """Return the deliveries that must fail over or count as lost."""
+        failed = set()
+        for index, others in enumerate(fallbacks):
+            # A message that its only subscriber may not read doesn't count as lost.
+            if index in self.rejected or (index in self.unreadable and others):
+                failed.add(index)
+        return failed
+
+
+_OnResponse = Callable[[Outcome | _Undelivered], None]
 """Receives the outcome of a batch: a response, an error, or the result of `_deliver`."""
 
 
@@ -120,8 +155,6 @@ class _MessageOutbox(msgspec.Struct, eq=False):
 _Batch = Annotated[list[MessageEnvelope], msgspec.Meta(max_length=IN_FLIGHT_MAX)]
 decode_batch: Decoder[list[MessageEnvelope]] = Decoder(_Batch)
 _decode_forwarded: Decoder[tuple[NodeId, list[MessageEnvelope]]] = Decoder(tuple[NodeId, _Batch])
-_decode_rejected: Decoder[list[int]] = Decoder(list[int])
-"""Decodes the indexes of a batch's rejected deliveries. `~index` marks an unreadable one."""
 
 
 class MessageSender:
@@ -189,9 +222,9 @@ class MessageSender:
             by_node[target.node_id][target.name] = others
 
         outboxes = []
-        for node_id, deliveries in by_node.items():
-            names = tuple(deliveries)
-            fallbacks = tuple(deliveries.values())
+        for node_id, fallbacks_by_name in by_node.items():
+            names = tuple(fallbacks_by_name)
+            fallbacks = tuple(fallbacks_by_name.values())
             # One envelope is enough, unless the node has more recipients than it may name.
             for start in range(0, len(names), RECIPIENTS_MAX):
                 end = start + RECIPIENTS_MAX
@@ -262,11 +295,11 @@ class MessageSender:
     ) -> None:
         """Send a batch to an untrusted client. Authorizing it may block, so this needs a task."""
         try:
-            rejected = await self._deliver(node_id, _by_index(envelopes), deadline)
+            undelivered = await self._deliver(node_id, _by_index(envelopes), deadline)
         except MicroosError as error:
             done(error)
         else:
-            done(rejected)
+            done(undelivered)
 
     async def _forward_for_client(self, call: IncomingCall) -> bytes:
         """Deliver the messages that an untrusted client is allowed to publish."""
@@ -286,19 +319,16 @@ class MessageSender:
                 allowed[index] = msgspec.structs.replace(envelope, client_id=call.caller)
         with on_behalf_of(None):
             deadline = min(call.deadline, self._clock.now() + TIMEOUT)
-            return encode(await self._deliver(node_id, allowed, deadline))
+            undelivered = await self._deliver(node_id, allowed, deadline)
+            return undelivered.to_bytes()
 
     async def _deliver(
         self, node_id: NodeId, envelopes: Mapping[int, MessageEnvelope], deadline: float
-    ) -> list[int]:
-        """Send a node the messages that it may read.
+    ) -> _Undelivered:
+        """Send a node the messages that it may read, and return the deliveries that have failed.
 
         Args:
             envelopes: The messages, each under the index of its first delivery.
-
-        Returns:
-            The index of each delivery that the node has rejected, and `~index` for each that it
-            may not read.
         """
         # A trusted node authorizes what it receives, but we must do that for an untrusted one.
         readable = envelopes
@@ -309,35 +339,35 @@ class MessageSender:
                     for index, envelope in envelopes.items()
                     if may_read(self._access, envelope.topic)
                 }
-        unreadable = {index: each for index, each in envelopes.items() if index not in readable}
-        rejected = [~index for index in _delivery_indexes(unreadable)]
+        withheld = {index: each for index, each in envelopes.items() if index not in readable}
+        unreadable = set(_delivery_indexes(withheld))
         if not readable:
-            return rejected
+            return _Undelivered(rejected=set(), unreadable=unreadable)
 
         body = encode(list(readable.values()))
         reply = await self._kernel.calls.attempt(node_id, ENDPOINT, body, deadline)
+        rejected = set()
         if reply.body:  # It is empty if the node has accepted everything.
             # The node numbers only the deliveries that it was sent, so translate its indexes back
             # to those of the whole batch.
-            declined = set(_decode_rejected(reply.body))
-            for sent_index, index in enumerate(_delivery_indexes(readable)):
-                if sent_index in declined:
-                    rejected.append(index)
-        return rejected
+            response = _Undelivered.from_bytes(reply.body)
+            for index_at_node, index_in_batch in enumerate(_delivery_indexes(readable)):
+                if index_at_node in response.rejected:
+                    rejected.add(index_in_batch)
+        return _Undelivered(rejected=rejected, unreadable=unreadable)
 
     def _on_response(
         self,
         outbox: _MessageOutbox,
         envelopes: Sequence[MessageEnvelope],
         fallbacks: Sequence[_Fallbacks],
-        outcome: Outcome | list[int],
+        outcome: Outcome | _Undelivered,
     ) -> None:
         """Process an acknowledgment, resending rejected messages to other group members.
 
         Args:
             fallbacks: One item for each delivery in the batch.
-            outcome: The node's response, an error, or the rejected deliveries if `_deliver` has
-                already decoded them.
+            outcome: The node's response, an error, or the result of `_deliver`.
         """
         outbox.calls -= 1
         outbox.count -= len(envelopes)
@@ -348,12 +378,10 @@ class MessageSender:
         if not isinstance(outcome, MicroosError):
             outbox.is_slow = False
             try:
-                if isinstance(outcome, list):
-                    rejected = outcome
-                else:
-                    rejected = _decode_rejected(outcome.body) if outcome.body else []
-                if rejected:
-                    failed = _failed_deliveries(set(rejected), fallbacks)
+                if isinstance(outcome, _Undelivered):
+                    failed = outcome.failed(fallbacks)
+                elif outcome.body:  # It is empty if the node has accepted everything.
+                    failed = _Undelivered.from_bytes(outcome.body).failed(fallbacks)
             except RemoteProtocolError:
                 # The response is malformed, so we can't tell what has been delivered.
                 self._kernel.runtime.counters["messages.lost"] += len(batch)
@@ -406,17 +434,6 @@ class MessageSender:
         with self._clock.timeout_at(self._clock.now() + EXIT_WAIT_MAX):
             while self._outboxes:
                 await self._confirmed.park()
-
-
-def _failed_deliveries(rejected: set[int], fallbacks: Sequence[_Fallbacks]) -> set[int]:
-    """Return the deliveries that must fail over or count as lost (see `_decode_rejected`)."""
-    failed = set()
-    for index, others in enumerate(fallbacks):
-        is_unreadable = ~index in rejected
-        # A message that its only subscriber may not read doesn't count as lost.
-        if index in rejected or (is_unreadable and others):
-            failed.add(index)
-    return failed
 
 
 def _by_index(envelopes: Iterable[MessageEnvelope]) -> dict[int, MessageEnvelope]:

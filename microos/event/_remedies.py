@@ -161,10 +161,10 @@ class _FoundFailure(msgspec.Struct, frozen=True, array_like=True):
 
         # A dead letter describes the failure in its metadata, where a publisher can put any text.
         attempts = event.metadata.get(FAILED_ATTEMPTS, "")
-        is_number = attempts.isdecimal() and len(attempts) < 10
+        is_plausible_count = attempts.isdecimal() and len(attempts) < 10
         return msgspec.structs.replace(
             failed,
-            attempts=int(attempts) if is_number else 0,
+            attempts=int(attempts) if is_plausible_count else 0,
             error=event.metadata.get(FAILED_REASON, ""),
             time=event.time,
             event_id=event.metadata.get(FAILED_ID, event.id),
@@ -221,8 +221,8 @@ class EventFailures:
         self._name = name
         self._append = append
         self._scan = scan
-        self._first = 0
-        """The last result of `first_position`."""
+        self._expired_before = 0
+        """A position below which all dead letters have expired. `first_position` updates it."""
 
         # The requests with which an untrusted client has a member do the work.
         self._finds = MemberQuery(
@@ -266,10 +266,10 @@ class EventFailures:
 
     async def _collect(self, timeout: float) -> list[MetricFamily]:
         """Return the cluster's gauges of stuck events and dead letters, by group."""
-        # Refresh `_first`. If that fails, the counts may merely include some expired dead letters.
+        # Update `_expired_before`. If that fails, we may merely count some expired dead letters.
         with suppress(MicroosError), self._clock.timeout_at(self._clock.now() + timeout):
             await self.first_position()
-        groups = self.summarize(self._first)
+        groups = self.summarize(self._expired_before)
         return [
             MetricFamily(
                 "microos_failing_events",
@@ -289,10 +289,10 @@ class EventFailures:
 
     async def first_position(self) -> int:
         """Return a position below which all dead letters have expired."""
-        if not any(each.count(self._first) for each in self._state_machine.failures.values()):
-            return self._first
-        self._first = await self.oldest_position() or self._first
-        return self._first
+        groups = self._state_machine.failures.values()
+        if any(each.count(self._expired_before) for each in groups):
+            self._expired_before = await self.oldest_position() or self._expired_before
+        return self._expired_before
 
     async def oldest_position(self) -> int | None:
         """Return the position of the oldest event: None if there is none, or 0 if it's unknown."""
@@ -583,7 +583,7 @@ class EventFailures:
         group: str,
         topic: str,
         letters: Sequence[StoredEvent],
-        done: set[str],
+        published_ids: set[str],
         by: EventOperator,
         timeout: float,
         change: MultiStepChange,
@@ -591,7 +591,7 @@ class EventFailures:
         """Retry a group's dead letters, and return how many of them this call has resolved.
 
         Args:
-            done: The IDs of the redeliveries that are known to have been published already.
+            published_ids: The redeliveries that are known to have been published already.
             change: Records what has taken effect.
         """
         # A deleted group has no state to update, so each of its steps counts as accepted.
@@ -612,19 +612,22 @@ class EventFailures:
 
         # Publish the redeliveries, except for those that an earlier retry has published.
         redeliveries = {each.position: _redelivery_record(each, topic) for each in letters}
-        unpublished = [position for position in claimed if redeliveries[position].id not in done]
+        unpublished = [
+            position for position in claimed if redeliveries[position].id not in published_ids
+        ]
         try:
             with on_behalf_of(None):
                 await self._append(
                     topic, [redeliveries[position] for position in unpublished], timeout
                 )
         except RejectedError:
-            # Nothing was stored, so they can be skipped again.
+            # Nothing was stored, so give up the claim, or nobody could skip these dead letters.
             await mark("unresolved", unpublished)
             change.progress = earlier_progress
             raise
 
-        # Of concurrent retries, only the one that marks a dead letter as retried counts it.
+        # Count only what this call has both published and marked. A concurrent retry may have
+        # claimed the same dead letters, but only one of us can mark each as retried.
         retried = await mark("retried", claimed)
         return len(set(unpublished).intersection(retried))
 

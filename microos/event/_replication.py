@@ -17,7 +17,6 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from math import inf
 from typing import Annotated
 
 import msgspec
@@ -214,7 +213,7 @@ class ChunkReplication:
         they no longer block readiness. Even then, this keeps trying.
         """
         retries = 0
-        stalled_since = inf  # When the fruitless rounds began. Infinity means that they haven't.
+        stalled_since: float | None = None  # When the current run of fruitless rounds began.
         while True:
             self._wakeup = trio.Event()
             # Flush chunks to disk first, because a snapshot from the leader may replace the Raft
@@ -231,30 +230,29 @@ class ChunkReplication:
             has_stored = await self._fetch_all(missing, inventories)
             if has_stored:
                 retries = 0
-                stalled_since = inf
+                stalled_since = None
                 continue
 
-            # The round was fruitless. Waiting only makes sense if a peer holds one of the chunks,
-            # or might hold one but hasn't responded.
+            # The round was fruitless. The first such round only starts the clock, because a chunk
+            # may have moved between nodes while we were querying them.
             now = self._clock.now()
-            all_responded = len(inventories) == len(peers)
-            is_absent = all_responded and not any(_holders(each, inventories) for each in missing)
-            patience = 0.0 if is_absent else UNREACHABLE_AFTER
-            # A single failed round is inconclusive, because a chunk may move between nodes while we
-            # are querying them. That is why `stalled_since` is only set after this test.
-            if now - stalled_since >= patience:
+            patience = _patience(missing, peers, inventories)
+            if stalled_since is not None and now - stalled_since >= patience:
                 self._give_up(missing)
+
             # Until the node has joined, its list of peers is incomplete. After a storage error, the
-            # fault is ours, and the chunks aren't unavailable.
-            may_give_up = self._has_joined and not self._storage_error
-            stalled_since = min(stalled_since, now) if may_give_up else inf
+            # fault is ours. In neither case does the round show that the chunks are unavailable.
+            if not self._has_joined or self._storage_error:
+                stalled_since = None
+            elif stalled_since is None:
+                stalled_since = now
 
             backoff = UNAVAILABLE_BACKOFF if self._unavailable else FETCH_BACKOFF
             delay = backoff.delay(retries)
             if delay < backoff.maximum:
                 retries += 1
-            # `wake` cuts the backoff short. A stopping node triggers it with every poll, so always
-            # sleep for the initial delay.
+            # `wake` can cut the delay short, but not its first part. Otherwise, a stopping peer,
+            # whose every poll wakes us, would make this loop spin.
             await self._clock.sleep_until(now + backoff.initial)
             with self._clock.timeout_at(now + delay):
                 await self._wakeup.wait()
@@ -539,6 +537,19 @@ class ChunkReplication:
             if data is not None:
                 return data
         raise UnavailableError("chunk not found on this node; try another node")
+
+
+def _patience(
+    missing: Sequence[ClosedChunk],
+    peers: Sequence[NodeId],
+    inventories: dict[NodeId, ChunkInventory],
+) -> float:
+    """Return for how many seconds fruitless rounds may go on before chunks count as unavailable."""
+    # Waiting only makes sense if a peer holds a chunk, or might hold one but hasn't responded.
+    all_responded = len(inventories) == len(peers)
+    if not all_responded or any(_holders(closed, inventories) for closed in missing):
+        return UNREACHABLE_AFTER
+    return 0.0
 
 
 def _holders(closed: ClosedChunk, inventories: Mapping[NodeId, ChunkInventory]) -> list[NodeId]:

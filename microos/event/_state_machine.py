@@ -245,42 +245,43 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
 
     def _publish(self, body: PublishEvents, stamp: CommandStamp, events: list[object]) -> Result:
         """Append a command's events, except for duplicates, which get their original's position."""
-        decoded = [decode_record(record) for record in body.records]
+        records = [decode_record(data) for data in body.records]
         self._ids.expire(stamp.time)
-        self._require_room(decoded, body.records)
+        self._require_room(records, body.records)
 
         # Nothing below may fail, because a command's events are appended atomically.
         positions: list[int] = []
-        repeated: list[int] = []
-        for record, event in zip(body.records, decoded, strict=True):
+        repeated: list[int] = []  # The indexes of the duplicates.
+        for index, (record, data) in enumerate(zip(records, body.records, strict=True)):
             # Look each ID up only now, because it may repeat an earlier one of the same command.
-            original = self._ids.find(event.topic, event.id) if event.id else None
+            original = self._ids.find(record.topic, record.id) if record.id else None
             if original is not None:
-                repeated.append(len(positions))
+                repeated.append(index)
                 positions.append(original)
                 continue
 
-            # An event takes the position of its Raft log entry, unless earlier ones have used that.
+            # An event takes the position of its Raft log entry. One entry can hold many events,
+            # though, so if that position has been passed, the event takes the next free one.
             position = max(pack_position(stamp.epoch, stamp.index), self.last + 1)
             self.last = position
             positions.append(position)
-            if event.id:
-                self._ids.add(event.topic, event.id, position, stamp.time)
-            self._append(event, StoredEvent(position, key_hash(event.key, position), record), stamp)
+            if record.id:
+                self._ids.add(record.topic, record.id, position, stamp.time)
+            self._append(record, StoredEvent(position, key_hash(record.key, position), data), stamp)
         events.append(EventsAppended())
         return PublishResult(tuple(positions), tuple(repeated))
 
-    def _require_room(self, decoded: list[EventRecord], records: tuple[bytes, ...]) -> None:
-        """Reject the events if they would exceed a limit or quota.
+    def _require_room(self, records: list[EventRecord], encoded: tuple[bytes, ...]) -> None:
+        """Reject events if they would exceed a limit or quota.
 
-        `records` holds the same events as `decoded`, in the encoded form that determines their
-        size.
+        Args:
+            encoded: The same events as `records`, in the form that determines their size.
         """
         # Duplicates take no room, so a publisher's retry succeeds even if the log is full.
         new = [
-            (event, len(record))
-            for event, record in zip(decoded, records, strict=True)
-            if not event.id or self._ids.find(event.topic, event.id) is None
+            (record, len(data))
+            for record, data in zip(records, encoded, strict=True)
+            if not record.id or self._ids.find(record.topic, record.id) is None
         ]
         if new and self.is_paused:
             raise LimitError(
@@ -291,7 +292,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             )
 
         # Every explicit ID is remembered for deduplication, so their number needs a limit too.
-        new_ids = sum(1 for event, _ in new if event.id)
+        new_ids = sum(1 for record, _size in new if record.id)
         if len(self._ids) + new_ids > limits.EVENT_IDS_MAX:
             raise OverloadedError(
                 f"more than {limits.EVENT_IDS_MAX} events with explicit IDs were published within "

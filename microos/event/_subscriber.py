@@ -300,7 +300,7 @@ class GroupConsumer:
         """Whether the core's partitions are up to date with the replicated assignment."""
         self._progressed = trio.lowlevel.ParkingLot()
         """The commit task parks here until there is progress to commit."""
-        self._is_urgent = trio.lowlevel.ParkingLot()
+        self._urgent_commit = trio.lowlevel.ParkingLot()
         """The commit task parks here for `COMMIT_INTERVAL`, or until a commit becomes urgent."""
         self._has_room = trio.Event()
         """Wakes the read task once the core can take more events."""
@@ -320,8 +320,8 @@ class GroupConsumer:
         """An earlier membership whose session was lost, and which may still own partitions."""
         self._can_read = True
         """Whether this node could read new events at the last check."""
-        self._has_stalled = False
-        """Whether this consumer must leave its group because the node couldn't read new events.
+        self._must_rejoin = False
+        """Whether this consumer must leave its group, having been denied or unable to read.
 
         The consumer leaves even if the node recovers in the meantime, because the local group state
         may still list partitions that the consumer has already released.
@@ -345,7 +345,7 @@ class GroupConsumer:
     def stall(self) -> None:
         """Leave the group once the running handlers finish, and don't rejoin until `resume`."""
         self._can_read = False
-        self._has_stalled = True
+        self._must_rejoin = True
         self.notify()
 
     def resume(self) -> None:
@@ -397,7 +397,7 @@ class GroupConsumer:
             raise UnavailableError("this node cannot read new events")
 
         # Each membership starts afresh.
-        self._has_stalled = False
+        self._must_rejoin = False
         self._dispatcher = None
         core = ConsumerCore(
             attempts=declared.attempts,
@@ -419,7 +419,8 @@ class GroupConsumer:
                 self.core = None
                 self.session = None
                 if session.lost:
-                    # It may still own its partitions, which the next membership will release.
+                    # The group may still list this membership as the owner of its partitions, so
+                    # remember it for the next membership to release them.
                     leave = LeaveGroup(declared.group, self._number)
                     self._lost = LostMembership(session, leave, self._unsettled_attempts())
                 for each in self._groups.consumers:
@@ -469,12 +470,13 @@ class GroupConsumer:
     def _join_command(self, end: int) -> JoinGroup:
         """Return the command to join the group, given the position of the newest event."""
         declared = self.declared
-        start = declared.start
-        # By default, a new group replays the application's events but not the platform's, so a
-        # group that has only platform topics starts at the end.
-        if start is None and all(each.startswith(PLATFORM_PREFIX) for each in declared.patterns):
-            start = "latest"
-        starts_at_end = start == "latest"
+        if declared.start is None:
+            # By default, a new group replays the application's events but not the platform's.
+            starts_at_end = all(each.startswith(PLATFORM_PREFIX) for each in declared.patterns)
+            skips_platform_events = not starts_at_end  # Starting at the end skips them anyway.
+        else:
+            starts_at_end = declared.start == "latest"
+            skips_platform_events = False
 
         service, _, _ = declared.name.rpartition(".")
         local = self._kernel.local
@@ -484,7 +486,7 @@ class GroupConsumer:
             position=end if starts_at_end else 0,  # 0 precedes every event.
             node=self._groups.name,
             patterns=declared.patterns,
-            platform_after=end if start is None else 0,
+            platform_after=end if skips_platform_events else 0,
             service=service,
             client_id=local.node_id if local.is_untrusted else "",
             since=self._clock.wall() if starts_at_end else 0.0,
@@ -531,7 +533,7 @@ class GroupConsumer:
             self._has_room.set()
         self._progressed.unpark_all()
         if core.is_urgent:
-            self._is_urgent.unpark_all()
+            self._urgent_commit.unpark_all()
 
     @property
     def _must_leave(self) -> bool:
@@ -540,7 +542,7 @@ class GroupConsumer:
             require_read(self._kernel.access, self.declared.patterns)
         except UnauthorizedError:
             return True
-        return self._leases.stopping.is_reached or self._has_stalled
+        return self._leases.stopping.is_reached or self._must_rejoin
 
     async def _submit(self, session: NodeSession, command: Command) -> GroupCommandApplied:
         """Commit a command, retrying until it is either applied or rejected."""
@@ -562,7 +564,7 @@ class GroupConsumer:
 
     def _leave_denied(self) -> None:
         """Leave the group because a member has denied a request. Rejoining reports the reason."""
-        self._has_stalled = True
+        self._must_rejoin = True
         self.notify()
 
     async def _assign(self, core: ConsumerCore, session: NodeSession) -> None:
@@ -572,10 +574,10 @@ class GroupConsumer:
         consumer_id = (session.id, self._number)
         owned = state_machine.owned(name, consumer_id)
 
-        # A stalled consumer is leaving already, so it needn't react to being dropped.
+        # A consumer that must rejoin is leaving already, so it needn't react to being evicted.
         group = state_machine.groups.get(name)
         is_evicted = group is None or group.consumer(consumer_id) is None
-        if is_evicted and not self._has_stalled:
+        if is_evicted and not self._must_rejoin:
             self._leave_denied()  # Another service has reclaimed the group's name.
 
         failures = state_machine.failures.get(name)
@@ -607,7 +609,7 @@ class GroupConsumer:
 
     async def _read(self, core: ConsumerCore, dispatcher: Dispatcher) -> None:
         """Feed the core with the events of its partitions, whenever it has room for them."""
-        give_up_at = inf  # When to skip unavailable events. Infinity means that there are none.
+        give_up_at: float | None = None  # When to skip the unavailable events, if there are any.
         last_failure = ""
         while True:
             self._has_room = trio.Event()
@@ -638,13 +640,14 @@ class GroupConsumer:
                 # Accepting the page would skip the missing chunks permanently, so first give the
                 # nodes that hold them time to come back.
                 now = self._clock.now()
-                give_up_at = min(give_up_at, now + UNAVAILABLE_EVENTS_TIMEOUT)
+                if give_up_at is None:
+                    give_up_at = now + UNAVAILABLE_EVENTS_TIMEOUT
                 if now < give_up_at:
                     await self._clock.sleep_until(now + RETRY_DELAY)
                     continue
                 self._report_failure("", "skipping older events that are unavailable on all nodes")
             else:
-                give_up_at = inf
+                give_up_at = None
 
             for stored in page.events:
                 core.offer(stored)
@@ -663,7 +666,7 @@ class GroupConsumer:
                 await self._progressed.park()
             with self._clock.timeout_at(self._clock.now() + COMMIT_INTERVAL):
                 while not core.is_urgent:
-                    await self._is_urgent.park()
+                    await self._urgent_commit.park()
 
             sequence_number += 1
             commit = self._prepare_commit(sequence_number, core, dispatcher)
@@ -676,7 +679,7 @@ class GroupConsumer:
                 # session cancels `_consume`, and the consumer then rejoins.
                 session.end("revoked")
 
-            core.committed()
+            core.committed()  # If the commit has failed, this membership is ending anyway.
             self.notify()
             for each in self._groups.consumers:
                 # Wake the other consumers, which may be waiting to retry a suspected poison event
@@ -791,7 +794,7 @@ class Dispatcher:
     def dispatch(self, interventions: dict[int, Intervention] | None = None) -> None:
         """Start everything that the core is ready to deliver."""
         consumer = self._consumer
-        if consumer._leases.stopping.is_reached or consumer._has_stalled:
+        if consumer._leases.stopping.is_reached or consumer._must_rejoin:
             self._core.leave()
         # Recheck the session, because a process that resumes after a long pause can reach this
         # point before the cancellation is delivered.

@@ -110,10 +110,11 @@ class Topic(Handle, Generic[T]):
         record = self._writer.record(
             self.name, value, key, id, metadata or {}, content_type, codec=self._codec
         )
-        due = self._admit(delay, at, timeout)
+        require_seconds("timeout", timeout)
+        due = self._due_time(delay, at)
+        self._writer.require_write(self.name)
 
-        is_delayed = due != 0
-        if is_delayed:
+        if due is not None:
             ids = await in_node(self._delays.store([record], due, timeout))
             return ids[0]
         appended = await self._writer.append(self.name, [record], timeout)
@@ -181,20 +182,21 @@ class Topic(Handle, Generic[T]):
             )
             for i, value in enumerate(values)
         ]
-        due = self._admit(delay, at, timeout)
+        require_seconds("timeout", timeout)
+        due = self._due_time(delay, at)
+        self._writer.require_write(self.name)
 
-        is_delayed = due != 0
-        if is_delayed and records:
+        if due is not None and records:
             return await in_node(self._delays.store(records, due, timeout))
         appended = await self._writer.append(self.name, records, timeout)
         return appended.ids
 
-    def _admit(self, delay: Duration | None, at: Instant | None, timeout: float) -> float:
-        """Check a publication's timing and permission, and return its `DelayStore.due_time`."""
-        require_seconds("timeout", timeout)
-        due = 0.0 if delay is None and at is None else self._delays.due_time(delay, at)
-        self._writer.require_write(self.name)
-        return due
+    def _due_time(self, delay: Duration | None, at: Instant | None) -> float | None:
+        """Return the Unix time to which a publication is delayed, or None if it isn't delayed."""
+        if delay is None and at is None:
+            return None
+        due = self._delays.due_time(delay, at)
+        return None if due == 0 else due
 
     @any_thread
     def subscribe(

@@ -172,7 +172,8 @@ class MessageBus:
     async def publish(self, topic: str, data: bytes) -> int:
         """Send a message, and return the number of subscribers and groups that it was sent to."""
         receivers = self._directory.cache.get(topic)  # This is None if the topic isn't cached.
-        # A cached topic is well formed, but forwarded events put platform topics in the cache too.
+        # A cached topic has been validated before, so skip the check. Platform topics are the
+        # exception: forwarded events put them in the cache, but applications may not use them.
         if receivers is None or topic.startswith(PLATFORM_PREFIX):
             check_publishable(topic)
         if self.access.guards_data:
@@ -374,21 +375,23 @@ class MessageBus:
             is_own=True,
         )
 
+        failure: str | None = None
         try:
-            with self._clock.timeout_at(deadline):
+            with self._clock.timeout_at(deadline) as scope:
                 await subscriber.handler(incoming)
-                return b""
-            failure = (
-                f"{name} timed out after {subscriber.timeout:g} s and was cancelled; increase the "
-                "timeout passed to `Service.on`"
-            )
+            if scope.cancelled_caught:
+                failure = (
+                    f"{name} timed out after {subscriber.timeout:g} s and was cancelled; increase "
+                    "the timeout passed to `Service.on`"
+                )
         except MicroosError as error:
-            if error.reason == "handler":
-                return b""  # An exception from the handler itself has already been logged.
-            failure = str(error)
+            # An exception from the handler itself has already been logged.
+            if error.reason != "handler":
+                failure = str(error)
         finally:
             self._running[name] -= 1  # `_start_handler` has counted the message.
-        self.failed(envelope, failure)
+        if failure is not None:
+            self.failed(envelope, failure)
         return b""
 
     def failed(self, envelope: MessageEnvelope, reason: str) -> None:

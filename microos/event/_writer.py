@@ -119,17 +119,18 @@ class EventWriter:
         """
         recorder = self._kernel.telemetry.recorder
         with recorder.span("publish", topic, durations=self._durations) as span:
-            # Dead letters keep their span too, whose trace contains the failed attempts.
-            is_republished |= topic.endswith(DEAD_LETTER_SUFFIX)
+            # A dead letter counts as republished, so that it stays in its failed attempts' trace.
+            if topic.endswith(DEAD_LETTER_SUFFIX):
+                is_republished = True
             records = self._stamp(records, span.encode_event_context(), is_republished)
 
             positions: list[int] = []
             for batch in self._batches(records):
                 stored_count = len(positions)
                 repeated: Collection[int] = ()  # The indexes of the duplicates in this batch.
+                is_for_broker = type(batch[0]) is EventRecord  # The store's batches hold bytes.
                 try:
-                    # `_batches` leaves records for the broker unencoded.
-                    if self._broker is not None and type(batch[0]) is EventRecord:
+                    if self._broker is not None and is_for_broker:
                         positions += await self._broker.publish(batch, timeout)
                     else:
                         published = await self._store.publish(batch, timeout=timeout)

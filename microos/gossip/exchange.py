@@ -15,7 +15,7 @@ Source: memberlist's push/pull; ringpop-go, heal_partition.go.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from math import inf
+from typing import NamedTuple
 
 from microos._base.backoff import jittered
 from microos._base.codec import encode
@@ -48,6 +48,13 @@ MERGE_DELAY = 1.0
 """Seconds that members get to refute their death before tables are merged after a partition."""
 
 
+class _SentNotice(NamedTuple):
+    """A `DeadNotice` that we have sent to a member."""
+
+    incarnation: int
+    sent_at: float
+
+
 class StateExchange:
     """Exchanges member tables with peers and merges them into the local table."""
 
@@ -55,8 +62,8 @@ class StateExchange:
         self._state = state
         self._prober = prober
         self._updates = updates
-        self._notified: dict[NodeId, tuple[int, float]] = {}
-        """The incarnation and time of the last `DeadNotice` sent to each accused member."""
+        self._notified: dict[NodeId, _SentNotice] = {}
+        """The last `DeadNotice` sent to each accused member."""
 
     def push_pull(self, node_id: NodeId, *, needs_reply: bool) -> None:
         """Send our whole member table to a peer."""
@@ -261,18 +268,19 @@ class StateExchange:
         due: list[DeadUpdate] = []
         has_notified = False
         for record in disputed:
-            # The default stands for a member that has never been notified.
-            notified_incarnation, notified_at = self._notified.get(record.node_id, (-1, -inf))
-            is_already_notified = notified_incarnation >= record.incarnation
-            if is_already_notified:
-                # The next merge is scheduled exactly `MERGE_DELAY` later, so allow for rounding.
-                if now - notified_at >= MERGE_DELAY * 0.999:
+            earlier = self._notified.get(record.node_id)
+            if earlier is not None and earlier.incarnation >= record.incarnation:
+                # The member has been notified of this death, and hasn't refuted it so far. The
+                # next merge is scheduled exactly `MERGE_DELAY` later, so allow for rounding.
+                has_had_time = now - earlier.sent_at >= MERGE_DELAY * 0.999
+                if has_had_time:
                     due.append(record)
             elif len(disputed) == 1:
                 # A single death is no sign of a partition.
                 due.append(record)
             else:
-                put_bounded(self._notified, record.node_id, (int(record.incarnation), now))
+                sent = _SentNotice(int(record.incarnation), now)
+                put_bounded(self._notified, record.node_id, sent)
                 notice = DeadNotice(record.incarnation, int(MemberState.DEAD))
                 self._state.send(self._state.table.entries[record.node_id], notice)
                 has_notified = True

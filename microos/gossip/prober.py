@@ -191,11 +191,12 @@ class Prober:
 
         # A probe has two deadlines: we ask helpers at the ack timeout, and give up at the verdict.
         # An unhealthy node waits longer, so that it doesn't blame the member for its own delays.
-        factor = state.awareness.effective_score(now) + 1
-        wait = ack_timeout(
+        slowdown = state.awareness.effective_score(now) + 1  # A healthy node's score is 0.
+        base_timeout = ack_timeout(
             self._slowest_round_trip(entry), state.awareness.lag(now), state.settings
         )
-        verdict_at = now + verdict_after(wait, state.settings) * factor
+        ack_timeout_at = now + base_timeout * slowdown
+        verdict_at = now + verdict_after(base_timeout, state.settings) * slowdown
 
         seq = state.next_seq()
         uses_udp = not state.involves_leaf(entry)
@@ -211,7 +212,7 @@ class Prober:
         self.probing[entry.node_id] = seq
         put_bounded(self._pinged, seq, _SentPing(entry.boot, now))
         self.ping_member(seq, entry, now)
-        state.timers.set(("ack_timeout", seq), now + wait * factor)
+        state.timers.set(("ack_timeout", seq), ack_timeout_at)
         state.timers.set(("verdict", seq), verdict_at)
 
     def _slowest_round_trip(self, entry: MemberEntry) -> float | None:
@@ -261,7 +262,7 @@ class Prober:
         if probe is None or probe.streamed:
             return  # The probe has ended, or the target has already responded over TCP.
         target = state.table.entries[probe.node_id]
-        time_left = max(0.001, probe.verdict_at - now)
+        time_left = max(0.001, probe.verdict_at - now)  # A late timer may have left none.
 
         # Ask other members to ping the target, in case only our own path to it is broken.
         request = PingReq(
@@ -275,19 +276,26 @@ class Prober:
             probe.asked[helper.boot] = None
             state.send(helper, request)
 
-        # Also try TCP, in case only UDP is blocked.
+        self._probe_over_tcp(probe, target, time_left, now)
+
+    def _probe_over_tcp(
+        self, probe: PendingProbe, target: MemberEntry, time_left: float, now: float
+    ) -> None:
+        """Try to reach a probe's target over TCP, in case only UDP is blocked."""
+        state = self._state
         if target.is_leaf:
             return  # We have already pinged it over its link, and only the leaf can open another.
         if state.me.is_leaf:
             # A NAT may have dropped the links to our anchors, and only this end can replace them.
             state.out.overdue += self.monitor_links
+
         has_link = state.linked.get(probe.node_id) == probe.boot
         if not has_link:
             # If the same process accepts the connection, that counts as its response.
             state.dial(probe.address, probe.node_id, time_left, "probe", now)
         elif state.route(target) == target.address:
             # The first ping only went by UDP, so repeat it over the link.
-            self.ping(seq, probe.node_id, probe.boot, now)
+            self.ping(probe.seq, probe.node_id, probe.boot, now)
 
     def _choose_helpers(self, target: MemberEntry) -> list[MemberEntry]:
         """Return the members that we ask to probe `target` on our behalf."""
@@ -298,7 +306,8 @@ class Prober:
                 return False
             if entry.state is not MemberState.ALIVE or entry.score >= UNHEALTHY_SCORE:
                 return False
-            # Except for a leaf's sake, don't open yet more links while UDP is widely blocked.
+            # While UDP is widely blocked, asking a member that we have no link to would open yet
+            # another one. We only accept that cost for a leaf.
             return target.is_leaf or self._is_in_reach(entry)
 
         helpers = state.pick(state.settings.indirect_probes, can_help)
@@ -418,9 +427,11 @@ class Prober:
             self._state.set_score(entry, ack.score)
 
         probe = self.probes.get(ack.seq)
-        is_udp = sender.node_id is None
-        # After an ack over TCP, the probe goes on to find out whether UDP works too.
-        is_final = is_udp or (probe is not None and not probe.uses_udp)
+        is_udp = sender.node_id is None  # Only a link tells us its peer's node ID.
+        # An ack over TCP only ends a probe that never used UDP. Any other probe goes on, to find
+        # out whether UDP works too.
+        is_tcp_probe = probe is not None and not probe.uses_udp
+        is_final = is_udp or is_tcp_probe
 
         # Learn whether UDP works and how long the round trip took. This doesn't depend on `probe`:
         # late acks count too, so that the timeout adapts to slow members.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 from unittest.mock import Mock
 
@@ -40,7 +41,8 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Any:
         return {each: len(records) if since is None else 0 for each, records in RECORDS.items()}
 
     monkeypatch.setattr(reader, "scan", scan)
-    return Mock(partitions=lambda _: list(RECORDS), offsets=offsets)
+    end_offsets = partial(offsets, since=None)
+    return Mock(partitions=lambda _: list(RECORDS), offsets=offsets, end_offsets=end_offsets)
 
 
 @pytest.mark.parametrize(

@@ -95,32 +95,27 @@ class KafkaBroker:
         cluster = self._cluster
         partitions = cluster.partitions(patterns)
         committed = cluster.committed(name)
-        starts = cluster.offsets(partitions, since=0)  # The oldest retained offsets.
-        ends = cluster.offsets(partitions, since=None, stable=True)
-        # Where the group has never committed, it will start at `since`.
-        starts |= cluster.offsets([each for each in partitions if each not in committed], since)
+        starts = cluster.oldest_offsets(partitions)
+        ends = cluster.end_offsets(partitions, stable=True)
+        # Where the group has never committed, it will start at the time `since` instead.
+        uncommitted = [partition for partition in partitions if partition not in committed]
+        starts.update(cluster.offsets(uncommitted, since))
 
         lag = 0
         backlogs = {}  # For each partition that lags, the offsets that hold its unhandled events.
         for partition in partitions:
-            first = starts[partition]
+            start = starts[partition]
             end = ends[partition]
             commit = committed.get(partition)
             if commit is None:
-                unhandled = end - first
+                unhandled_count = end - start
+                backlog = range(start, end)
             else:
-                # The commit's metadata counts in event positions, which are offsets plus `base`.
-                base = base_position(*partition)
-                progress = from_commit(commit.offset, commit.metadata, base)
-                first_unread = progress.position - base + 1
-                # Events before `first` have expired, so they don't count.
-                unread = end - max(first, first_unread)
-                pending = sum(1 for each in progress.pending if each.position - base >= first)
-                unhandled = unread + pending
-                first = max(first, commit.offset)
-            if unhandled > 0:
-                lag += unhandled
-                backlogs[partition] = range(first, end)
+                unhandled_count = _count_unhandled(partition, commit, start, end)
+                backlog = range(max(start, commit.offset), end)
+            if unhandled_count > 0:
+                lag += unhandled_count
+                backlogs[partition] = backlog
 
         oldest = self._oldest_time(backlogs) if with_age else 0.0
         return lag, oldest
@@ -135,3 +130,19 @@ class KafkaBroker:
 
     async def delete_group(self, name: str) -> None:
         await self._cluster.run(self._cluster.delete_group, name)
+
+
+def _count_unhandled(partition: Partition, commit: Any, start: int, end: int) -> int:
+    """Count the events that a commit leaves unhandled, from the offset `start` up to `end`.
+
+    The events before `start` have expired, so they don't count.
+    """
+    # The progress is in event positions, which are offsets plus `base`.
+    base = base_position(*partition)
+    progress = from_commit(commit.offset, commit.metadata, base)
+    first_unread = progress.position - base + 1
+    pending_offsets = [event.position - base for event in progress.pending]
+
+    unread_count = end - max(start, first_unread)
+    pending_count = sum(1 for offset in pending_offsets if offset >= start)
+    return unread_count + pending_count

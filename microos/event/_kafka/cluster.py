@@ -217,7 +217,7 @@ class KafkaCluster:
                 raise SettingsError([f"event.backend: {problem}"])
 
         # No broker has responded, and nothing proves the URL wrong, so this is an outage.
-        self._group_admin = None  # Its coordinators won't survive the outage.
+        self._group_admin = None  # The coordinators that it has cached won't survive the outage.
         error = self._last_error or KafkaError(KafkaError._TIMED_OUT)
         if error.code() == KafkaError._ALL_BROKERS_DOWN:
             raise UnavailableError(
@@ -251,8 +251,8 @@ class KafkaCluster:
         if name in metadata.topics:
             return
 
-        # The metadata omits brokers that are down, so ask for all replicas first. Kafka assigns
-        # them to such brokers too, and an outage must not lower the replication permanently.
+        # Ask for all replicas, even if the metadata lists too few brokers. It omits those that are
+        # down, so going by it during an outage would leave the topic with too few replicas.
         replicas = self.url.replicas or REPLICAS
         error = self._request_topic(name, replicas)
         if error is not None and error.code() == KafkaError.INVALID_REPLICATION_FACTOR:
@@ -315,6 +315,16 @@ class KafkaCluster:
         return from_kafka(message, self.topic_of(message), self.name, hint)
 
     # Offsets.
+
+    def oldest_offsets(self, partitions: Iterable[Partition]) -> dict[Partition, int]:
+        """Return the oldest offset that each partition still retains."""
+        return self.offsets(partitions, since=0)
+
+    def end_offsets(
+        self, partitions: Iterable[Partition], *, stable: bool = False
+    ) -> dict[Partition, int]:
+        """Return the offset after each partition's last one. `stable` is as for `offsets`."""
+        return self.offsets(partitions, since=None, stable=stable)
 
     def offsets(
         self, partitions: Iterable[Partition], since: float | None, *, stable: bool = False

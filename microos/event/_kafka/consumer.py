@@ -38,6 +38,7 @@ from microos._cluster.consensus.sessions.session import NodeSession
 from microos.errors import MicroosError, UnavailableError
 from microos.event._delivery import DeadLetter
 from microos.event._group_commands import (
+    CRASHES_MAX,
     BrokerFailure,
     FailedAttempt,
     PartitionProgress,
@@ -158,7 +159,9 @@ class KafkaConsumer(GroupConsumer):
             may_isolate=self._may_isolate,
         )
         self.core = core
-        self.has_joined.set()  # The group's start is fixed, so it can't miss an event any more.
+        # We haven't joined Kafka's group yet, but it will start at `group.since` however long that
+        # takes, so no event that is published from now on can be missed.
+        self.has_joined.set()
 
         # The twin's lease also covers a hung event loop and the revocation of this node.
         unregister = self._twin.session.on_lost(partial(session.end, "expired"))
@@ -316,14 +319,14 @@ class _Membership:
         self._backpressure = Backpressure(core, consumer.node_cores)
         self._commit_at = 0.0
         """The earliest time for the next commit, unless it is urgent or has to renew the lease."""
-        self._confirmed_at = self._clock.now()
+        self._commit_requested_at = self._clock.now()
         """When the last commit was requested. It has succeeded by the next call to `exchange`."""
 
     async def assign(self, assigned: dict[Partition, tuple[PartitionProgress, int]]) -> None:
         """Take over partitions, given each one's progress and the position of its last event."""
         self._partitions = list(assigned)
         self._backpressure.paused.clear()
-        self._confirmed_at = self._clock.now()
+        self._commit_requested_at = self._clock.now()
         self._numbers = {partition: number for number, partition in enumerate(assigned)}
         for number, (progress, end) in enumerate(assigned.values()):
             self._core.assign(msgspec.structs.replace(progress, partition=number), end)
@@ -359,8 +362,8 @@ class _Membership:
         self._dispatcher.dispatch()
 
         actions = _PollerActions(topics=self.topics, must_leave=must_leave)
-        # A poll can't be interrupted, so wait here if the handlers are about to need a commit.
-        # Otherwise, every announced event would also cost two poll timeouts.
+        # Once the polling thread is in a poll, it can't commit until that times out. If the
+        # handlers are about to need a commit, we therefore hold the thread here until they do.
         awaits_commit = is_releasing or starts_announced
         if awaits_commit or self._is_full():
             await self._wait_for_handlers(now + COMMIT_INTERVAL, awaits_commit=awaits_commit)
@@ -370,19 +373,19 @@ class _Membership:
         if self._session.lost:  # Cancelled handlers leave the core in an undefined state.
             raise _MembershipLostError
         if actions.commits:
-            self._confirmed_at = now
+            self._commit_requested_at = now
 
         actions.paused = {self._partitions[number] for number in self._backpressure.paused}
         actions.has_partitions = bool(core.partitions)
-        # Leaving and announced events both wait for the next exchange, so they keep the timeout 0.
-        if not must_leave and not core.has_announced:
-            actions.poll_timeout = COMMIT_INTERVAL
+        # Leaving and starting announced events need another exchange, which a poll would delay.
+        is_in_a_hurry = must_leave or core.has_announced
+        actions.poll_timeout = 0.0 if is_in_a_hurry else COMMIT_INTERVAL
         return actions
 
     def _renew_lease(self, now: float) -> None:
         """Extend the lease from the last commit, or raise an error if it is too late for that."""
         # A consumer without partitions can't commit, but it has nothing to lose either.
-        confirmed_at = self._confirmed_at if self._core.partitions else now
+        confirmed_at = self._commit_requested_at if self._core.partitions else now
         self._session.renew(confirmed_at + self._session.ttl)
         if self._session.lost:
             raise _MembershipLostError
@@ -398,7 +401,7 @@ class _Membership:
     def _due_commits(self, now: float) -> list[TopicPartition]:
         """Return the offsets to commit, or an empty list if no commit is due."""
         core = self._core
-        if now >= self._confirmed_at + self._session.ttl / RENEWALS:
+        if now >= self._commit_requested_at + self._session.ttl / RENEWALS:
             # Only a commit renews the lease, so make one even if there is no progress.
             core.touch()
             self._commit_at = now
@@ -481,8 +484,9 @@ class _Poller:
             self._is_lost = True  # `close` runs the rebalancing callbacks, which must do nothing.
             # Closing hands the partitions to another consumer, so stop the handlers first.
             with suppress(_MembershipLostError):
-                delay = self._call(self._member.end)
-                time.sleep(delay)
+                # If a handler's thread won't stop, keep the partitions until the lease has expired.
+                lease_wait = self._call(self._member.end)
+                time.sleep(lease_wait)
             if consumer is not None:
                 with suppress(KafkaException):
                     consumer.close()
@@ -608,30 +612,29 @@ class _Poller:
         # has never committed in that partition, which then starts at the group's start time.
         cluster = self._cluster
         committed = self._read_commits(consumer, partitions)
-        firsts = cluster.offsets(committed, since=0)
-        ends = cluster.offsets(committed, since=None)
+        oldest = cluster.oldest_offsets(committed)
+        ends = cluster.end_offsets(committed)
         uncommitted = [partition for partition, commit in committed.items() if commit.offset < 0]
-        starts = cluster.offsets(uncommitted, self._member.since)
+        initial_offsets = cluster.offsets(uncommitted, self._member.since)
 
         assigned = {}
         claims = []
         for partition, commit in committed.items():
             base = base_position(*partition)
-            if partition in starts:
-                progress = from_commit(starts[partition], commit.metadata, base)
+            if partition in initial_offsets:
+                progress = from_commit(initial_offsets[partition], commit.metadata, base)
             else:
                 progress = from_commit(commit.offset, commit.metadata, base)
-                progress = self._fit_to_log(partition, progress, firsts[partition], ends[partition])
-            # If the previous owner's last commit didn't release the partition, it has crashed. The
-            # core only tells apart none, one and several crashes, so the count stops at two.
-            crashes = progress.crashes if progress.releases else progress.crashes + 1
-            progress = msgspec.structs.replace(progress, crashes=min(2, crashes), releases=False)
+                progress = self._fit_to_log(partition, progress, oldest[partition], ends[partition])
+            progress = _taken_over(progress)
+
             last_position = base + ends[partition] - 1
             assigned[partition] = (progress, last_position)
             offset, metadata = to_commit(progress, base)
             claims.append(cluster.topic_partition(partition, offset, metadata))
 
-        # Commit the partitions as unreleased first, so that even an immediate crash is noticed.
+        # Commit before any handler starts. Otherwise, the partitions would still appear released
+        # after an immediate crash, and their next owner wouldn't know that there had been one.
         self._commit(consumer, claims)
         consumer.assign(
             [TopicPartition(each.topic, each.partition, each.offset) for each in claims]
@@ -683,3 +686,11 @@ class _Poller:
     def _on_lost(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
         if not self._is_lost:
             raise _MembershipLostError
+
+
+def _taken_over(progress: PartitionProgress) -> PartitionProgress:
+    """Return the progress with which a new owner continues from the previous owner's commit."""
+    crashes = progress.crashes
+    if not progress.releases:
+        crashes += 1  # An owner that didn't release the partition has crashed.
+    return msgspec.structs.replace(progress, crashes=min(CRASHES_MAX, crashes), releases=False)

@@ -53,18 +53,18 @@ def to_commit(progress: PartitionProgress, base: int) -> tuple[int, str]:
     """Return the offset and the metadata to commit for a partition with a base position."""
     pending = sorted(progress.pending, key=attrgetter("position"))
     read_until = progress.position
-    first = pending[0].position if pending else read_until + 1  # The first unhandled position.
+    first_unhandled = pending[0].position if pending else read_until + 1
 
     # Shorten the list of pending events until the metadata fits. An empty one always does.
     while True:
-        positions = [first, *(each.position for each in pending)]
+        positions = [first_unhandled, *(each.position for each in pending)]
         metadata = _OffsetMetadata(
-            position=read_until - first,
+            position=read_until - first_unhandled,
             crashes=progress.crashes,
             is_released=progress.releases,
             gaps=[later - earlier for earlier, later in pairwise(positions)],
             attempted={
-                each.position - first: (each.attempts, each.is_running, each.crashes)
+                each.position - first_unhandled: (each.attempts, each.is_running, each.crashes)
                 for each in pending
                 if each.attempts or each.is_running or each.crashes
             },
@@ -72,7 +72,7 @@ def to_commit(progress: PartitionProgress, base: int) -> tuple[int, str]:
         compressed = zlib.compress(msgspec.msgpack.encode(metadata), level=1)
         text = MARK + b64encode(compressed).decode()
         if len(text) <= METADATA_MAX:
-            return first - base, text
+            return first_unhandled - base, text
 
         # Treat the later half of the events as unread, at the price of redelivering some.
         half = len(pending) // 2

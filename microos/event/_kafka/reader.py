@@ -104,7 +104,7 @@ def search(
     """Return the first `count` matching events, or the last ones, newest first, with `reverse`."""
     partitions = cluster.partitions(event_filter.patterns) if count != 0 else []
     starts = cluster.offsets(partitions, event_filter.since)
-    ends = cluster.offsets(partitions, since=None, stable=True)
+    ends = cluster.end_offsets(partitions, stable=True)
     unread = {each: range(starts[each], ends[each]) for each in partitions}
     results = _PartitionMatches(cluster, event_filter, count, reverse=reverse)
 
@@ -120,7 +120,7 @@ def search(
             return results.merged()
 
         # Only what precedes this round's ranges stays unread, which is nothing in a forward search.
-        # Note that first, because reading empties `ranges`.
+        # This must come before `read`, which removes each range that it has finished.
         for partition, offsets in ranges.items():
             unread[partition] = range(starts[partition], offsets.start)
         results.read(ranges)

@@ -62,7 +62,7 @@ _REDELIVERY = (FAILED_GROUP, FAILED_ID)
 _EPOCH = datetime.fromtimestamp(0, UTC)
 _MICROSECOND = timedelta(microseconds=1)
 _TIME_MAX = (1 << 57) - 1
-_TEXT = slice(limits.EVENT_STRING_LENGTH)
+_TEXT_MAX = limits.EVENT_STRING_LENGTH
 _INVALID_TEXT = "backslashreplace"
 
 _is_plain_traceparent = re.compile(
@@ -103,9 +103,10 @@ def to_kafka(record: EventRecord, cluster: str) -> tuple[bytes, list[tuple[str, 
     # Without a content type, the value is our own MessagePack, so translate it for other consumers.
     # The checksum lets `from_kafka` tell whether anybody has changed it since.
     if not content_type:
-        value, content_type, is_exact = _render(record.data)
-        exact = b"" if is_exact else b64encode(record.data)
-        headers.append((EXACT_VALUE, b"%08x%b" % (crc32(value), exact)))
+        value, content_type, is_lossless = _render(record.data)
+        checksum = b"%08x" % crc32(value)
+        original = b"" if is_lossless else b64encode(record.data)
+        headers.append((EXACT_VALUE, checksum + original))
     headers.append(("content-type", content_type))
 
     if span := record.span:
@@ -166,8 +167,8 @@ def from_kafka(message: Any, topic: str, cluster: str, hint: Any = Any) -> Store
         own_origin = _own_origin(cluster, headers.get("ce_source", ""))
     data, content_type = _value(data, content_type, headers.pop(EXACT_VALUE, ""), hint)
     if len(data) > limits.EVENT_MAX:
-        # Empty JSON is a value that no handler can decode. The marker goes first, so that it
-        # survives if the metadata is truncated.
+        # Reading must not fail, so substitute empty JSON, which no handler can decode. The header
+        # that explains this goes first, so that it survives if the metadata is truncated.
         headers = {"microos.oversized": str(len(data)), **headers}
         data = b""
         content_type = JSON
@@ -187,15 +188,14 @@ def from_kafka(message: Any, topic: str, cluster: str, hint: Any = Any) -> Store
     metadata = _metadata(headers) if headers else headers
 
     key = (message.key() or b"").decode("utf-8", _INVALID_TEXT)
-    # Slicing with `_TEXT` truncates a string to the length that a record allows.
     record = EventRecord(
         topic,
-        key[_TEXT],
-        id[_TEXT],
+        key[:_TEXT_MAX],
+        id[:_TEXT_MAX],
         time,
-        origin[_TEXT],
+        origin[:_TEXT_MAX],
         data,
-        content_type[_TEXT],
+        content_type[:_TEXT_MAX],
         metadata,
         span,
     )
@@ -243,9 +243,9 @@ def _time(text: str, message: Any) -> int:
 
 def _metadata(headers: dict[str, str]) -> dict[str, str]:
     # A dead letter adds four entries, two of which its redelivery keeps.
-    kept = {name: headers.pop(name)[_TEXT] for name in _REDELIVERY if name in headers}
+    kept = {name: headers.pop(name)[:_TEXT_MAX] for name in _REDELIVERY if name in headers}
     return kept | {
-        name.removeprefix("ce_").removeprefix(ESCAPE)[_TEXT]: text[_TEXT]
+        name.removeprefix("ce_").removeprefix(ESCAPE)[:_TEXT_MAX]: text[:_TEXT_MAX]
         for name, text in islice(headers.items(), limits.EVENT_METADATA_PAIRS - 4)
     }
 
