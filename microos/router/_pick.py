@@ -169,7 +169,8 @@ class Candidate:
         self.oldest_at = math.inf
         """No call in flight was sent before this time.
 
-        It isn't advanced when a call ends, but only once it suggests that a call is overdue.
+        This is only a lower bound, because it isn't updated when a call ends. `_suspect_if_late`
+        corrects it before it judges the instance.
         """
         self.suspect_until = -math.inf
         """The time until which the instance is considered suspect."""
@@ -384,18 +385,19 @@ class LoadBalancer:
             return False
 
         # Give up the preference if the instance is slow, both relatively and in absolute terms.
-        # Slowness only decays toward 1, so the stored value rules out most cases cheaply.
+        # The outer test is only a shortcut: slowness decays toward 1, so if the stored value is
+        # below the threshold, the current one is too.
         if local.slowness >= SLOW_THRESHOLD:
             slowness = local.current_slowness(now)
             delay = (slowness - 1.0) * averages.service_time
             if slowness >= SLOW_THRESHOLD and delay >= LOCAL_DELAY_MAX:
                 return False
 
-        # We are busier than another instance if `our load >= IN_FLIGHT_RATIO * its load + 1`.
-        # Solving that for its load gives a threshold, which only usable instances are held to.
+        # Also give it up if a responsive instance is much less busy, which means that
+        # `our load >= IN_FLIGHT_RATIO * its load + 1`. The threshold is that, solved for its load.
         threshold = (local.known_load(now) - 1.0) / IN_FLIGHT_RATIO
         if threshold < 0.0:
-            return True  # Not even an idle instance would qualify.
+            return True  # No instance can have a negative load.
         for other in candidates:
             is_avoided = other.is_gossip_suspect or now < other.suspect_until
             if not is_avoided and other.known_load(now) <= threshold:
@@ -434,10 +436,10 @@ class LoadBalancer:
             freshness = exp((each.reported_at - now) / QUEUE_AGE)
             queue = mean_queue + freshness * (each.queue - mean_queue)
             queue += len(each.calls) * calls_weight
-            # Start from the current slowness, and add the cost of waiting if a new call would
-            # exceed the number that the instance can run in parallel.
-            score = 1.0 + (each.slowness - 1.0) * exp((each.slowness_at - now) / SLOWNESS_AGE)
-            excess = queue - each.cap + 1.0
+            slowness = 1.0 + (each.slowness - 1.0) * exp((each.slowness_at - now) / SLOWNESS_AGE)
+            excess = queue - each.cap + 1.0  # The calls that would have to wait, counting this one.
+
+            score = slowness
             if excess > 0.0:
                 score *= (1.0 + excess / each.cap) ** 2
             if penalties:
@@ -450,7 +452,7 @@ class LoadBalancer:
 
             # Suspected instances go into a worse tier instead of having their scores penalized,
             # because a long queue on a healthy instance could outweigh any fixed penalty.
-            # Gossip's suspicion weighs more than our own.
+            # The tiers are 0 (healthy), 1 (suspected by us), 2 (by gossip) and 3 (by both).
             tier = 2 if each.is_gossip_suspect else 0
             if now < each.suspect_until:
                 tier += 1

@@ -121,8 +121,10 @@ class RetryState:
         skips_backoff = self.retries == 0 and has_untried
         wait = min_delay if skips_backoff else max(min_delay, backoff)
 
-        # Check the deadline first, so that a retry that can't happen isn't charged to the budget.
-        if now + wait >= self._deadline or not budget.take(now, self._retry.budget):
+        if now + wait >= self._deadline:
+            return None
+        # Charge the budget last, so that it only pays for a retry that will happen.
+        if not budget.take(now, self._retry.budget):
             return None
         self.retries += 1
         return wait

@@ -122,10 +122,10 @@ class Router(Handle):
             split_selector = endpoint.service.select(
                 only=None, key=key, metadata={}, random=self._routing.random
             )
-            # `tried` tells whether each node responded. We treat all that have failed as silent.
-            tried = {choice.instance.node: False for choice in earlier}
-            best = endpoint.choose(now, key, only=split_selector, tried=tried)
-            assert best is not None  # None is only returned if `declined` is non-empty.
+            # Steer a retry away from the earlier instances, as if none of them had responded.
+            has_responded = {choice.instance.node: False for choice in earlier}
+            best = endpoint.choose(now, key, only=split_selector, tried=has_responded)
+            assert best is not None  # That would mean that instances have declined an RPC call.
             return SelectedInstance(endpoint, best, self._clock, earlier)
 
     def explain(self, endpoint: str) -> tuple[RankedInstance, ...]:

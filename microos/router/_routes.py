@@ -140,7 +140,8 @@ class Routes(Handle):
             return {**others, service: new_shares} if new_shares else others
 
         await self._value.update(change, timeout=timeout)
-        # `_run` will hear of the change too, but possibly only after our caller's next call.
+        # Apply the change on this node now. The background task would do so too, but possibly too
+        # late for a call that is made right after we return.
         self._routing.set_splits(self.all())
 
     async def _run(self) -> None:
@@ -183,37 +184,37 @@ class Routes(Handle):
             for version, share in shares.items():
                 if not share:
                     continue  # There is no traffic left to take away.
-                tried, others = _totals(per_node, version)
-                if has_higher_error_rate(tried, others):
-                    await self._roll_back(service, version, shares, tried, others)
+                outcomes, others = _totals(per_node, version)
+                if has_higher_error_rate(outcomes, others):
+                    await self._roll_back(service, version, shares, outcomes, others)
 
     async def _roll_back(
         self,
         service: str,
         version: str,
         shares: dict[str, float],
-        tried: SplitOutcomes,
+        outcomes: SplitOutcomes,
         others: SplitOutcomes,
     ) -> None:
         """Set a version's share to 0, provided that the service's split still has `shares`.
 
         Args:
-            tried: The call and error counts of the failing version, for the log.
+            outcomes: The call and error counts of the failing version, for the log.
             others: Those of all other versions combined.
         """
-        reduced = {**shares, version: 0.0}
+        new_shares = {**shares, version: 0.0}
 
         def change(splits: TrafficSplits) -> TrafficSplits:
-            # If the traffic split was modified concurrently, leave it unchanged until the next
-            # analysis.
-            return {**splits, service: reduced} if splits.get(service) == shares else splits
+            if splits.get(service) != shares:
+                return splits  # Someone has changed the split since we analyzed it.
+            return {**splits, service: new_shares}
 
         try:
             splits = await update_unchecked(self._value, change, timeout=ANALYSIS_INTERVAL)
         except MicroosError:
             return  # The next analysis will try again.
 
-        is_rolled_back = splits.get(service) == reduced
+        is_rolled_back = splits.get(service) == new_shares
         if is_rolled_back:
             log_event(
                 self._kernel.runtime.observe,
@@ -221,7 +222,7 @@ class Routes(Handle):
                 "router.version_failed",
                 service=service,
                 version=version,
-                error_rate=_error_rate(tried),
+                error_rate=_error_rate(outcomes),
                 others=_error_rate(others),
             )
 

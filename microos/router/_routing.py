@@ -87,8 +87,8 @@ class Routing:
             "callee_instance",
         )
 
-        # Calls run either in the node's thread, on `_caller`, or on a data path in the
-        # application's own loop, whose dispatcher `call_on` creates. All of them share this state.
+        # A call is dispatched either in the node's thread or in the application's own event loop.
+        # Each has a dispatcher of its own (`_caller`, or one from `call_on`), and they share this.
         self._shared = DispatchContext(
             endpoints=self._endpoints,
             look_up=self.endpoint,
@@ -98,11 +98,15 @@ class Routing:
             recorder=kernel.telemetry.recorder,
             durations=durations,
         )
+
+        # Middleware is application code. The application's loop can run it directly, whereas the
+        # node's thread has to hand it over through `adapter`.
         self.has_middleware = bool(middleware)
-        # Middleware is application code, so only the node's thread has to switch threads for it.
         self._loop_middleware = [adapt_middleware(each, SameLoopAdapter()) for each in middleware]
-        adapted = [adapt_middleware(each, adapter) for each in middleware]
-        self._caller = CallDispatcher(self._shared, kernel.calls, adapted, adapter.run_function)
+        node_middleware = [adapt_middleware(each, adapter) for each in middleware]
+        self._caller = CallDispatcher(
+            self._shared, kernel.calls, node_middleware, adapter.run_function
+        )
 
         # Register this after service discovery's callback, because it reads the catalog that the
         # discovery callback updates.
@@ -275,7 +279,7 @@ class Routing:
         """
         endpoint = self._endpoints.get(name) or self._create_endpoint(name)
         if not endpoint.service.was_known:
-            endpoint.service.reason = self._kernel.readiness.reason()
+            endpoint.service.not_ready_reason = self._kernel.readiness.reason()
         return endpoint
 
     def _create_endpoint(self, name: str) -> RoutedEndpoint:
@@ -302,7 +306,7 @@ class Routing:
         service = RoutedService(name, self._kernel.node_id, self.random, self._attempts)
         self._services[name] = service
         service.was_known = name in self._seen_services
-        service.services = self._seen_services
+        service.known_services = self._seen_services
         report_failure = self._kernel.tasks.portal.marshal(self._reports.add)
         service.balancer.on_failing = partial(report_failure, name)
         service.splits = self._splits_for(name)

@@ -55,8 +55,8 @@ class TrafficSplit:
     def __init__(self, name: str, shares: Mapping[str, float]) -> None:
         self.service, _, conditions = name.partition("@")
         self._conditions = [_parse_pair(each) for each in conditions.split(",") if each]
-        self.priority = -len(self._conditions), name
-        """The sort key for overlapping splits. The split with the lowest key takes precedence."""
+        self.priority = (-len(self._conditions), name)
+        """Sorts overlapping splits by precedence: most conditions first, and then by name."""
 
         self.shares = dict(sorted(shares.items()))
         """The share of each rule, sorted by rule so that every node assigns keys the same way."""
@@ -65,19 +65,24 @@ class TrafficSplit:
         """The selector for each rule (a version or label), ordered by ascending traffic share."""
 
         # If no chosen instance is usable, a call falls back to those whose share isn't 0, and only
-        # then to any instance. Because of `keeps_retries`, a mere retry doesn't get that far.
-        excluded = tuple(selector for rule, selector in self._rules.items() if shares[rule] == 0)
-        others = InstanceSelector(without=excluded, fallback=ANY, keeps_retries=True)
+        # then to any instance. `keeps_retries` denies that last step to a call that is merely
+        # looking for an instance that it hasn't tried yet.
+        without_share = tuple(
+            selector for rule, selector in self._rules.items() if shares[rule] == 0
+        )
+        fallback = InstanceSelector(without=without_share, fallback=ANY, keeps_retries=True)
 
         # An instance that matches several rules belongs to the one with the lowest share, so each
         # rule excludes those that come before it.
         self._chosen: dict[str, InstanceSelector] = {}
         """The selector for the calls that are assigned to each rule."""
-        lower: tuple[InstanceSelector, ...] = ()
+        earlier_rules: tuple[InstanceSelector, ...] = ()
         for rule, selector in self._rules.items():
-            self._chosen[rule] = msgspec.structs.replace(selector, without=lower, fallback=others)
-            lower = (*lower, selector)
-        self._rest = InstanceSelector(without=lower, fallback=others)
+            self._chosen[rule] = msgspec.structs.replace(
+                selector, without=earlier_rules, fallback=fallback
+            )
+            earlier_rules += (selector,)
+        self._rest = InstanceSelector(without=tuple(self._rules.values()), fallback=fallback)
         """Selects the instances that match no rule."""
 
         self.outcomes: dict[str, SplitOutcomes] = {}

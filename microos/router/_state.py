@@ -118,9 +118,9 @@ class RoutedService:
         """Whether we have ever seen an instance of the service."""
         self.missed_at = float("-inf")
         """When a call last failed because the service had no instances."""
-        self.services: Collection[str] = ()
+        self.known_services: Collection[str] = ()
         """The names of all services that this node has seen."""
-        self.reason = ""
+        self.not_ready_reason = ""
         """Why this node isn't ready, such as not having found a cluster yet."""
 
         # What steers calls toward some instances and away from others.
@@ -157,7 +157,8 @@ class RoutedService:
             self.near = None
         self.balancer.callers = callers
 
-        returned = self._reachable_again(instances)  # This reads the previous instances.
+        # This compares with the previous instances, so it must come before they are replaced.
+        recovered = self._reachable_again(instances)
         self.instances = {each.node: each for each in instances}
         self.unhealthy = {each.node: each.health for each in instances if each.health != "passing"}
         if instances:
@@ -169,9 +170,9 @@ class RoutedService:
 
         # Failures from the time when an instance was unreachable no longer reflect its health, so
         # the balancer forgets them, and the endpoints discard its circuits as if it had left.
-        self.balancer.reset_failures(returned)
+        self.balancer.reset_failures(recovered)
         for endpoint in self.endpoints.values():
-            endpoint.sync([*removed, *returned])
+            endpoint.sync([*removed, *recovered])
 
     def _reachable_again(self, instances: Sequence[Instance]) -> list[str]:
         """Return the nodes of the given instances that were unreachable, but no longer are."""
@@ -281,9 +282,10 @@ class RoutedEndpoint:
         """The most recent failure message, for use in `CircuitOpenError`."""
 
         _, _, self._function = name.rpartition(".")
-        # The function `*` stands for the requests of `Router.select`. They cross a socket wherever
-        # they go, and a worker with a single thread could never serve its own.
-        self._may_prefer_local = not is_always_spread and self._function != "*"
+        # The requests of `Router.select` gain nothing from staying local, because they cross a
+        # socket anyway. A worker with a single thread could never even serve its own.
+        is_for_select = self._function == "*"
+        self._may_prefer_local = not (is_always_spread or is_for_select)
         self._unimplemented: dict[str, Instance] = {}
         """Instances that rejected the endpoint as unknown, keyed by node ID. Each entry is dropped
         when the instance's announcement changes.
@@ -426,12 +428,11 @@ class RoutedEndpoint:
         usable: Sequence[Candidate] = self.candidates
         penalties = NO_PENALTIES
 
-        # First, rule out the instances that must not get the call. Most calls can skip this step.
-        # `declined` needs no test of its own, because a node that has declined is also in `tried`.
-        # If there are no candidates at all, `_usable` raises the error.
-        is_restricted = only is not None or tried
-        is_degraded = service.unhealthy or self._unhealthy_circuits or not usable
-        if is_restricted or is_degraded:
+        # First, rule out the instances that must not get the call, and raise an error if there is
+        # no instance to begin with. Most calls can skip this step.
+        is_restricted = only is not None or tried  # `tried` includes the nodes in `declined`.
+        is_degraded = service.unhealthy or self._unhealthy_circuits
+        if is_restricted or is_degraded or not self.candidates:
             usable = self._usable(now, only, tried, declined)
             if not usable:
                 return None
@@ -506,7 +507,8 @@ class RoutedEndpoint:
             if not usable:
                 raise self._circuit_open_error(self.circuits.retry_after(candidates, now))
 
-        # Declining is final, whereas the last two filters yield if they would leave nothing.
+        # An instance that has declined is always ruled out. Critical and tried instances are only
+        # ruled out as long as that leaves another to choose.
         if declined:
             usable = [each for each in usable if each.node_id not in declined]
         if self.service.unhealthy:
@@ -585,7 +587,8 @@ class RoutedEndpoint:
                 "have stopped or failed; start an instance and retry",
                 reason="none_usable",
             )
-        advice = self.service.reason or _suggestion(self.service.name, self.service.services)
+        service = self.service
+        advice = service.not_ready_reason or _suggestion(service.name, service.known_services)
         if not advice:
             advice = (
                 "check the service name, and verify that the node hosting the service has joined "
@@ -691,7 +694,7 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             self._permit.succeeded(now)
         # This is `close`, except that the caller already holds the lock and the permit is spent.
         service.balancer.ended(candidate, self._number)
-        self._number = 0
+        self._number = 0  # This marks the attempt as closed.
 
     def failed(self, error: MicroosError, now: float) -> None:
         """Record a failed attempt. Only errors returned by the callee include a load report."""
@@ -704,33 +707,34 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         load = load_of(error)
         if load is not None:
             self._balancer.record_load(self._candidate, load, now)
-        self._judge_instance(error, now, has_load=load is not None)
+        # Only the instance itself can have attached a load report.
+        self._judge_instance(error, now, has_responded=load is not None)
 
-    def _judge_instance(self, error: MicroosError, now: float, *, has_load: bool) -> None:
+    def _judge_instance(self, error: MicroosError, now: float, *, has_responded: bool) -> None:
         """Tell the balancer and the circuit breaker what an error says about the instance.
 
         The order of the cases matters, because most are special cases of `UnavailableError`.
 
         Args:
-            has_load: Whether the error came with a load report, and thus from the instance itself.
+            has_responded: Whether the error came from the instance itself.
         """
         if lacks_endpoint(error):
             self._endpoint.mark_unimplemented(self.instance)
         elif isinstance(error, UnavailableError) and error.reason == "draining":
             self._balancer.mark_draining(self._candidate, now)
         elif isinstance(error, OverloadedError) and error.reason in THROTTLING_REASONS:
-            # Throttling is deliberate, so it mustn't open the circuit.
-            if error.reason == "shed":
+            if error.reason == "shed":  # Give it a moment to work off its queue.
                 self._balancer.avoid(self._candidate, now + SHED_WAIT)
+            # Throttling is deliberate, so it mustn't open the circuit.
             self._record_circuit_success(now)
         elif isinstance(error, OverloadedError):
             self._record_failure(weight=OVERLOAD_WEIGHT, now=now, failure=str(error))
-        elif isinstance(root_cause(error), UPSTREAM_ERRORS) and has_load:
+        elif isinstance(root_cause(error), UPSTREAM_ERRORS) and has_responded:
             # The instance works, but something that its handler depends on doesn't.
             self._avoid_briefly(now)
         elif isinstance(error, UnavailableError | UncertainError):
             self._record_failure(weight=1.0, now=now, failure=str(error))
-        elif has_load:
+        elif has_responded:
             # The error was caused by the request or the handler, so it doesn't count against the
             # instance's circuit breaker.
             self._record_circuit_success(now)

@@ -148,12 +148,12 @@ class RpcConnection:
         drain.
         """
         self._untaken: dict[int, None] = {}
-        """Calls whose last frame will be returned by the next `take`."""
+        """Calls whose last frame is still in `_frames`, and so can't have reached the peer yet."""
         # Partially received responses don't count toward the node-wide buffer limit, because load
         # shedding never drops responses to outgoing calls.
         self._partial_responses: BodyReassembler[ResponseFrame] = BodyReassembler(ReassemblyTotal())
         """Partially received responses. Each one belongs to a call in `_pending`."""
-        self._token_names: dict[str, str] = {}
+        self._sent_tokens: dict[str, str] = {}
         """Maps each access token cached by the peer to the ID of the call that first sent it."""
 
         # Incoming calls.
@@ -167,7 +167,7 @@ class RpcConnection:
             arriving or ReassemblyTotal()
         )
         """Partially received calls. Each one is in `_running`, but its handler hasn't started."""
-        self._tokens: dict[str, str] = {}
+        self._received_tokens: dict[str, str] = {}
         """Access tokens received from the peer, keyed by the ID of the call that first sent
         them.
         """
@@ -316,7 +316,7 @@ class RpcConnection:
         """
         lost = decode_frame(frame)
         if isinstance(lost, CallFrame):
-            self._token_names.clear()  # The lost frame may have carried an access token.
+            self._sent_tokens.clear()  # The lost frame may have carried an access token.
             if self._remove_pending(lost.id):
                 self._events.append(CallFailed(lost.id, error))
         elif isinstance(lost, ChunkFrame) and lost.of_call and self._remove_pending(lost.id):
@@ -349,14 +349,12 @@ class RpcConnection:
         """
         try:
             pairs = _validate_metadata(metadata) if metadata else None
-            if len(body) > limits.RPC_BODY_MAX:
-                raise call_errors.result_too_large(len(body))
         except RejectedError as error:
             # Passing on a rejection would wrongly tell the caller that the handler never ran.
             self.fail(id, RemoteError(f"the handler was executed, but {error}"), load)
             return
-        except RemoteError as error:
-            self.fail(id, error, load)
+        if len(body) > limits.RPC_BODY_MAX:
+            self.fail(id, call_errors.result_too_large(len(body)), load)
             return
 
         lane = self._remove_running(id)
@@ -487,7 +485,7 @@ class RpcConnection:
     def end(self) -> None:
         """Fail all outgoing calls and cancel all incoming ones, because the link is lost."""
         self._frames.clear()
-        self._token_names.clear()  # We can't tell which access tokens have reached the peer.
+        self._sent_tokens.clear()  # We can't tell which access tokens have reached the peer.
 
         # A handler can only have run if the driver has taken the call's last frame.
         for id in self._pending:
@@ -564,19 +562,20 @@ class RpcConnection:
         """Fail each overdue call with an error that tells whether it may have been executed."""
         overdue = _overdue_ids(self._pending, now)
 
-        # Calls whose last frame the driver hasn't taken yet are about to be reported as unsent, so
-        # that frame must never leave.
-        not_sent = {id for id in overdue if id in self._untaken}
-        if not_sent:
-            self._withdraw(not_sent)
+        # If the driver hasn't taken a call's last frame yet, we report that the call wasn't sent.
+        # Discard that frame, or the call could still be executed afterward.
+        untaken = {id for id in overdue if id in self._untaken}
+        if untaken:
+            self._withdraw(untaken)
 
         for id in overdue:
             queued = self._queued_calls.get(id)
             if queued is not None:
-                # Flow control has held it back, but the callee may be buffering its first chunks.
+                # The call never left the queue in full, so it can't have run. It is cancelled all
+                # the same, because the callee may be buffering its first chunks.
                 self.cancel(id, CancelReason.DEADLINE)
                 error: MicroosError = call_errors.overloaded(queued)
-            elif id in not_sent:
+            elif id in untaken:
                 self._remove_pending(id)
                 error = UnavailableError(
                     "the deadline expired before the call was sent; retry with a longer timeout",
@@ -662,7 +661,7 @@ class RpcConnection:
         if frame.id in self._partial_responses.bodies:
             raise RemoteProtocolError(f"duplicate response to call {frame.id}")
         if frame.reason == call_errors.UNKNOWN_TOKEN:
-            self._token_names.clear()
+            self._sent_tokens.clear()
         if self._remove_pending(frame.id):
             self._events.append(CallFailed(frame.id, frame_to_error(frame), frame.load))
 
@@ -675,24 +674,24 @@ class RpcConnection:
             raise RemoteProtocolError(f"duplicate call ID {id}: the call is already in progress")
 
         lane = self._lanes.select(frame.endpoint, frame.flags)
-        # A call holds its permit until its response arrives, so only a caller that ignores its
-        # limit can make this many responses pile up.
+        # A caller may only have `permits` calls in flight, and a call stays in flight until its
+        # response arrives. If twice as many responses are queued, it is ignoring that limit.
         if lane.responses >= 2 * lane.permits:
             raise RemoteProtocolError(
                 f"the caller exceeded the limit of {lane.permits} in-flight calls "
                 f"({lane.responses} unread responses)"
             )
 
-        # The caller has cached the token whether or not we accept the call. Do the same before
-        # any rejection, or the two caches would diverge.
+        # A caller sends an access token in full only once, and later refers to it by the ID of that
+        # first call. It does so even if we reject that call, so cache the token before we might.
         token = frame.token
         is_chunked = frame.size > 0
         if token and not is_chunked:  # A chunked call always carries its token in full.
-            is_reference = token.isdecimal()  # The ID of the call that first carried the token.
+            is_reference = token.isdecimal()
             if not is_reference:
-                _cache_token(self._tokens, str(id), token)
-            elif token in self._tokens:
-                token = self._tokens[token]
+                _cache_token(self._received_tokens, str(id), token)
+            elif token in self._received_tokens:
+                token = self._received_tokens[token]
             else:
                 self._reject(id, lane, call_errors.unknown_token(frame.endpoint))
                 return
@@ -701,14 +700,14 @@ class RpcConnection:
         if frame.budget_ms == 0 or lane.running >= lane.permits:
             self._reject(id, lane, self._rejection_error(frame, lane))
             return
-        if is_chunked:
-            if frame.size > limits.RPC_BODY_MAX:
-                self._reject(
-                    id, lane, call_errors.too_large(f"arguments of {frame.endpoint}", frame.size)
-                )
-                return
-            self._partial_calls.begin(frame)
+        if frame.size > limits.RPC_BODY_MAX:
+            error = call_errors.too_large(f"arguments of {frame.endpoint}", frame.size)
+            self._reject(id, lane, error)
+            return
 
+        if is_chunked:
+            # This raises if the frame is malformed, so it comes before we count the call.
+            self._partial_calls.begin(frame)
         # The local deadline is later than the caller's by roughly the one-way network latency.
         deadline = now + frame.budget_ms / 1000.0 if frame.budget_ms < FOREVER_MS else inf
         self._running_lanes[id] = lane
@@ -796,6 +795,7 @@ class RpcConnection:
         progress = self._partial_calls.add(chunk)
         if progress is ReassemblyStatus.MORE:
             # The transfer is making progress, so postpone the point at which it counts as stalled.
+            # There is no need to do that for every chunk, so wait until half of the time is gone.
             if transfer_deadline - now < limits.RPC_REASSEMBLY_TIMEOUT / 2:
                 stalls_at = now + limits.RPC_REASSEMBLY_TIMEOUT
                 self._set_running(chunk.id, min(caller_deadline, stalls_at))
@@ -871,9 +871,9 @@ class RpcConnection:
 
     def _abbreviate(self, token: str, id: int) -> str:
         """Return the full access token on first use, and a short reference to it afterward."""
-        name = self._token_names.get(token)
+        name = self._sent_tokens.get(token)
         if name is None:
-            _cache_token(self._token_names, token, str(id))
+            _cache_token(self._sent_tokens, token, str(id))
             return token
         return name
 
@@ -889,7 +889,7 @@ class RpcConnection:
                 return frame.id not in ids
             return True
 
-        self._token_names.clear()  # A discarded frame may have carried an access token.
+        self._sent_tokens.clear()  # A discarded frame may have carried an access token.
         self._frames = list(filter(stays, self._frames))
 
     def check(self) -> None:
@@ -902,8 +902,10 @@ class RpcConnection:
 
         # The tables agree on which calls exist.
         assert self._partial_responses.bodies.keys() <= self._pending.keys()
-        assert self._partial_calls.bodies.keys() | self._held.keys() <= self._running.keys()
-        assert self._queued_calls.keys() <= self._pending.keys() == self._pending_lanes.keys()
+        assert self._partial_calls.bodies.keys() <= self._running.keys()
+        assert self._held.keys() <= self._running.keys()
+        assert self._queued_calls.keys() <= self._pending.keys()
+        assert self._pending.keys() == self._pending_lanes.keys()
         assert self._running.keys() == self._running_lanes.keys()
 
         # The lanes count exactly those calls, and no call waits while a permit is free.
@@ -917,11 +919,13 @@ class RpcConnection:
 
         # Every queued message is in one queue, and the driver knows that it has to resume.
         queues = self._send_queue.queues
-        queued = sum(map(len, queues.values())) + sum(len(lane.waiting) for lane in lanes)
-        assert queued == len(self._queued_calls) + len(self._queued_responses)
+        awaiting_link = sum(map(len, queues.values()))
+        awaiting_permit = sum(len(lane.waiting) for lane in lanes)
+        queued = len(self._queued_calls) + len(self._queued_responses)
+        assert awaiting_link + awaiting_permit == queued
         assert self.is_blocked or not queues
 
-        assert max(len(self._token_names), len(self._tokens)) <= limits.RPC_TOKENS
+        assert max(len(self._sent_tokens), len(self._received_tokens)) <= limits.RPC_TOKENS
 
 
 def _overdue_ids(calls: Mapping[int, float], now: float) -> list[int]:

@@ -162,24 +162,27 @@ class ServiceHost:
             services, application=runner, clock=calls.scheduler, middleware=middleware, **options
         )
 
-        # Wrap each handler in the lifespan guard and in tracing, and register it for calls.
         for service in services:
             for endpoint in service._endpoints.values():
-                name = endpoint.name
-                handler = handlers.get(name)
-                if handler is None:
-                    continue  # The option `only` has left it out.
-                # Built-in services don't wait for the hooks, which may themselves need them.
-                if self._lifespans is not None and not service._is_reserved:
-                    handler = self._lifespans.guard(name, handler)
-                if endpoint.is_subscriber:
-                    # Subscribers and tasks aren't registered, so that no call can reach them.
-                    handler = self._traced_subscriber(name, handler)
-                else:
-                    handler = self._traced(name, handler)
+                if endpoint.name not in handlers:
+                    continue  # `options` has a filter, `only`, that left it out.
+                handler = self._guarded_and_traced(service, endpoint, handlers[endpoint.name])
+                handlers[endpoint.name] = handler
+                # Subscribers and tasks aren't registered, so that no call can reach them.
+                if not endpoint.is_subscriber:
                     self._register(calls, service, endpoint, handler)
-                handlers[name] = handler
         return handlers
+
+    def _guarded_and_traced(
+        self, service: Service, endpoint: Endpoint, handler: Handler
+    ) -> Handler:
+        """Wrap a handler in the guard of the lifespan hooks, and then in a span."""
+        # Built-in services don't wait for the hooks, which may themselves need them.
+        if self._lifespans is not None and not service._is_reserved:
+            handler = self._lifespans.guard(endpoint.name, handler)
+        if endpoint.is_subscriber:
+            return self._traced_subscriber(endpoint.name, handler)
+        return self._traced(endpoint.name, handler)
 
     def _register(
         self, calls: CallDriver, service: Service, endpoint: Endpoint, handler: Handler
@@ -297,17 +300,18 @@ class ServiceHost:
                 try:
                     return await handler(call)
                 except RejectedError as error:
-                    # A rejection isn't a failure of the handler, but no caller will hear of it, so
-                    # its trace is kept. A payload that the handler can't accept does count as one.
+                    # No caller will hear of this rejection, so keep its trace as the evidence.
                     span.keep()
+                    # `set_error` doesn't count a rejection as a failure. An invalid payload is one,
+                    # because the handler never got to see the message.
                     is_invalid_payload = origin_of(error) == "request"
                     if is_invalid_payload:
                         span.set_error(error)
                         span.fail(span.error)
                     raise
                 except BaseException as error:
-                    # A timeout arrives as a cancellation, whose traceback shows where the handler
-                    # was waiting.
+                    # A timeout arrives as a cancellation, which the span wouldn't count as a
+                    # failure. Record an error instead, with the traceback of where it was waiting.
                     is_cancelled = not isinstance(error, Exception)
                     if is_cancelled and clock.now() >= call.deadline:
                         timeout = TimeoutError(f"{name} timed out")

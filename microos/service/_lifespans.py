@@ -162,21 +162,21 @@ class _RunningHook:
             self._settled.set()
             self._ended.set()
 
-        if self._error is None:
-            return
-        if not self._has_yielded:
-            return  # `start` raises the error.
+        # An error from before the `yield` is raised by `start`, which is still waiting.
+        if self._error is not None and self._has_yielded:
+            await self._fail_after_yield(self._error)
 
-        # The hook failed after its `yield`, which is too late for `start`, so report it here.
-        cause = unwrap_group(self._error)
+    async def _fail_after_yield(self, error: Exception) -> None:
+        """Log the hook's error. Unless the node is stopping anyway, stop it and raise the error."""
+        cause = unwrap_group(error)
         self._report(
             f"{type(cause).__name__}: {safe_str(cause)}"[: limits.HANDLER_ERROR_LENGTH],
-            "".join(format_exception(self._error))[-limits.TRACEBACK_LENGTH :],
+            "".join(format_exception(error))[-limits.TRACEBACK_LENGTH :],
         )
         if not self._kernel.shutdown.leases.stopping.is_reached:
             # A background task of the hook has crashed, and the handlers have lost their resource.
             await self._kernel.shutdown.stop()
-            raise self._error
+            raise error
 
     def _report(self, reason: str, traceback: str) -> None:
         log_event(

@@ -202,15 +202,17 @@ def serve_endpoints(
             passes_errors_through=service._passes_errors_through,
         )
         # The concurrency limit covers the whole service, whereas each endpoint has its own rate.
-        load = ConcurrencyLimiter(service.name, clock) if service.adaptive_limit else None
+        concurrency_limiter = None
+        if service.adaptive_limit:
+            concurrency_limiter = ConcurrencyLimiter(service.name, clock)
 
         for endpoint in service._endpoints.values():
             if not only(service, endpoint):
                 continue
-            limiter = None
+            rate_limiter = None
             if endpoint.limit is not None:
                 count_instances = partial(instances, service.name)
-                limiter = RateLimiter(
+                rate_limiter = RateLimiter(
                     endpoint.name, endpoint.limit, count_instances, clock, observe
                 )
             server = _EndpointServer(
@@ -222,8 +224,8 @@ def serve_endpoints(
                 scheduler=clock,
                 idle=settings.idle,
                 access=access,
-                limiter=limiter,
-                load=load,
+                rate_limiter=rate_limiter,
+                concurrency_limiter=concurrency_limiter,
             )
             handlers[endpoint.name] = server.limited_handler()
     return handlers
@@ -258,8 +260,8 @@ class _EndpointServer:
         scheduler: Scheduler,
         idle: float,
         access: Authorizer,
-        limiter: RateLimiter | None,
-        load: ConcurrencyLimiter | None,
+        rate_limiter: RateLimiter | None,
+        concurrency_limiter: ConcurrencyLimiter | None,
     ) -> None:
         self._endpoint = endpoint
         self._name = endpoint.name
@@ -268,8 +270,8 @@ class _EndpointServer:
         self._scheduler = scheduler
         self._idle = idle
         self._access = access
-        self._limiter = limiter
-        self._load = load
+        self._rate_limiter = rate_limiter
+        self._concurrency_limiter = concurrency_limiter
 
         # Whatever is the same for all calls is decided here, to keep `respond` fast.
         self._has_keyed_limit = endpoint.limit is not None and endpoint.limit.key is not None
@@ -278,9 +280,14 @@ class _EndpointServer:
         self._has_streams = endpoint.has_streams
         self._chain = compose(middleware, self._innermost) if middleware else None
         self._outer_node = node if middleware else runner.node
-        """What `current_node()` returns at first. After middleware, `_innermost` switches it."""
-        # A task's attempt has a scope of its own, and microos's own services have no node.
-        is_isolated = not endpoint.is_task and runner.node is not None
+        """What `current_node()` returns when a call begins. Middleware may need another kind of
+        node than the handler does, so `_innermost` switches to the handler's.
+        """
+
+        # Each of the application's calls gets its own Sentry scope. A task's attempt opens one
+        # itself, and microos's own services need none.
+        is_builtin = runner.node is None
+        is_isolated = not (endpoint.is_task or is_builtin)
         self._sentry_scope = partial(sentry.isolated, endpoint.name) if is_isolated else nullcontext
         self._adapt_steps(endpoint, runner)
 
@@ -304,20 +311,21 @@ class _EndpointServer:
         handler: Handler = self.respond
         if self._has_keyed_limit:
             return handler  # `_run_in_steps` applies both limits.
-        if self._load is not None:
-            handler = self._load.protect(handler)
+        if self._concurrency_limiter is not None:
+            handler = self._concurrency_limiter.protect(handler)
         # The rate limit is outermost, so that a call that waits for its turn doesn't count as load.
-        if self._limiter is not None:
-            handler = self._limiter.protect(handler)
+        if self._rate_limiter is not None:
+            handler = self._rate_limiter.protect(handler)
         return handler
 
     async def respond(self, incoming: IncomingCall) -> bytes | HandlerResponse:
         """Authorize a call, run its handler, and return the encoded result."""
-        # Every call passes through here, so the cases that need no `_admit` are decided inline.
+        # Full authorization (`_admit`) is too slow for every call, so first see if we can skip it.
         access = self._access
         identity = None
         if token := incoming.token:
-            # The same caller may have been admitted before, with a token that is still valid.
+            # We can if this caller has been admitted to this endpoint before, and its token still
+            # stands for the same identity.
             identity = access.admitted.get((self._name, incoming.caller, incoming.source, token))
             must_check = identity is None or access.authority.cached_identity(token) is not identity
         else:
@@ -327,21 +335,24 @@ class _EndpointServer:
         # A handler that this node has started itself has no caller to authorize.
         if must_check and not incoming.is_own:
             identity = await self._admit(incoming)
-        # An admin command must not gain the rights of the service whose node has sent it.
+        # The check above grants a call the rights of the service that has sent it. An admin command
+        # must not benefit from those, so it is checked again without them.
         if incoming.flags & COMMAND and incoming.source:
             self._check_command(identity)
 
         metadata = Metadata(incoming.metadata) if incoming.metadata else NO_METADATA
         reply_metadata: dict[str, str] = {}
+        calling_service = incoming.source
+        calling_node = incoming.caller
         call = Call(
-            incoming.source,  # `Call.caller` is the calling service,
+            calling_service,
             incoming.deadline,
             metadata,
             incoming.attempt,
             self._name,
             reply_metadata,
             identity,
-            incoming.caller,  # and `Call.node` is the calling node.
+            calling_node,
         )
 
         # Run the handler in the cheapest way that this endpoint allows.
@@ -408,29 +419,28 @@ class _EndpointServer:
         message = f"{self._name}: the token has expired or was revoked; retry with a new token"
         denial = UnauthorizedError(message, reason="unauthenticated")
 
-        def reauthorize() -> None:
-            nonlocal denial
-            try:
-                self._check(call.caller, identity)
-                if incoming.flags & COMMAND and incoming.source:
-                    self._check_command(identity)
-            except UnauthorizedError as error:
-                denial = error
-                abort()
-
-        # Three things cancel the scope: its deadline when the token expires, `reauthorize` when
-        # the rules change, and `abort` when the token is revoked. The last two are called in the
-        # node's thread, which may not be this one.
+        # The scope is cancelled by its deadline when the token expires, or else by `abort`.
         valid_for = inf if identity is None else identity.expires + LEEWAY - scheduler.wall()
         with scheduler.timeout_at(scheduler.now() + valid_for) as scope:
+            # This is called in the node's thread, which may not be this one.
             abort = partial(scheduler.call_threadsafe, scope.cancel)
-            access.stream_checks[reauthorize] = None
+
+            def reauthorize() -> None:
+                nonlocal denial
+                try:
+                    self._check(call.caller, identity)
+                    if incoming.flags & COMMAND and incoming.source:
+                        self._check_command(identity)
+                except UnauthorizedError as error:
+                    denial = error
+                    abort()
+
+            access.stream_checks[reauthorize] = None  # Called whenever the rules change.
+            if identity is not None:
+                access.streams[abort] = identity.token  # Called if the token is revoked.
             try:
-                if identity is None:  # An anonymous call has no token that could be revoked.
-                    return await self._run_in_steps(call, incoming)
-                access.streams[abort] = identity.token
-                # The node's thread may have revoked the token since the call was admitted.
-                if await self._is_valid(identity.token, incoming):
+                # The token may have been revoked before we registered, so check it once more.
+                if identity is None or await self._is_valid(identity.token, incoming):
                     return await self._run_in_steps(call, incoming)
             finally:
                 del access.stream_checks[reauthorize]
@@ -453,14 +463,14 @@ class _EndpointServer:
         # Unlike other limits, a keyed one applies after authorization, so that a denied call can't
         # use up someone else's allowance. The concurrency limit comes after it, so that one key's
         # waiting calls can't crowd out the others.
-        assert self._limiter is not None
-        load = self._load
-        if load is not None:
-            load.check(incoming)  # Shed the call before it uses up its key's allowance.
-        arguments = await self._decode_within_limit(self._limiter, call, incoming)
-        if load is None:
+        assert self._rate_limiter is not None
+        concurrency = self._concurrency_limiter
+        if concurrency is not None:
+            concurrency.check(incoming)  # Shed the call before it uses up its key's allowance.
+        arguments = await self._decode_within_limit(self._rate_limiter, call, incoming)
+        if concurrency is None:
             return await self._run_decoded(call, arguments, incoming)
-        return await load.run(incoming, partial(self._run_decoded, call, arguments))
+        return await concurrency.run(incoming, partial(self._run_decoded, call, arguments))
 
     async def _decode_within_limit(
         self, limiter: RateLimiter, call: Call, incoming: IncomingCall
@@ -530,9 +540,9 @@ class _EndpointServer:
         if keyword_only := self._endpoint.keyword_only:
             # Their values are the last arguments, but middleware sees them by name. `_innermost`
             # puts them back.
-            first_keyword = -len(keyword_only)
-            keywords = dict(zip(keyword_only, arguments[first_keyword:], strict=True))
-            arguments = arguments[:first_keyword]
+            positional_count = len(arguments) - len(keyword_only)
+            keywords = dict(zip(keyword_only, arguments[positional_count:], strict=True))
+            arguments = arguments[:positional_count]
 
         # Middleware may modify this, so it gets a copy of the metadata. The fields are passed by
         # position, because this runs for every call.
@@ -574,7 +584,8 @@ class _EndpointServer:
                     f"{list(keyword_only)}, got {list(call.keywords)}"
                 )
             # `Endpoint.invoke` takes these values last, in the order of their parameters.
-            values = (*values, *map(call.keywords.__getitem__, keyword_only))
+            for name in keyword_only:
+                values = (*values, call.keywords[name])
 
         with call_context(self._runner.node, current):
             return await call._run(*values)
@@ -742,7 +753,8 @@ def _stream_results(
         has_room = results.offer(item, post)
         if has_room:
             return None
-        # This blocks a thread, whereas an async generator gets an awaitable.
+        # For a `def` generator, this blocks its thread. For an async one, it returns an awaitable,
+        # which `send_all` awaits.
         return wait_for_room()
 
     async def run(*arguments: Any) -> None:
@@ -798,7 +810,8 @@ class _ErrorBoundary(NamedTuple):
         text = describe_error(cause, limits.HANDLER_ERROR_LENGTH)
         traceback = called.format_traceback(error)
 
-        if not called.is_task:  # Its worker logs the attempt, possibly in another process.
+        # A task's failure is logged by its worker instead, which may be another process.
+        if not called.is_task:
             log_event(
                 self.observe,
                 "error",

@@ -109,7 +109,7 @@ def validate_oidc(oidc: OidcSettings, own_issuer: str) -> Iterator[str]:
     """Yield an error for each invalid or unsafe setting of an external provider."""
     if oidc == OidcSettings():
         return  # No provider is configured.
-    # Every command imports the settings, so they load only what is configured.
+    # These are imported late, so that the command line starts quickly when they aren't needed.
     from microos._base.extras import missing_extra
     from microos._security.grants import parse_grant
 

@@ -44,7 +44,7 @@ def validate_event(event: EventSettings) -> Iterator[str]:
     url = event.backend
     if not url:
         return  # Events are stored in the Raft log.
-    # Every command imports the settings, so they load only what is configured.
+    # These are imported late, so that the command line starts quickly when they aren't needed.
     from microos._base.extras import missing_extra
     from microos._base.kafka_url import parse_url
 

@@ -100,18 +100,20 @@ def validate_gossip(gossip: GossipSettings) -> Iterator[str]:
             f"gossip.probe_interval = {gossip.probe_interval:g} s, got {gossip.probe_timeout_max}"
         )
 
-    # Only the preset chooses `probe_timeout_min` and `exchange_timeout`, so the errors about them
-    # name the setting that the user can change.
+    # Only the preset chooses `probe_timeout_min`, so blame the setting that the user can change.
     if gossip.probe_timeout_min > gossip.probe_timeout_max:
         yield (
             f"gossip.probe_timeout_max: expected at least {gossip.probe_timeout_min:g} s with this "
             f"preset, got {gossip.probe_timeout_max}"
         )
+
     if gossip.eager_delay > gossip.gossip_interval:
         yield (
             "gossip.eager_delay: expected at most "
             f"gossip.gossip_interval = {gossip.gossip_interval:g} s, got {gossip.eager_delay}"
         )
+
+    # Likewise, only the preset chooses `exchange_timeout`.
     if gossip.exchange_timeout < gossip.probe_timeout_max:
         yield (
             f"gossip.probe_timeout_max: expected at most {gossip.exchange_timeout:g} s with this "

@@ -265,8 +265,10 @@ class Settings(Section, frozen=True, kw_only=True):
             **read_environment(variables, _SETTING_TYPES),
             **flatten(arguments, "argument"),
         }
+        # `seeds` and `node` both say which cluster to connect to. Seeds that are passed as an
+        # argument must therefore override a `node` from any of the other sources.
         if arguments.get("seeds") and "node" not in arguments:
-            values.pop("node", None)  # Both name a cluster, and arguments take precedence.
+            values.pop("node", None)
 
         settings = _apply_to_preset(values, errors)
         errors += settings._validation_errors()

@@ -35,20 +35,22 @@ def read_file(path: Path | str | None, errors: list[str]) -> dict[str, SourcedVa
 
     try:
         values = flatten(tomllib.loads(file.read_text(encoding="utf-8")), str(file))
-        # Whoever can read the cluster secret can join the cluster.
         mode = file.stat().st_mode & 0o777
-        is_private = not mode & 0o077  # Neither the group nor others have any permission.
-        if "secret" in values and not is_private:
-            errors.append(
-                f"secret in {file}: other users can access the file (mode {mode:04o}); "
-                f"run chmod 600 {file}"
-            )
-        return values
     except OSError as error:
         errors.append(f"settings file {file}: cannot be read: {error.strerror}")
+        return {}
     except (tomllib.TOMLDecodeError, UnicodeDecodeError, RecursionError) as error:
         errors.append(f"settings file {file}: invalid TOML: {error}")
-    return {}
+        return {}
+
+    # Whoever can read the cluster secret can join the cluster.
+    is_private = not mode & 0o077  # Neither the group nor others have any permission.
+    if "secret" in values and not is_private:
+        errors.append(
+            f"secret in {file}: other users can access the file (mode {mode:04o}); "
+            f"run chmod 600 {file}"
+        )
+    return values
 
 
 def read_environment(
@@ -65,7 +67,8 @@ def read_environment(
         name = variable.removeprefix(VARIABLE_PREFIX).lower().replace("__", ".", 1)
         text = environment[variable]
         if name.startswith("config.") and "__" in name:
-            # `ConfigSettings` has no nested fields, so this variable must set a config value.
+            # A second `__` can't be part of a setting's name, so this sets a config value instead:
+            # MICROOS_CONFIG__LIMITS__RATE=5 becomes `limits.rate=5`.
             path = name.removeprefix("config.").replace("__", ".")
             config_assignments.append(f"{path}={text}")
         else:

@@ -113,8 +113,8 @@ class LeaderTasks:
                 await task.wait_until_able()
             activity = Activity()
             term = await self._serve_term(task, run, activity)
-            # A crash of the function is logged even during shutdown. The next term then ends at
-            # once, because a stopping node can't be elected.
+            # During shutdown, we only carry on in order to log a crash of the function. That can't
+            # restart it, because a stopping node can't be elected.
             has_crashed = bool(term.traceback)
             if self._stopping.is_reached and not has_crashed:
                 return

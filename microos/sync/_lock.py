@@ -523,13 +523,14 @@ class Lock(Handle):
         self._wait = wait
         self._limit = limit
         self._warn_after = warn_after
-        self._holder = sync._kernel.runtime.host_name, sync._kernel.runtime.pid
+        self._holder = (sync._kernel.runtime.host_name, sync._kernel.runtime.pid)
         """The host and the process that operators see. `microos lock` substitutes its own."""
         self._is_detached = False
         """Whether the holder is another process, of whose code this node knows nothing."""
 
         # The state of the acquisition, and then of the block.
         self._owner = next(sync._owners)  # `next` is atomic, so this is unique across threads.
+        """The number that tells this lock apart from the others in its session."""
         self._scope = trio.CancelScope()
         """Encloses the block, and is cancelled if the lease is lost."""
         self._stop_watching: Callable[[], None] = do_nothing
@@ -581,20 +582,21 @@ class Lock(Handle):
             self._scope.__exit__(kind, error, traceback)
             return
 
-        lost = self._lease._loss_reason()
+        is_lost = bool(self._lease._loss_reason())
         self._stop_watching()
         self._kernel.shutdown.leases.drop(self)
         self._unregister(self._lease._session)
-        if not lost:
+        if not is_lost:
             await self._release(self._lease, kind, error, traceback)
             return
 
-        # The lease was lost, but the cluster may still have its session, so release the lock in the
-        # background. A revoked lock is already gone. A detached holder's code may still be running,
-        # so its lock has to expire.
-        if not (self._is_revoked or self._is_detached):
+        # This node has given up on the lease, but unless it was revoked, the cluster may still list
+        # us as the owner. Release the lock in the background, so that others needn't wait for it to
+        # expire. We can't do that for another process, whose code may still be using the lock.
+        if not self._is_revoked and not self._is_detached:
             release = partial(self._release_lost, self._lease, current_activity.get())
             self._kernel.tasks.spawn(release)
+
         was_cancelled_by_loss = self._scope.__exit__(kind, error, traceback)
         # Report the loss, unless that would replace an exception of the block's own.
         if was_cancelled_by_loss or error is None:
@@ -650,9 +652,9 @@ class Lock(Handle):
     async def _queue_up(self, phase: ShutdownPhase) -> Lease:
         """Acquire the lock, rejoining the queue whenever this owner is dropped from it."""
         started = self._clock.now()
-        deadline = started + self._wait
+        wait_deadline = started + self._wait
         # Even with wait=0, allow enough time for a round trip to the Raft leader.
-        request_deadline = deadline if self._wait > 0 else started + self._sync._settings.wait
+        request_deadline = wait_deadline if self._wait > 0 else started + self._sync._settings.wait
         while True:
             session = await self._kernel.log.session(
                 self._ttl,
@@ -661,20 +663,25 @@ class Lock(Handle):
             )
             self._session = session
             try:
-                return await self._acquire_in(session, phase, request_deadline, deadline)
+                return await self._acquire_in(session, phase, request_deadline, wait_deadline)
             except MicroosError:
+                # An owner drops out of the queue if its session expires, for example during a
+                # network partition, or if the lock is force-released before this task can use it.
                 is_dropped = session.lost or self._is_revoked
-                if not is_dropped or self._clock.now() >= deadline:
+                if not is_dropped or self._clock.now() >= wait_deadline:
                     raise
-                # The session expired, for example during a network partition, or the lock was
-                # force-released before this task could use it, so rejoin the wait queue.
-                if self._is_revoked:
-                    # The state machine remembers the old owner number as revoked.
-                    self._owner = next(self._sync._owners)
-                    self._is_revoked = False
+
+            # The state machine remembers a revoked owner number, so we need a new one to rejoin.
+            if self._is_revoked:
+                self._owner = next(self._sync._owners)
+                self._is_revoked = False
 
     async def _acquire_in(
-        self, session: NodeSession, phase: ShutdownPhase, request_deadline: float, deadline: float
+        self,
+        session: NodeSession,
+        phase: ShutdownPhase,
+        request_deadline: float,
+        wait_deadline: float,
     ) -> Lease:
         """Acquire the lock within one session.
 
@@ -682,17 +689,17 @@ class Lock(Handle):
             phase: If shutdown reaches this phase before the lock is granted, the lock is released
                 instead of being used.
             request_deadline: The deadline for the request to join the queue.
-            deadline: The deadline for waiting in the queue.
+            wait_deadline: The deadline for waiting in the queue.
         """
         # Register before sending the request, so that the grant can't be missed.
         self._token = None
         self._sync._locks[session.id, self._owner] = self
-        # `_changed` is replaced for each wait, so the callback has to look it up late.
+        # Passing `self._changed.set` wouldn't do, because each wait replaces that event.
         stop_watching = session.on_lost(lambda: self._changed.set())
 
         try:
             await self._submit_acquire(session, request_deadline)
-            await self._wait_for_turn(session, deadline)
+            await self._wait_for_turn(session, wait_deadline)
             if phase.is_reached:
                 raise self._stopped()
             # The wait also ends at the deadline, and a grant may have been lost again already.
@@ -742,7 +749,8 @@ class Lock(Handle):
                 LockStateMachine, command, timeout=deadline - self._clock.now(), session=session
             )
         except UncertainError as error:
-            # Report a definite failure: if the request was committed, `CancelAcquire` will undo it.
+            # The caller needn't deal with the uncertainty. `_is_submitted` is still set, so
+            # `_acquire_in` withdraws the request in case it was committed.
             raise NoQuorumError(f"{self._label} was not acquired: {error}") from error
         except (RejectedError, UnavailableError):  # There is nothing to cancel.
             self._is_submitted = False
@@ -841,13 +849,13 @@ class Lock(Handle):
                 raise
         finally:
             if not is_released:
-                # The wait was cancelled, timed out, or found no quorum.
+                # The wait was cancelled, timed out, or found no quorum, so leave it to a new task.
                 self._start_release(lease._session, command)
             self._kernel.shutdown.leases.settle(lease)
 
         if lease._revoked:
-            # The block ended before this node had applied a forced release. Clearing `_released`
-            # makes the lease report `revoked` instead.
+            # The lock was force-released during the block, and we have only just found out. Make
+            # the lease report that it was revoked, rather than released.
             lease._released = False
             if error is None:
                 lease.check()

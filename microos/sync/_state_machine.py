@@ -196,9 +196,12 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
                 "been reached; release unused locks first",
                 reason="count",
             )
+
         limit = min(body.limit, limits.LOCK_OWNERS_MAX)
-        # Nobody overtakes a waiter, so that readers can't starve a writer.
-        has_room = not lock.waiters and len(lock.owners) < min(limit, _limit(lock))
+        # Both this request's limit and those of the current owners apply. Nobody overtakes a
+        # waiter, so that readers can't starve a writer.
+        lowest_limit = min(limit, _limit(lock))
+        has_room = not lock.waiters and len(lock.owners) < lowest_limit
         if not has_room and not body.wait:
             return LockBusy()
         if len(lock.waiters) >= limits.LOCK_WAITERS_MAX:
@@ -269,8 +272,8 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         key = (body.namespace, body.name)
         lock = self._locks.get(key) or _LockState()
         # Matching on the token ensures that the command never hits a later owner.
-        owner = next((each for each in lock.owners.values() if each.number == body.token), None)
-        if owner is None:
+        evicted = next((each for each in lock.owners.values() if each.number == body.token), None)
+        if evicted is None:
             state = "has a different holder" if lock.owners else "is free"
             raise ConflictError(
                 f"lock {body.name!r} in the namespace {body.namespace!r} is not held with the "
@@ -279,14 +282,15 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
                 reason="version",
             )
 
-        # Remember the eviction for a node that misses the event below, and forget the oldest one.
-        claimant = (owner.session, owner.owner)
-        self._revoked[claimant] = owner.client_id
+        # Remember the most recent evictions, for a node that restores a snapshot and so never sees
+        # the event below.
+        claimant = (evicted.session, evicted.owner)
+        self._revoked[claimant] = evicted.client_id
         if len(self._revoked) > limits.FORCED_RELEASES:
             del self._revoked[next(iter(self._revoked))]
 
-        self._audit_forced_release(body, owner, stamp)
-        events.append(LockLost(*key, *claimant, body.token, owner.node))
+        self._audit_forced_release(body, evicted, stamp)
+        events.append(LockLost(*key, *claimant, body.token, evicted.node))
         self._remove_owner(key, claimant, stamp, events)
         return LockReleased(freed=True)
 
@@ -312,13 +316,14 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         changed: dict[_Key, None] = {}
         for session in sessions:
             claims = self._claims_by_session.pop(session, {})
-            # The order of the claims differs after a snapshot, but all replicas must grant alike.
+            # A replica that has restored a snapshot has these in another order. Sort them, or the
+            # replicas would hand out different fencing tokens below.
             for key, owner_number in sorted(claims):
                 lock = self._locks[key]
                 claimant = (session, owner_number)
                 if claimant in lock.owners:
                     owner = lock.owners.pop(claimant)
-                    lock.gave_up = 0  # It counts only since the owners last changed.
+                    lock.gave_up = 0  # The count of waiters that gave up starts afresh.
                     lost = LockLost(*key, *claimant, FencingToken(owner.number), owner.node)
                 else:
                     del lock.waiters[claimant]
@@ -462,18 +467,12 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
                 pass  # A client may always give up the claims of its own session.
 
     def projection(self, access: Authorizer) -> _LockTableSnapshot:
-        """Return the locks that a client may read, and its own leases on the others."""
+        """Return the part of the state that the current client may see."""
         client_id = current_client()
-        locks: list[_LockSnapshot] = []
-        for key, lock in self._locks.items():
-            if access.may_see("lock.read", lock_resource(*key)):
-                locks.append(_snapshot_of(key, lock))
-                continue
-            leases = tuple(owner for owner in lock.owners.values() if owner.client_id == client_id)
-            if leases:
-                locks.append(_LockSnapshot(*key, leases, waiters=()))
+        locks = self._visible_locks(access, client_id)
 
-        # The real `_last_token` would change the projection with every grant of any lock.
+        # With the real `_last_token`, the projection would change whenever any lock is granted,
+        # including those that this client can't see.
         last_token = max((owner.number for lock in locks for owner in lock.owners), default=0)
         # A client learns only of its own evictions.
         revoked = tuple(
@@ -482,9 +481,22 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
             if holder_id == client_id
         )
         # Only forced releases are audited, so without any there is nothing to send.
-        may_audit = bool(self._revoked) and access.has_scope("audit", ADMIN_READ)
-        audit = self.audit.tail(PROJECTION_AUDIT_RECORDS) if may_audit else None
+        audit = None
+        if self._revoked and access.has_scope("audit", ADMIN_READ):
+            audit = self.audit.tail(PROJECTION_AUDIT_RECORDS)
         return _LockTableSnapshot(FencingToken(last_token), tuple(locks), revoked, audit)
+
+    def _visible_locks(self, access: Authorizer, client_id: str) -> list[_LockSnapshot]:
+        """Return the locks that a client may read, and its own leases on the others."""
+        locks: list[_LockSnapshot] = []
+        for key, lock in self._locks.items():
+            if access.may_see("lock.read", lock_resource(*key)):
+                locks.append(_snapshot_of(key, lock))
+                continue
+            leases = tuple(owner for owner in lock.owners.values() if owner.client_id == client_id)
+            if leases:
+                locks.append(_LockSnapshot(*key, leases, waiters=()))
+        return locks
 
     def is_urgent_for(self, client_id: str) -> bool:
         """Only waiters are in a hurry, and a projection per client and handover is expensive."""
@@ -526,12 +538,13 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
             assert len(lock.waiters) <= limits.LOCK_WAITERS_MAX
             # Waiters are queued in the order of their log entries.
             indexes = [waiter.number for waiter in lock.waiters.values()]
-            assert indexes == sorted(set(indexes))
+            assert indexes == sorted(indexes)
+            assert len(set(indexes)) == len(indexes)
             if lock.waiters:  # A waiter may only be queued if an owner limit has been reached.
                 first = next(iter(lock.waiters.values()))
                 assert len(lock.owners) >= min(first.limit, _limit(lock))
-            for session, number in (*lock.owners, *lock.waiters):
-                assert (key, number) in self._claims_by_session[session]
+            for session, owner_number in (*lock.owners, *lock.waiters):
+                assert (key, owner_number) in self._claims_by_session[session]
                 claim_count += 1
             tokens += [owner.number for owner in lock.owners.values()]
 

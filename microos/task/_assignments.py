@@ -112,9 +112,12 @@ class AssignmentFeed:
                 if fence not in request.stopping:  # The worker hasn't heard of this yet.
                     name = attempt.function.name
                     news.cancelled.append(Assignment(id_of(attempt.key), name, fence))
-            elif fence > request.accepted and argument_bytes < RESPONSE_BYTES:
-                # The worker acknowledges only its highest fencing number, so it would never hear of
-                # an attempt that was skipped. A full response therefore omits all later ones too.
+                continue
+
+            # Once the response is full, it takes no further attempt, however small. The worker
+            # acknowledges only its highest fencing number, so it would never get one that we skip.
+            is_new = fence > request.accepted
+            if is_new and argument_bytes < RESPONSE_BYTES:
                 task = self._state_machine.tasks[attempt.key]
                 argument_bytes += len(task.payload)
                 assignment = Assignment(

@@ -150,16 +150,18 @@ class LocalAttempt:
         """Run the function until it ends, times out or is stopped, and wait for it to exit."""
         clock = self._clock
         timeout_at = clock.now() + self._timeout
-        # A thread can't be cancelled, so its timeout only raises an alarm.
+        deadline = timeout_at
         cancel_alarm = None
-        if self.is_blocking and timeout_at < inf:
-            cancel_alarm = clock.call_at(timeout_at, self._listener.on_overdue)
-        # A thread's late success counts, so its calls must keep working after the timeout.
-        deadline = inf if self.is_blocking else timeout_at
+        if self.is_blocking:
+            # A thread can't be cancelled, so its timeout only raises an alarm. It gets no deadline,
+            # because it may still succeed, and its calls must keep working until then.
+            deadline = inf
+            if timeout_at < inf:
+                cancel_alarm = clock.call_at(timeout_at, self._listener.on_overdue)
 
         error: MicroosError | None = None
         activity = Activity()
-        token = running_attempt.set(self)
+        context_token = running_attempt.set(self)
         try:
             with activity, clock.timeout_at(deadline) as self._scope:
                 # The result doesn't come back this way, but through `note_result`.
@@ -167,7 +169,7 @@ class LocalAttempt:
         except MicroosError as raised:
             error = raised
         finally:
-            running_attempt.reset(token)
+            running_attempt.reset(context_token)
 
         # Cancelling the scope only ends our wait. The function may live on in another thread.
         may_be_running = self._result is None and error is None
@@ -231,20 +233,14 @@ class LocalAttempt:
         """Classify the error that a call's caller would have received."""
         has_invalid_arguments = isinstance(error, RejectedError) and origin_of(error) == "request"
         if has_invalid_arguments:
-            # Amend the message in place, so that the stored error has the advice too.
-            error.args = (
-                f"{error}; the task was enqueued for a different signature, and is kept until you "
-                "retry it with a compatible function or delete it",
-            )
-            problem = safe_excerpt(error, limits.HANDLER_ERROR_LENGTH)
-            return AttemptEnd(AttemptOutcome("mismatched", problem, _pack(error)))
+            return _mismatched(error)
 
         # The handler wraps the function's exception in a `RemoteError`, and keeps the original as
         # its context. The wrapper is for `TaskHandle.result`, and the original is for the log.
-        raised: BaseException = error
+        original: BaseException = error
         if isinstance(error, RemoteError) and error.__context__ is not None:
-            raised = error.__context__
-        cause = unwrap_group(raised)
+            original = error.__context__
+        cause = unwrap_group(original)
         if isinstance(cause, RetryLater):
             # The function asked for this retry, so there is no exception to log.
             problem = f"RetryLater: {safe_excerpt(cause, 500)}"
@@ -256,9 +252,9 @@ class LocalAttempt:
             kind="rejected" if isinstance(error, RejectedError) else "failed",
             error=describe_error(cause, limits.HANDLER_ERROR_LENGTH),
             data=_pack(error),
-            traceback=self._function.endpoint.format_traceback(raised),
+            traceback=self._function.endpoint.format_traceback(original),
         )
-        return AttemptEnd(outcome, raised)
+        return AttemptEnd(outcome, original)
 
     # Called in the function's thread.
 
@@ -293,6 +289,17 @@ def timed_out(function: BoundTask, action: str) -> AttemptEnd:
     )
     error = RemoteError(f"{function.endpoint.name}: {problem}", reason="timeout")
     return AttemptEnd(AttemptOutcome("failed", problem, _pack(error)))
+
+
+def _mismatched(error: MicroosError) -> AttemptEnd:
+    """Return the end of an attempt whose arguments don't fit the function's signature."""
+    # Amend the message in place, so that the stored error has the advice too.
+    error.args = (
+        f"{error}; the task was enqueued for a different signature, and is kept until you retry it "
+        "with a compatible function or delete it",
+    )
+    problem = safe_excerpt(error, limits.HANDLER_ERROR_LENGTH)
+    return AttemptEnd(AttemptOutcome("mismatched", problem, _pack(error)))
 
 
 def _pack(error: MicroosError) -> bytes:

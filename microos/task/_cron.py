@@ -118,8 +118,8 @@ class CronExpression:
 
         self._matches_after = partial(CronSim, expression)
         """Returns an iterator over the matching local times that follow a given one."""
-        # Count from the end, because there may be a field for the second in front.
-        minute, hour = expression.split()[-5:-3]
+        # There may be a field for the second in front.
+        *_, minute, hour, _day, _month, _weekday = expression.split()
         self._is_fixed_time = not (minute.startswith("*") or hour.startswith("*"))
         """Which of the two rules for daylight saving time applies (see the module's table)."""
 

@@ -176,8 +176,9 @@ class _Ticker:
                 f"the service already has {limits.SERVICE_SCHEDULES_MAX} schedules, or the cluster "
                 f"has {limits.SCHEDULES_MAX}"
             )
-        # An ignored command found the cursor already moved, so these ticks weren't ours to skip.
-        if missed and verdict != "ignored":
+        if verdict == "ignored":
+            return  # Another command moved the cursor first, so ours has skipped nothing.
+        if missed:
             self._warn(missed, "no instance of the service could enqueue them in time")
         if verdict == "overlapped":
             self._warn(1, "the previous run hasn't finished")

@@ -155,8 +155,12 @@ class DelayedEventPublisher:
             return events
         except (RejectedError, OverloadedError) as error:
             self._warn(error)
+        return await self._publish_parts(events, topics)
 
-        # The batch was turned down as a whole, so try parts of it. The caller postpones the rest.
+    async def _publish_parts(
+        self, events: list[_StoredEvent], topics: list[str]
+    ) -> list[_StoredEvent]:
+        """Try parts of a batch that was turned down as a whole, and return the published events."""
         if len(events) == 1:
             return []
         if len(topics) == 1:

@@ -327,19 +327,23 @@ class TaskHandle(Handle, Generic[R]):
         return found
 
 
+def _raise_stored_error(id: str, outcome: TaskOutcome) -> NoReturn:
+    """Raise the error of a failed task's last attempt."""
+    failure = restore(_decode_error(outcome.data))
+    # These two classes promise the caller that nothing has happened. That is only certain if the
+    # task was rejected on its first attempt, so in any other case they are wrapped.
+    promises_no_effect = isinstance(failure, RejectedError | UnavailableError)
+    had_no_effect = outcome.attempts == 1 and isinstance(failure, RejectedError)
+    if promises_no_effect and not had_no_effect:
+        message = f"task {id!r} failed after {outcome.attempts} attempts: {failure}"
+        raise RemoteError(message) from failure
+    raise failure from failure.__cause__
+
+
 def _raise_for(id: str, outcome: TaskOutcome) -> NoReturn:
     """Raise the error for a task that has finished without a result."""
     if outcome.state == "failed" and outcome.data:
-        # The last attempt's error was stored. Raise it as it is, unless it would wrongly tell the
-        # caller that the task had no effect.
-        failure = restore(_decode_error(outcome.data))
-        denies_effect = isinstance(failure, RejectedError | UnavailableError)
-        was_rejected_outright = outcome.attempts == 1 and isinstance(failure, RejectedError)
-        if denies_effect and not was_rejected_outright:
-            # The error speaks for the last attempt only, and an earlier one may have had an effect.
-            message = f"task {id!r} failed after {outcome.attempts} attempts: {failure}"
-            raise RemoteError(message) from failure
-        raise failure from failure.__cause__
+        _raise_stored_error(id, outcome)
 
     # There is no stored error, so build one from the outcome.
     message = {

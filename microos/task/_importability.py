@@ -40,7 +40,8 @@ def describe_application(
     """
     # Errors about the application as a whole name this task as an example.
     first_task = next(task.name for service in services for task in service.tasks)
-    if lazy_substitutes:  # This process is itself a child, which must not start children.
+    is_child_process = bool(lazy_substitutes)  # Only a child registers any.
+    if is_child_process:  # It must not start children of its own.
         _reject(first_task, "loading it opens a node; do that under `if __name__ == '__main__':`")
     described = [_describe_service(service) for service in services]
 

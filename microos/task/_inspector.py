@@ -218,8 +218,9 @@ class TaskInspector:
         # Find the work that the leader is about to release, or has had to put off.
         upcoming_keys = keys_until(table.delayed_events, now + POSTPONED_HORIZON, SCAN_BATCH)
         upcoming = [table[key] for key in upcoming_keys]
-        # A delayed event keeps its original due time in `enqueued`, and postponing it moves `due`.
-        postponed = {event.name for event in upcoming if (event.due or 0.0) > event.enqueued}
+        # For a delayed event, `enqueued` is its original due time. If `due` is later than that, the
+        # leader has failed to publish it, and has postponed it.
+        postponed_topics = {event.name for event in upcoming if (event.due or 0.0) > event.enqueued}
         has_due_event = any((event.due or 0.0) <= now for event in upcoming)
         has_due_task = state_machine.next_due <= now or state_machine.has_unfinished_steps
 
@@ -232,6 +233,7 @@ class TaskInspector:
         forgot_ago = inf
         if table.state.forgotten > 0:  # Some IDs were forgotten before `result_ttl`.
             forgot_ago = self._store.uptime() - table.state.forgotten_at
+
         largest = table.largest_backlog()
         return TaskReading(
             now,
@@ -242,7 +244,7 @@ class TaskInspector:
             backlog_size=table.backlog_size,
             largest=largest,
             largest_size=table.backlogs[largest],
-            postponed=sorted(postponed),
+            postponed=sorted(postponed_topics),
             has_due=has_due_event or has_due_task,
             forgot_ago=forgot_ago,
             forgotten_age=table.state.forgotten_age,
@@ -299,7 +301,8 @@ class TaskInspector:
         by the time its turn comes.
         """
         counts = self._state_machine.tasks.counts
-        if not any(counts[name, state] for name, state in product(request.names, request.states)):
+        combinations = product(request.names, request.states)
+        if not any(counts[name, state] for name, state in combinations):
             return []  # Don't decode every record only to find nothing.
 
         def is_match(task: TaskRecord) -> bool:
@@ -322,13 +325,15 @@ class TaskInspector:
 
     def _schedule_status(self, name: str, stored: ScheduleRecord) -> ScheduleStatus:
         """Describe a stored schedule, including whether any running instance still declares it."""
-        state: Literal["active", "stopped", "removed"] = "active"
         # Every instance that declares the schedule stands for election, so it has a leader if one
         # of them is running.
-        if self._locks.owner(LEADERS, name) is None:
-            # If the service is running all the same, its code no longer has this schedule.
-            instances = self._discovery.instances(service_of(name))
-            state = "removed" if instances else "stopped"
+        state: Literal["active", "stopped", "removed"]
+        if self._locks.owner(LEADERS, name) is not None:
+            state = "active"
+        elif self._discovery.instances(service_of(name)):
+            state = "removed"  # The service is running, but its code no longer has this schedule.
+        else:
+            state = "stopped"
 
         run = self._state_machine.tasks.recall(task_key(name, stored.last_run))
         return ScheduleStatus(

@@ -167,7 +167,7 @@ class ProcessPool:
                 self._idle.remove(child)
             child.has_exited.set()
             child.wake()
-        has_died_in_cluster = bool(child.node_id) and child.status != 0
+        has_died_in_cluster = child.is_ready and child.status != 0
         if has_died_in_cluster and self.kernel.local.credentials is None:
             # It couldn't say goodbye, and the others would take it for a node that has failed.
             self.kernel.members.forget(NodeId(child.node_id))
@@ -195,8 +195,9 @@ class ProcessPool:
         # needs a token or a credential.
         credential = None
         if kernel.admission is not None:
-            # Only members have the cluster's keys, so the child joins as an untrusted client. It
-            # opens a second node if the application uses a lazy one while it is being imported.
+            # Only members have the cluster's keys, so the child joins as an untrusted client. The
+            # token has two uses, because the child opens a second node if the application uses a
+            # lazy one while it is being imported.
             services = [service.name for service in self._application.services]
             token = await kernel.admission.create_token(
                 services, ttl=START_TIMEOUT, uses=2, timeout=EXIT_TIMEOUT, client_only=True
@@ -271,11 +272,16 @@ class _Child:
         """Whether the function has failed, and the child is reporting that to Sentry."""
         self.finished: ChildFinished | None = None
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether the child has finished starting. This stays true after it has exited."""
+        return bool(self.node_id)
+
     def wake(self) -> None:
         self._changed.unpark_all()
 
     async def wait_ready(self) -> None:
-        while not (self.node_id or self.has_exited.is_set()):
+        while not (self.is_ready or self.has_exited.is_set()):
             await self._changed.park()
 
     async def wait_finished(self) -> None:
@@ -449,12 +455,12 @@ class _ProcessAttempt:
         child = self._pool.acquire()
         has_started = False
         with self._scope:  # `stop` cancels this.
-            if not child.node_id:  # A child gets its ID when it is ready.
+            if not child.is_ready:
                 # The child's startup doesn't count toward the task's own timeout.
                 with self._clock.timeout_at(self._clock.now() + START_TIMEOUT):
                     await child.wait_ready()
             # The child may have died or timed out instead of becoming ready.
-            if child.node_id and not child.is_ending:
+            if child.is_ready and not child.is_ending:
                 has_started = True
                 await self._run_within_timeout(child)
         if not has_started:
@@ -501,7 +507,7 @@ class _ProcessAttempt:
 
     def _failure_to_start(self, child: _Child) -> AttemptEnd:
         """Hand the task back at no cost, because the fault is the worker's."""
-        if self._stop_reason or child.node_id:  # The latter was killed while it was idle.
+        if self._stop_reason or child.is_ready:  # The latter was killed while it was idle.
             return AttemptEnd(AttemptOutcome("unstarted"))
         if child.failure is not None:
             cause = child.failure.error

@@ -132,25 +132,34 @@ class TaskResults:
         try:
             await waiter.is_woken.wait()
         finally:
-            # The last caller cleans up. A waiter is removed when it is woken, so by now another
-            # waiter, or even another group, may have taken the place of ours, and must stay.
+            # The last caller removes the waiter, unless waking it has done so already. In that
+            # case, the entry may by now be a later caller's.
             waiter.callers -= 1
             if waiter.callers == 0 and group.waiters.get(wanted) is waiter:
                 del group.waiters[wanted]
-            if not group.waiters and self._groups.get(token) is group:
-                del self._groups[token]
-                for scope in group.polls:
-                    scope.cancel()
+            if not group.waiters:
+                self._close_group(token, group)
 
+        # If we joined a poll that was already under way, it may report a failure that this caller
+        # has since retried. Only a success is sure to be current, because it can't be retried.
         outcome = waiter.outcome
-        # A shared poll may be older than this caller's own `retry`, which only a success rules out.
         if is_shared and outcome is not None and outcome.state != "succeeded":
             return None
         return outcome
 
+    def _close_group(self, token: str, group: _PollGroup) -> None:
+        """Forget a group without waiters and cancel its polls, unless another caller has."""
+        if self._groups.get(token) is group:
+            del self._groups[token]
+            for scope in group.polls:
+                scope.cancel()
+
     def _poll_soon(self, group: _PollGroup, tasks: list[_Wanted]) -> None:
         """Poll for tasks together with any others that are requested before the poll starts."""
         group.unpolled.update(dict.fromkeys(tasks))
+        self._start_poll_if_needed(group)
+
+    def _start_poll_if_needed(self, group: _PollGroup) -> None:
         if group.is_starting or not group.unpolled:
             return
         group.is_starting = True
@@ -163,14 +172,12 @@ class TaskResults:
         """Poll once, wake the callers whose tasks have ended, and queue the other tasks again."""
         group.is_starting = False
         tasks = self._take_unpolled(group)
-        self._poll_soon(group, [])  # Any tasks that didn't fit need another poll.
+        self._start_poll_if_needed(group)  # Any tasks that didn't fit need another poll.
         if not tasks:
             return  # All of their callers have left.
 
-        # The outcomes are keyed by position in `tasks`, and there are none if the poll is
-        # cancelled. The waiters are noted now, because they may change during the poll.
-        outcomes: dict[int, TaskOutcome | None] = {}
-        waiters = [group.waiters[wanted] for wanted in tasks]
+        original_waiters = [group.waiters[wanted] for wanted in tasks]
+        outcomes: dict[int, TaskOutcome | None] = {}  # By position in `tasks`.
         with trio.CancelScope() as scope, on_behalf_of(group.sender):
             group.polls[scope] = tasks
             try:
@@ -183,9 +190,8 @@ class TaskResults:
                 is_taken_over = group.polls.pop(scope, None) is None
 
         for position, wanted in enumerate(tasks):
-            # If the task's callers have left, any new ones have a poll of their own.
-            if group.waiters.get(wanted) is not waiters[position]:
-                continue
+            if group.waiters.get(wanted) is not original_waiters[position]:
+                continue  # Its callers have left, and any new ones have a poll of their own.
             if position in outcomes:
                 _wake(group, wanted, outcomes[position])
             elif not is_taken_over:

@@ -188,7 +188,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 self._settle_events(command)
 
         events.append(self._conclude())
-        # The caller's error about the quota names the function with the largest backlog.
+        # If the quota is used up, tell the caller which function has the largest backlog.
         largest = self.tasks.largest_backlog() if "full" in verdicts else ""
         return TaskVerdicts(verdicts, largest)
 
@@ -282,13 +282,13 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 return "ignored"
 
         # Find the keys of the tasks that it has to wait for.
-        after: list[str] = []
+        dependency_keys: list[str] = []
         for reference in request.after:
             dependency = self._resolve(reference, request.name)
             if dependency is None:
                 return "unknown_dependency"
-            after.append(dependency)
-        if self.dependencies.may_form_cycle(key, after, STEPS_MAX):
+            dependency_keys.append(dependency)
+        if self.dependencies.may_form_cycle(key, dependency_keys, STEPS_MAX):
             return "cycle"
 
         task = TaskRecord(
@@ -300,7 +300,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             has_own_id=request.has_own_id,
             priority=request.priority,
             expires=request.expires,
-            after=tuple(after),
+            after=tuple(dependency_keys),
         )
         return self._admit(key, task)
 
@@ -595,7 +595,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             self._wait_again(key, task, outcome)
             return
 
-        # A task whose arguments didn't fit the function never ran, so it is kept for a retry.
+        # A task whose arguments didn't fit the function never ran. Hold on to it, so that it can be
+        # retried once a compatible function has been deployed.
         task.is_held = outcome.kind == "mismatched"
         if reason == "failed":
             # This is the encoded error, which `TaskHandle.result` raises.
@@ -745,15 +746,17 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
         # Enqueue the run, unless the schedule forbids it to overlap with the previous one.
         verdict: Verdict = "done"
-        last_run = stored.last_run
+        last_run_id = stored.last_run
         overlapped = stored.overlapped
         if (run := command.run) is not None:
-            if command.spec.overlap == "skip" and self._is_unfinished(name, last_run):
+            if command.spec.overlap == "skip" and self._is_unfinished(name, last_run_id):
                 verdict = "overlapped"
                 overlapped += 1
             else:
-                last_run = self._unused_id(name, run)
-                task = EnqueueTask(last_run, name, run.arguments, has_own_id=False, span=run.span)
+                last_run_id = self._unused_id(name, run)
+                task = EnqueueTask(
+                    last_run_id, name, run.arguments, has_own_id=False, span=run.span
+                )
                 if self._enqueue(task) == "full":
                     return "full"  # The cursor stays, so that the tick can be tried again.
 
@@ -761,7 +764,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             spec=command.spec,
             cursor=command.cursor,
             next_tick=command.next_tick,
-            last_run=last_run,
+            last_run=last_run_id,
             missed=stored.missed + command.missed,
             overlapped=overlapped,
         )

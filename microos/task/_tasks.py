@@ -300,10 +300,11 @@ class Tasks(Handle):
             if verdict not in ("done", "ignored"):
                 raise _enqueue_error(request, result)
 
-        # The handle must know that the task has existed, so that `result` never denies that it ran.
         handle = TaskHandle[Any](self._store, self._results, id, contract)
         handle.created = verdict == "done"
+        # If the task's record is gone by the time of `result`, that must not claim it never ran.
         handle._is_known = True
+        # With a generated ID, the handle means this very task, not a later one that reuses the ID.
         handle._is_original = not request.has_own_id
         return handle
 
@@ -475,8 +476,8 @@ class Tasks(Handle):
                     if "full" in result.verdicts:
                         raise quota_error(f"cannot retry the tasks of {name}", result.largest)
 
-                # Ask for the next page. A retried task gets a new serial number, so without
-                # `until`, it could fail again and be selected again, forever.
+                # Ask for the next page, but only up to the last task that existed when we began. A
+                # retried task moves to the end, so one that keeps failing would come up forever.
                 request = msgspec.structs.replace(
                     request, after=reading.selected[-1].serial, until=reading.last_serial
                 )

@@ -83,8 +83,8 @@ class TaskTimer:
         """The processes that gossip considers alive."""
         self._unserved_since: dict[str, float] = {}
         """The functions with queued tasks but no workers, whose service may merely be starting."""
-        self._evicted = 0
-        self._forgotten = 0
+        self._evicted_seen = 0
+        self._forgotten_seen = 0
 
     def register(self) -> None:
         """Register with the kernel, which runs the timer once it has started."""
@@ -109,7 +109,17 @@ class TaskTimer:
         self._on_members_changed()
         failures = 0
         while True:
-            warn_in = self._warn_about_losses()
+            # Only the leader warns. A new one may still be replaying the log, whose problems its
+            # predecessor has reported.
+            if self._kernel.log.leads() and not self._is_new_leader:
+                self._warn_about_losses()
+                warn_in = self._warn_about_unserved()
+            else:
+                self._unserved_since.clear()
+                warn_in = inf
+            # Followers do this too, so that they don't report old losses if they are elected.
+            self._mark_losses_as_seen()
+
             delay = self._delay()
             if delay > 0:
                 await sleep_until_changed(self._store, min(delay, warn_in))
@@ -163,27 +173,22 @@ class TaskTimer:
             await self._kernel.log.execute(TaskStateMachine, command, timeout=TIMEOUT)
         self._is_new_leader = False
 
-    def _warn_about_losses(self) -> float:
-        """Log what the leader sees going wrong, and return the seconds until it must look again."""
-        # Followers keep up with the counters too, so that they don't report old losses if elected.
+    def _mark_losses_as_seen(self) -> None:
         state = self._state_machine.tasks.state
-        has_evicted = state.evicted > self._evicted
-        has_forgotten = state.forgotten > self._forgotten
-        self._evicted = state.evicted
-        self._forgotten = state.forgotten
-        # A new leader may still be replaying the log, whose losses have been reported.
-        if not self._kernel.log.leads() or self._is_new_leader:
-            self._unserved_since.clear()
-            return inf
+        self._evicted_seen = state.evicted
+        self._forgotten_seen = state.forgotten
 
-        if has_evicted and self._warnings.is_due("evicted"):
+    def _warn_about_losses(self) -> None:
+        """Warn if results or IDs have been dropped early since we last looked."""
+        state = self._state_machine.tasks.state
+        if state.evicted > self._evicted_seen and self._warnings.is_due("evicted"):
             log_event(
                 self._observe,
                 "warning",
                 "task.task_results_evicted",
                 advice="raise `task.quota` or lower `task.result_ttl` on the voters",
             )
-        if has_forgotten and self._warnings.is_due("forgotten"):
+        if state.forgotten > self._forgotten_seen and self._warnings.is_due("forgotten"):
             log_event(
                 self._observe,
                 "warning",
@@ -191,7 +196,6 @@ class TaskTimer:
                 window=round(state.forgotten_age),
                 advice="raise `task.remembered_ids` on the voters",
             )
-        return self._warn_about_unserved()
 
     def _warn_about_unserved(self) -> float:
         """Warn about queued tasks without a worker; return the seconds until the next warning."""

@@ -115,8 +115,8 @@ class TaskWorker:
         """The pool of child processes, or None if no function needs one."""
         self._generation = 0
         """Numbers the registrations, so that a late command about an earlier one is ignored."""
-        self._problem = ""
-        """The rejection that was logged last."""
+        self._last_rejection = ""
+        """The message of the rejection that was logged last, so that it isn't logged again."""
         self._unreported = 0
         """The attempts whose outcomes haven't been committed, under any registration."""
         self._reported = trio.lowlevel.ParkingLot()
@@ -301,7 +301,8 @@ class TaskWorker:
         # Whatever a cancelled task raises on its way out is not worth reporting.
         was_cancelled = assignment.fence in registration.cancelled_fences
         if end.is_error and not was_cancelled:
-            # A child can't report its own death, and Sentry may be initialized only in its parent.
+            # We report to Sentry even for an attempt in a child process. The child may have died,
+            # or Sentry may be initialized only in this process.
             with sentry.isolated(assignment.name):
                 await report_failure(assignment, end)
             self._log(assignment, end)
@@ -377,10 +378,10 @@ class TaskWorker:
 
     def _report_problem(self, error: MicroosError) -> None:
         """Log each rejection once, rather than on every retry."""
-        if isinstance(error, RejectedError) and str(error) != self._problem:
-            self._problem = str(error)
+        if isinstance(error, RejectedError) and str(error) != self._last_rejection:
+            self._last_rejection = str(error)
             observe = self._kernel.runtime.observe
-            log_event(observe, "warning", "task.worker_rejected", reason=self._problem)
+            log_event(observe, "warning", "task.worker_rejected", reason=self._last_rejection)
             self.has_registered.set()
 
     async def _sleep(self, seconds: float) -> None:

@@ -70,24 +70,31 @@ class WorkerTable:
         workers = self.state.workers
         self.offers: dict[str, dict[int, FunctionSpec]] = {}
         """For each function, the active workers that declare it, oldest session first."""
-        sessions_by_host: dict[str, list[int]] = {}  # Only the workers that start children.
-        for session in sorted(workers):
-            if workers[session].is_paused:
-                continue
-            registration = workers[session].registration
-            for function in registration.functions:
+        active = [session for session in sorted(workers) if not workers[session].is_paused]
+        for session in active:
+            for function in workers[session].registration.functions:
                 self.offers.setdefault(function.name, {})[session] = function
+
+        self._process_capacity = self._divide_cpus(active)
+        """How many child processes each worker may keep busy, by session."""
+
+    def _divide_cpus(self, sessions: list[int]) -> dict[int, int]:
+        """Share each machine's CPUs among those of its workers that start child processes."""
+        workers = self.state.workers
+        sessions_by_host: dict[str, list[int]] = {}
+        for session in sessions:
+            registration = workers[session].registration
             if any(function.uses_process for function in registration.functions):
                 sessions_by_host.setdefault(registration.host, []).append(session)
 
-        # The workers on one machine divide its CPUs, unless they have set `task.processes`.
-        self._process_capacity: dict[int, int] = {}
-        """How many child processes each worker may keep busy, by session."""
-        for sessions in sessions_by_host.values():
-            for session in sessions:
+        capacity: dict[int, int] = {}
+        for neighbors in sessions_by_host.values():
+            for session in neighbors:
                 registration = workers[session].registration
-                share = ceil(registration.cpus / len(sessions))
-                self._process_capacity[session] = registration.processes or share
+                share = ceil(registration.cpus / len(neighbors))
+                # A worker that has set `task.processes` uses that number instead of its share.
+                capacity[session] = registration.processes or share
+        return capacity
 
     # Workers.
 

@@ -131,19 +131,9 @@ async def _skip_delays(node: Node) -> list[str]:
     # We read this node's copy of the state, so it must include everything enqueued so far.
     await log.barrier(timeout=TIMEOUT)
 
-    state_machine = store.state_machine
-    table = state_machine.tasks
-    keys = [key_of(entry) for entry in table.delayed_tasks]
-    # A blocked task isn't due before its dependencies, so it comes last.
-    keys.extend(state_machine.dependencies.state.unmet)
-    requests = []
-    for key in dict.fromkeys(keys):
-        task = table[key]
-        # The backoff between attempts is not a delay, and a blocked task may have none.
-        if task.state != "retrying" and task.due is not None:
-            requests.append(RescheduleTask(id_of(key), task.name, due=None))
+    requests = _reschedule_requests(store.state_machine)
     # An event is made due by "postponing" it to the Unix time 0.
-    events = [(key_of(entry), 0.0) for entry in table.delayed_events]
+    events = [(key_of(entry), 0.0) for entry in store.state_machine.tasks.delayed_events]
 
     for request_batch in in_batches(requests, lambda each: (encode(each),)):
         await store.submit(request_batch, TIMEOUT)
@@ -151,3 +141,19 @@ async def _skip_delays(node: Node) -> list[str]:
         command = SettleDelayedEvents(postponed=tuple(event_batch))
         await log.execute(TaskStateMachine, command, timeout=TIMEOUT)
     return [request.id for request in requests]
+
+
+def _reschedule_requests(state_machine: TaskStateMachine) -> list[RescheduleTask]:
+    """Return a request to remove the delay of each task that has one, in the order they are due."""
+    table = state_machine.tasks
+    delayed_keys = [key_of(entry) for entry in table.delayed_tasks]
+    # A blocked task may have a delay too. It can't run before its dependencies, so it comes last.
+    blocked_keys = list(state_machine.dependencies.state.unmet)
+
+    requests = []
+    for key in dict.fromkeys(delayed_keys + blocked_keys):  # Without duplicates.
+        task = table[key]
+        # A retrying task has a due time as well, but that is its backoff, which isn't skipped.
+        if task.due is not None and task.state != "retrying":
+            requests.append(RescheduleTask(id_of(key), task.name, due=None))
+    return requests

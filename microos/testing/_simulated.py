@@ -231,13 +231,15 @@ def _backend_of(functions: Iterable[Callable[..., Any]]) -> Literal["asyncio", "
         if wrapped := getattr(value, "__wrapped__", None):
             todo.append(wrapped)
         # microos itself uses trio, which says nothing about the code that calls it.
-        if package != "microos" and value.__code__ not in seen:
-            seen.add(value.__code__)
-            for name in _names_in(value.__code__):
-                if name in value.__globals__:
-                    todo.append(value.__globals__[name])
-                elif name == "trio":  # The function imports it locally.
-                    return "trio"
+        if package == "microos" or value.__code__ in seen:
+            continue
+        seen.add(value.__code__)
+
+        for name in _names_in(value.__code__):
+            if name in value.__globals__:
+                todo.append(value.__globals__[name])
+            elif name == "trio":  # The function imports it locally.
+                return "trio"
     return "asyncio"
 
 

@@ -61,7 +61,7 @@ def zipkin_json(spans: Sequence[Span]) -> bytes:
 
 def _zipkin_span(span: Span) -> dict[str, Any]:
     """Convert a span to Zipkin's model, in which times are in microseconds."""
-    # An attempt has the same name as its call, and Zipkin gives both the same kind.
+    # Without the prefix, an attempt would look just like its call in Zipkin.
     name = f"attempt {span.name}" if span.kind == "attempt" else span.name
     encoded: dict[str, Any] = {
         "traceId": span.trace,
@@ -80,8 +80,8 @@ def _zipkin_span(span: Span) -> dict[str, Any]:
     if span.kind in ZIPKIN_KINDS:
         encoded["kind"] = "CONSUMER" if span.is_event_handler else ZIPKIN_KINDS[span.kind]
 
-    # Name the other side, or the dependency graph would lack events and the calls that reached no
-    # handler.
+    # Zipkin draws its dependency graph from the two sides of each span. Name the other side, or the
+    # graph would lack events, and the calls that never reached a handler.
     if span.kind in ("call", "attempt"):
         callee, _, _ = span.name.rpartition(".")
         encoded["remoteEndpoint"] = {"serviceName": callee}

@@ -124,9 +124,9 @@ class _OtelSpanProcessor(SpanProcessor):
 
     def on_end(self, span: ReadableSpan) -> None:
         """Record a finished span."""
-        span_context = span.get_span_context()
         if not recorder.recorders:
             return  # No node is open in this process.
+        span_context = span.get_span_context()
         if span_context is None or not span.start_time or not span.end_time:
             return
 
@@ -142,10 +142,13 @@ class _OtelSpanProcessor(SpanProcessor):
         ours = node_recorder.received(span.kind.name.lower(), span.name, parent, fields)
         ours.id = span_context.span_id  # Its children refer to it by this ID.
 
-        # Our copy has only just started, so backdate it to get the original's duration, and then
-        # align its clock with the original's start time. OpenTelemetry counts nanoseconds.
-        ours.started -= (span.end_time - span.start_time) / 1e9
-        ours.trace.clock_offset = span.start_time / 1e9 - ours.started
+        # OpenTelemetry counts nanoseconds.
+        start_time = span.start_time / 1e9
+        duration = (span.end_time - span.start_time) / 1e9
+        # Our copy has only just started and is about to end, so backdate it by the duration.
+        ours.started -= duration
+        # `started` is on the monotonic clock, and adding the offset must give the Unix time.
+        ours.trace.clock_offset = start_time - ours.started
 
         ours.events = tuple(SpanEvent(event.timestamp / 1e9, event.name) for event in span.events)
         if span.status.status_code is StatusCode.ERROR:

@@ -183,19 +183,22 @@ def _innermost_frame(traceback: str) -> str:
 
 def merge_digests(digests: Sequence[TraceDigest]) -> TraceDigest:
     """Combine what several nodes know about one trace."""
-    # The first digest to mention a span wins, so start with the most complete stored one.
+    # The first digest to mention a span wins, so start with the one that has the most stored spans.
     digests = sorted(digests, key=lambda digest: digest.stored, reverse=True)
-    is_stored = digests[0].stored > 0  # `stored` is the number of stored spans.
+    is_stored = digests[0].stored > 0
 
     outline: dict[tuple[str, str], Span] = {}
-    durations: dict[str, float] = {}
     for digest in digests:
-        # An untrusted client must not be able to replace the root span of a stored trace.
+        # Once a stored trace has its root, further roots are ignored. An untrusted client could
+        # otherwise replace the real one, by reporting a root that started earlier.
         has_stored_root = is_stored and any(not span.parent for span in outline.values())
         for span in digest.outline:
             is_root = not span.parent
             if not (is_root and has_stored_root):
                 outline.setdefault((span.node, span.id), span)
+
+    durations: dict[str, float] = {}
+    for digest in digests:
         for node, duration in digest.durations.items():
             durations[node] = max(duration, durations.get(node, 0.0))
 
@@ -228,6 +231,7 @@ def summarize(digest: TraceDigest) -> TraceSummary | None:
         # A span failed without failing the root, as an event handler does.
         status = "failed"
         error = cause.error
+
     # A trace counts as recent for as long as its events are being handled.
     delivery_times = [span.time for span in digest.outline if span.is_event_handler]
     return TraceSummary(
@@ -432,28 +436,31 @@ def _stored_candidates(query: TraceQuery, index: TraceIndex) -> list[TraceCandid
 def _buffered_candidates(query: TraceQuery, recorder: SpanRecorder) -> list[TraceCandidate]:
     """Return the buffered traces, each with the time of its newest span that matches."""
     spans = recorder.spans
-    # A trace is a candidate if it passes the first filter. Without any, every request is one.
-    most_selective, *other_filters = _span_filters(query, recorder) or [_starts_request]
+    # A trace is a candidate if it passes the first filter, which is the most selective one.
+    filters = _span_filters(query, recorder)
+    if not filters:
+        filters = [_starts_request]  # Every request is a candidate.
+    first_filter, *other_filters = filters
+
     # If nothing can rule a candidate out later, the newest ones suffice, so the usual search can
     # stop long before the end of the buffer.
     can_stop_early = not other_filters and query.until == inf
     traces_max = 2 * limits.TRACE_RESULTS_MAX if can_stop_early else inf
     matching = (
-        span for span in reversed(spans) if not span.trace.is_internal and most_selective(span)
+        span for span in reversed(spans) if not span.trace.is_internal and first_filter(span)
     )
-    # `clock_offset` converts a span's monotonic start time to Unix time.
-    times = {
+    unix_times = {
         span.trace.id: span.started + span.trace.clock_offset
         for span in _of_first_traces(matching, traces_max)
     }
 
     # A candidate is complete if it passes the other filters too, each perhaps in another span.
-    complete = set(times)
+    complete = set(unix_times)
     for accept in other_filters:
         complete = {span.trace.id for span in spans if span.trace.id in complete and accept(span)}
     return [
         TraceCandidate(id.hex(), time, is_complete=id in complete)
-        for id, time in times.items()
+        for id, time in unix_times.items()
         if time >= query.since
     ]
 

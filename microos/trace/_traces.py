@@ -337,8 +337,8 @@ class Traces(Handle):
         candidates = rank_candidates(proposals.values())
 
         # Then we examine those, newest first and in growing batches, until enough of them match.
-        # The first batch has some to spare, because candidates are only roughly in order: nodes
-        # report the time of the matching span.
+        # The first batch is larger than `limit`, because the order is only approximate: a node
+        # reports the time of the span that matched, rather than that of the whole trace.
         matches: list[TraceSummary] = []
         batch_size = limit + CANDIDATES_EXTRA
         while candidates and len(matches) < limit:
@@ -555,8 +555,8 @@ class Traces(Handle):
             self._schedule_retry(id, spans)
             return
 
-        # The spans stay in `_received` until they are stored, so that `_leave` can hand them over.
-        # If the trace is due again, more have arrived in the meantime.
+        # The spans had to stay in `_received` until now, so that `_leave` could hand them over. If
+        # more have arrived in the meantime, the trace is due again, and the entry is still needed.
         if id not in self._due:
             del self._received[id]
         if not merged:

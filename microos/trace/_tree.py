@@ -58,14 +58,15 @@ def span_tree(spans: Sequence[Span]) -> list[SpanRow]:
     Args:
         spans: The spans of one trace, in any order, such as `Trace.spans`.
     """
-    # A span whose parent is missing counts as a root, and roots are the children of "".
     # Siblings are listed newest first, so that they come off the stack oldest first.
     ids = {span.id for span in spans}
+    roots: list[Span] = []
     children: dict[str, list[Span]] = {}
     for span in sorted(spans, key=lambda span: span.time, reverse=True):
-        parent_id = span.parent if span.parent in ids else ""
-        children.setdefault(parent_id, []).append(span)
-    roots = children.pop("", [])
+        if span.parent and span.parent in ids:
+            children.setdefault(span.parent, []).append(span)
+        else:  # It has no parent, or its parent is missing.
+            roots.append(span)
     trace_start = min((root.time for root in roots), default=0.0)
 
     rows: list[SpanRow] = []
@@ -80,11 +81,11 @@ def span_tree(spans: Sequence[Span]) -> list[SpanRow]:
         # A span is superseded if a retry has made its outcome irrelevant, and then so is all that
         # it caused. Events are the exception, since they are handled whatever becomes of the
         # attempt that published them.
-        retried = _superseded(span, own_children)
+        retried_ids = _superseded(span, own_children)
         supersedes_all = is_superseded and span.kind != "publish"
         for child in own_children:
             child_offset = _clock_offset(child, span, clock_offset)
-            is_child_superseded = supersedes_all or child.id in retried
+            is_child_superseded = supersedes_all or child.id in retried_ids
             stack.append(_PendingRow(child, depth + 1, child_offset, is_child_superseded))
     return rows
 

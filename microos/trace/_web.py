@@ -126,15 +126,19 @@ class TracedRequest(msgspec.Struct, eq=False):
         method = self._method
         route = route or _django_route(self._path)
 
-        # The label groups responses in the metrics, so unlike the span's name it never has a path.
         if route is None:
             span.name = safe_str(f"{method} {self._path}")[: limits.SPAN_NAME_LENGTH]
+        else:
+            span.name = f"{method} {route}"
+
+        # The label groups responses in the metrics. It has `*` for anything that clients can choose
+        # freely, or they could create any number of labels.
+        if method not in METHODS:
+            label = f"* {route or '*'}"
+        elif route is None:
             label = f"{method} *"
         else:
-            label = f"{method} {route}"
-            span.name = label
-        if method not in METHODS:  # Clients choose it, so it may not become a label unchecked.
-            label = f"* {route or '*'}"
+            label = span.name
 
         span.__exit__(None, error, None)
         current_request.reset(self._token)

@@ -191,8 +191,8 @@ def test_a_call_succeeds_when_the_callee_has_lost_the_token() -> None:
         with acting_as(await a.auth.verify(token.access_token)):
             assert await a.call(FOLLOW[1], []) == [("ann", "s0")]
             (peer,) = [peer for peer in b._kernel.calls._peers.values() if peer.other is None]
-            assert peer.connection._tokens
-            peer.connection._tokens.clear()
+            assert peer.connection._received_tokens
+            peer.connection._received_tokens.clear()
             assert await a.call(FOLLOW[1], []) == [("ann", "s0")]
 
     run_cluster(scenario, 2, seed=12, settings=SETTINGS, services=services)

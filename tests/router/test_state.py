@@ -221,7 +221,7 @@ def test_unknown_services_and_services_without_instances_have_different_reasons(
 def test_a_misspelled_service_name_gets_a_suggestion() -> None:
     unknown = Shop(0)
     for known, advice in (("shops", "did you mean 'shops'"), ("mail", "check the service name")):
-        unknown.service.services = ["stock", known]
+        unknown.service.known_services = ["stock", known]
         with pytest.raises(NoMemberError, match=f"service 'shop'; {advice}"):
             unknown.choose()
 

@@ -701,7 +701,8 @@ class _Direction:
             # As in TCP, data for a closed socket provokes a reset, but the end of the stream
             # doesn't.
             self._dead = True
-            if data is not None:
+            is_end_of_stream = data is None
+            if not is_end_of_stream:
                 self._sink._out.signal_reset()
             return
 

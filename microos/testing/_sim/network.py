@@ -151,7 +151,8 @@ class SimulatedNetwork:
 
     def datagram(self, sender: str, receiver: str, data: bytes) -> Sequence[tuple[int, bytes]]:
         """Return the delay and the data of each copy that arrives: none, one or two of them."""
-        # Even a datagram on a cut link takes a number, so that a cut doesn't affect later ones.
+        # A datagram's fate is a hash of its number on the link. Even one on a cut link takes a
+        # number, so that a cut doesn't change the fate of those that follow.
         link = self._link(sender, receiver)
         number = link.datagrams
         link.datagrams = number + 1
@@ -160,7 +161,7 @@ class SimulatedNetwork:
 
         fault_profile = self.fault_profile
         chance = self.sim.chance
-        # Each `and` saves computing a hash per packet for a fault that is switched off.
+        # Rates are in parts per million. Testing for 0 first saves computing the hash.
         loss = fault_profile.loss_ppm
         if loss and chance(link.id, number, LOSS) % PPM < loss:
             return ()

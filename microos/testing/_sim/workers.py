@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from itertools import count
 from pathlib import Path
 from typing import TypeVar
@@ -102,17 +102,21 @@ class SimulatedWorker(WorkerRegistry):
         # Register, and then compete for the directory. The winner is its member.
         self._shared.live[self._path] = None
         self._write()
-        disk = None
-        with suppress(StorageError):  # Another worker holds the lock, so this one is an observer.
+        disk: Disk
+        try:
             disk = await self.acquire_directory()
+            is_member = True
+        except StorageError:
+            # Another worker holds the lock, so this one is an observer, with a disk of its own.
+            disk = MemoryDisk().attach()
+            is_member = False
 
         sharing = DirectorySharing(self, settings, self._run_member)
         runtime = self._machine.runtime(
             self._process,
             lambda source, event: self._observe(self._node, source, event),
-            disk or MemoryDisk().attach(),  # An observer must stay off the shared disk.
+            disk,
         )
-        is_member = disk is not None
         runtime = replace(runtime, is_shared=is_member, workers=self)
         node_settings = sharing.member_settings if is_member else sharing.observer_settings()
 
