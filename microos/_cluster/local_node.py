@@ -138,11 +138,11 @@ async def open_local_node(
     listener, udp, address = await bind(runtime, settings, needs_port=needs_port)
     listeners = [listener]
 
-    # Admission needs an ID and a name. Clients and observers revise them further down.
-    node_id = files.identity.node_id
+    # Admission uses the saved ID and the default name, even if this process ends up with others.
+    saved_id = files.identity.node_id
+    saved_suffix = f"-{saved_id[:8]}"
     role = role or _default_role(settings, service)
-    suffix = f"-{node_id[:8]}"
-    name = settings.name or _unique_name(role, runtime.host_name, suffix)
+    default_name = settings.name or _unique_name(role, runtime.host_name, saved_suffix)
 
     # Admission registers the node's address, so it can only happen once the port is bound.
     open_key_store = key_store or (lambda: nullcontext(runtime.disk))
@@ -152,8 +152,8 @@ async def open_local_node(
             credentials = await obtain_credentials(
                 msgspec.structs.replace(runtime, disk=disk),
                 settings,
-                node_id,
-                name,
+                saved_id,
+                default_name,
                 address,
                 is_member=bool(files.identity.cluster),
                 is_ephemeral=key_store is None and settings.data_dir is None,
@@ -169,15 +169,21 @@ async def open_local_node(
     if control_listener is not None:
         listeners.append(control_listener)
 
-    if client_machine is not None:
+    if client_machine is None:
+        node_id = saved_id
+        suffix = saved_suffix
+    else:
         # This is an untrusted client. Peers find its machine's key through its node ID.
         node_id = untrusted_node_id(runtime.entropy(8).hex(), client_machine.node_id)
         suffix = client_name_suffix(node_id)
         remembered = None  # It doesn't gossip, so it has no use for a saved member list.
         service = service or _default_service(client_machine)
+
     if settings.client or settings.raft.observer:
         # Several processes may share the settings, so even a configured name gets a suffix.
         name = _unique_name(settings.name or service or role, runtime.host_name, suffix)
+    else:
+        name = default_name
 
     # Setting the lowest bit rules out 0, which stands for an unknown boot.
     boot = BootId(int.from_bytes(runtime.entropy(8), "big") | 1)

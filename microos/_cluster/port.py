@@ -54,8 +54,13 @@ OWN_HOST_ALIAS = "127.0.1.1"
 ANYWHERE = ("198.51.100.1", "2001:db8:ffff::1")
 """Documentation addresses (RFC 5737, RFC 3849), which normally match only the default route."""
 
+WILDCARDS = ("0.0.0.0", "::")
+
 LOOPBACK = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
 """The loopback address for each `bind` host that leaves the choice of address open."""
+
+ANY_PORT = 0
+"""The port number that lets the operating system choose."""
 
 BIND_ATTEMPTS = 16
 """The number of ephemeral ports to try when looking for one that is free for both TCP and UDP."""
@@ -100,9 +105,9 @@ async def choose_host(
             ]
         )
 
-    # The host in `bind` is a specific address, a wildcard such as 0.0.0.0, or empty.
-    is_specific = bind.host not in LOOPBACK
-    is_wildcard = bool(bind.host) and not is_specific
+    # The host in `bind` is a wildcard, empty, or a specific address.
+    is_wildcard = bind.host in WILDCARDS
+    is_specific = bool(bind.host) and not is_wildcard
     if is_specific or (is_wildcard and advertise.host):
         return settings  # There is nothing left to choose.
 
@@ -151,9 +156,9 @@ async def _find_host(
     if are_all_local and not advertise.host:
         return ""
 
-    # Guess from the default route, or else from the first interface. This is only logged as
-    # information, because an unresolved seed and a wrong guess each have a warning of their own.
+    # Guess from the default route, or else from the first interface.
     host = _route_to(ANYWHERE, bind) or _route_to(interface_addresses(), bind)
+    # This is no warning, because an unresolved seed and a wrong guess each have one of their own.
     log_event(
         observe,
         "info",
@@ -285,10 +290,10 @@ async def _bind_free_port(
     host = configured.host or LOOPBACK[""]
 
     # Try the configured ports first. Random ones follow if none is configured, or if any will do.
-    has_fixed_ports = configured.first != 0
+    has_fixed_ports = configured.first != ANY_PORT
     ports = list(configured.ports) if has_fixed_ports else []
     if not ports or not needs_port:
-        ports += [0] * BIND_ATTEMPTS  # With port 0, the operating system chooses.
+        ports += [ANY_PORT] * BIND_ATTEMPTS
 
     for port in ports:
         try:
@@ -300,11 +305,13 @@ async def _bind_free_port(
 
         # The port is ours. Work out under which address the other nodes reach it.
         bound = listener.address
-        public_port = bound.port
-        if port != 0:
+        if port == ANY_PORT:
+            public_port = bound.port
+        else:
             # The two ranges correspond port by port, as in a container's port mapping.
             public_port = advertised.first + (port - configured.first)
-        elif has_fixed_ports:
+
+        if port == ANY_PORT and has_fixed_ports:
             reason = f"{configured} is in use, but a client without services needs no fixed port"
             log_event(runtime.observe, "info", "node.random_port", port=bound.port, reason=reason)
         return listener, udp, Address(advertised.host or bound.host, public_port)

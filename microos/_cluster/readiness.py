@@ -231,16 +231,27 @@ class NodeReadiness:
                     is_dns_reported = True
                 continue
 
-            # Otherwise, log each reason once, and only when it is unlikely to go away by itself.
-            if reason in logged_reasons or self._has_own_event(reason):
+            if reason in logged_reasons:
                 continue
-            if now < first_dials_end and self._awaits_a_seed():
-                continue  # The reason would say that the connection has timed out.
-            if self._is_kept_out_by_seeds() or now - healthy_at > LOG_WAITING_AFTER:
+            is_starting = now < first_dials_end
+            if self._is_worth_logging(reason, now - healthy_at, is_starting=is_starting):
                 log_event(self._telemetry.emit, "warning", "node.not_ready", reason=reason)
                 logged_reasons.append(reason)
                 if dns_problem:  # It is one of the seed problems that a reason lists.
                     is_dns_reported = True
+
+    def _is_worth_logging(self, reason: str, duration: float, *, is_starting: bool) -> bool:
+        """Return whether a reason is news, and is unlikely to go away by itself.
+
+        Args:
+            duration: The seconds since this node started or was last healthy.
+            is_starting: Whether the first dials to the seeds may still be in progress.
+        """
+        if self._has_own_event(reason):
+            return False
+        if is_starting and self._awaits_a_seed():
+            return False  # The reason would say that the connection has timed out.
+        return self._is_kept_out_by_seeds() or duration > LOG_WAITING_AFTER
 
     def _has_own_event(self, reason: str) -> bool:
         """Return whether the cause has been logged elsewhere, so that `reason` is a symptom."""

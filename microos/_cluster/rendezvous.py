@@ -189,7 +189,7 @@ class Rendezvous:
         self._timeout = DIAL_TIMEOUT * links.timeouts.latency_factor
         self._tunnels: dict[tuple[NodeId, NodeId, int], Tunnel] = {}
         """The open tunnels by mediator, peer and number. They count toward `limits.LINKS_MAX`."""
-        self._asked: dict[NodeId, set[NodeId]] = {}
+        self._candidates: dict[NodeId, set[NodeId]] = {}
         """For each leaf that is being dialed, the mediators that may have a link to it."""
         self._reversing: set[NodeId] = set()
         self._changed = trio.lowlevel.ParkingLot()
@@ -209,36 +209,37 @@ class Rendezvous:
             own_address: This node's address, or None if it is a leaf too.
         """
         result = DialResult("timeout")  # This stands if the direct dial is cancelled.
-        has_returned = trio.Event()
+        direct_dial_ended = trio.Event()
 
         async def dial_directly() -> None:
             nonlocal result
             result = await self._links.dial(address, leaf_id, self._timeout)
-            has_returned.set()
+            direct_dial_ended.set()
 
         async with trio.open_nursery() as nursery:
             # Give the direct dial a head start. It keeps running during the steps below.
             nursery.start_soon(dial_directly)
             with self._clock.timeout_at(self._clock.now() + HEAD_START):
-                await has_returned.wait()
+                await direct_dial_ended.wait()
             if self._links.is_linked(leaf_id):
                 return result
 
             # Ask the leaf to connect to us, through every mediator.
             request = RendezvousFrame(RendezvousKind.REVERSE, leaf_id, address=own_address)
-            asked = set()
+            candidates = set()
             for mediator_id in mediators:
                 if self._send(mediator_id, request):
-                    asked.add(mediator_id)
-            # `receive` and `link_changed` remove each mediator that turns out to be of no use.
-            self._asked[leaf_id] = asked
+                    candidates.add(mediator_id)
+            # While we wait, `receive` and `link_changed` remove each mediator from this set that
+            # turns out to be of no use.
+            self._candidates[leaf_id] = candidates
 
             # Wait for the link while any mediator remains. Allow time for two dials, because the
             # leaf may need one to find out that it must use a tunnel.
             with self._clock.timeout_at(self._clock.now() + 2 * self._timeout):
-                while asked and not self._links.is_linked(leaf_id):
+                while candidates and not self._links.is_linked(leaf_id):
                     await self._changed.park()
-            self._asked.pop(leaf_id, None)
+            self._candidates.pop(leaf_id, None)
 
             # Without a link, the nursery waits for the direct dial, which is the last hope.
             if self._links.is_linked(leaf_id):
@@ -251,8 +252,8 @@ class Rendezvous:
             for (mediator_id, _, _), tunnel in self._tunnels.items():
                 if mediator_id == node_id:
                     tunnel.reset()
-            for asked in self._asked.values():
-                asked.discard(node_id)
+            for candidates in self._candidates.values():
+                candidates.discard(node_id)
         self._changed.unpark_all()
 
     def receive(self, body: bytes, sender: NodeId) -> None:
@@ -273,7 +274,7 @@ class Rendezvous:
             self._links.adopt(self._create_tunnel(sender, frame.peer, frame.tunnel))
         elif frame.kind is RendezvousKind.RESET and not frame.tunnel:
             # This is the response to our `REVERSE`: the mediator has no link to the leaf.
-            self._asked.get(frame.peer, set()).discard(sender)
+            self._candidates.get(frame.peer, set()).discard(sender)
             self._changed.unpark_all()
         elif frame.data and not self._local.is_untrusted:
             # The peer is still writing to a tunnel that we have closed.

@@ -393,8 +393,9 @@ class NodeTransport:
                 self.calls.dial_failed(diagnostic.node_id, diagnostic.outcome)
                 is_revoked = diagnostic.outcome == "rejected:revoked"
                 if is_revoked and not is_untrusted(diagnostic.node_id):
-                    # A member says that this node has been revoked. We will hardly receive the log
-                    # entry that would tell our clients, so send them to other members.
+                    # A member says that this node has been revoked. Our clients would learn that
+                    # from the log, but the members no longer send it to us. Disconnect the clients,
+                    # so that they turn to another member.
                     for client_id in filter(is_untrusted, self._connected()):
                         self.links.close(client_id, "leave")
             case DuplicateNodeId() if diagnostic.is_older and not self._is_copy:

@@ -293,21 +293,20 @@ class Endpoint(TypedContract):
         self.takes: Any = None
         """The item type of the stream parameter."""
         self._stream: types.HandlerParameter | None = None
-
-        # Find the stream parameter, and the position of each parameter that accepts a keyword. A
-        # keyword-only one is at infinity, because no positional argument can ever fill it.
-        positions: dict[str, float] = {}
         for index, parameter in enumerate(declared):
-            if parameter.is_keyword_only:
-                positions[parameter.name] = math.inf
-            elif not parameter.is_positional_only:
-                positions[parameter.name] = index
             if parameter.is_stream:
                 self.stream_index = index
                 self.takes = parameter.kind
                 self._stream = parameter
-        self.positions = positions
         self._item_codec = codec_of(self.takes, self.name)
+
+        self.positions: dict[str, float] = {}
+        """The position of each parameter that accepts a keyword."""
+        for index, parameter in enumerate(declared):
+            if parameter.is_keyword_only:
+                self.positions[parameter.name] = math.inf  # No positional argument can fill it.
+            elif not parameter.is_positional_only:
+                self.positions[parameter.name] = index
 
     def _set_arguments(self) -> None:
         """Compute from `parameters` whatever each call would otherwise have to."""

@@ -210,8 +210,9 @@ async def call_with_arguments(
             raise call_error
         return result
 
-    # The upload has failed. These two errors promise that the call had no effect, which the
-    # iterator can't know. Our own rejection of an invalid item is passed on as it is.
+    # The upload has failed, perhaps because the iterator made a call of its own. If we passed on
+    # its `UnavailableError` or `RejectedError`, the caller would conclude that our call had no
+    # effect. Only our own rejection of an invalid item is passed on as it is.
     denies_effect = isinstance(upload_error, UnavailableError | RejectedError)
     may_have_run = not isinstance(call_error, UnavailableError)
     if denies_effect and may_have_run and not upload.has_invalid_item:

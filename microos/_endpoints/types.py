@@ -164,7 +164,7 @@ def _parameter(
     name: str, parameter: inspect.Parameter, hint: Any, is_async_def: bool
 ) -> HandlerParameter:
     """Describe one parameter of the endpoint `name`, given its resolved annotation."""
-    kind, is_stream = _item_type(name, parameter.name, hint, is_async_def)
+    value_type, is_stream = _item_type(name, parameter.name, hint, is_async_def)
     default = msgspec.NODEFAULT if parameter.default is parameter.empty else parameter.default
 
     field: Any = None
@@ -173,7 +173,7 @@ def _parameter(
         # In `limit: int = Field(10, gt=0)`, the field holds both constraints and the real default.
         field = default
         if field.metadata:
-            kind = Annotated[kind, *field.metadata]
+            value_type = Annotated[value_type, *field.metadata]
         if field.is_required():
             default = msgspec.NODEFAULT
         else:
@@ -183,7 +183,7 @@ def _parameter(
 
     return HandlerParameter(
         name=parameter.name,
-        kind=kind,
+        kind=value_type,
         default=default,
         is_stream=is_stream,
         field=field,

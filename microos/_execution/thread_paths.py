@@ -142,8 +142,8 @@ class ThreadPaths:
         try:
             # If this is the first loan since `_upkeep` last looked at the path, nobody may have
             # polled it for a long time. Notice any connections that have closed meanwhile.
-            may_have_been_idle = pooled.loans == pooled.loans_at_last_visit + 1
-            if may_have_been_idle:
+            loans_since_visit = pooled.loans - pooled.loans_at_last_visit  # Including this one.
+            if loans_since_visit == 1:
                 pooled.scheduler.run_once(0.0)
             if job is not None:  # Cancelling the handler must interrupt its operation.
                 loan.scheduler = pooled.scheduler

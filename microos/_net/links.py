@@ -701,29 +701,27 @@ class LinkManager:
         rejection = self.rejection_reason(hello, connection)
         if not rejection and node_id is not None and hello.node_id != node_id:
             rejection = "other"  # A different node is listening at the address.
+        outcome = f"rejected:{rejection}" if rejection else "ok"
+        result = DialResult(outcome, hello.node_id, hello.boot)
+
+        nursery = self._nursery
+        if nursery is None:
+            return result  # `run` has exited, so the caller drops the connection.
+
+        def close(reason: str) -> None:
+            nursery.start_soon(self._close_outbound, connection, link_frame(Bye(reason)))
 
         if rejection:
-            bye_reason = rejection
-        elif self._leaving or self._nursery is None:
-            bye_reason = "leave"
+            close(rejection)
+        elif self._leaving:
+            close("leave")
         elif self.is_linked(hello.node_id, hello.boot):
             # Whoever dials a linked node may have reason to doubt the link, so check it.
             self.check_alive(hello.node_id)
-            bye_reason = "duplicate"
+            close("duplicate")
         else:
-            bye_reason = ""  # The connection becomes the link.
-
-        if self._nursery is None:
-            pass  # `run` has exited, so the caller drops the connection.
-        elif bye_reason:
-            reply = link_frame(Bye(bye_reason))
-            self._nursery.start_soon(self._close_outbound, connection, reply)
-        else:
-            link = self._link(connection, hello)
-            self._nursery.start_soon(self._serve, link)
-
-        outcome = f"rejected:{rejection}" if rejection else "ok"
-        return DialResult(outcome, hello.node_id, hello.boot)
+            nursery.start_soon(self._serve, self._link(connection, hello))
+        return result
 
     async def _close_outbound(self, connection: HandshakeConnection, reply: bytes) -> None:
         try:

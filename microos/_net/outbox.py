@@ -13,6 +13,7 @@ sender queues one window of frames and then waits for `on_drained`.
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from collections.abc import Callable, Iterable
 
@@ -46,7 +47,7 @@ class FrameQueue:
         if bulk:
             queue = self._bulk
             free = limits.LINK_BULK_BYTES - self.bulk_bytes
-            count_max = free  # Only their size is limited, and each has at least one byte.
+            count_max = sys.maxsize  # Only their size is limited.
         else:
             queue = self._urgent if urgent else self._normal
             free = limits.LINK_OUTBOX_BYTES - (self.size_bytes - self.bulk_bytes)

@@ -348,7 +348,7 @@ class ConnectionWatchdog:
         """The replacements that we have accepted, by generation, until the peer commits to one."""
         self._generation = 0
         """How many times the connection has been replaced."""
-        self._stalls: set[tuple[str, int]] = set()
+        self._previous_stalls: set[tuple[str, int]] = set()
         """The direction and offset of each stall that led to the last replacement we accepted."""
         self._switched_at = -inf
 
@@ -381,9 +381,10 @@ class ConnectionWatchdog:
         """
         timeouts = self._links.timeouts
         base_wait = timeouts.urgent_keepalive if urgent else timeouts.routine_keepalive
-        # Allow two round trips, but within limits, because the last one may have included a pause.
-        wait = min(max(base_wait, 2 * self._round_trip), 4 * base_wait)
-        wait = max(wait, self._patience())  # A consistently slow peer gets longer still.
+        # Allow two round trips, but cap that, because the last one may have included a pause. Only
+        # a consistently slow peer gets longer, through `_patience`.
+        two_round_trips = min(2 * self._round_trip, 4 * base_wait)
+        wait = max(base_wait, two_round_trips, self._patience())
 
         if self.is_waiting():
             # One keepalive at a time is enough, but this call may bring the dial forward. It keeps
@@ -393,14 +394,18 @@ class ConnectionWatchdog:
             if dial_at < self._dial_at and not self._is_dialing:
                 self._schedule_dial(dial_at)
         elif self in self._watchdogs.all:  # Otherwise, `stop` has been called.
-            # Send a keepalive. An acknowledgment beyond this offset proves that it has arrived.
-            self._awaited = self._replay.sent
-            self._keepalive_at = self._clock.now()
-            self._attempts = 0
-            self._attempted_at = -inf
-            self.has_written = False
-            self._schedule_dial(self._keepalive_at + wait)
-            self.connection.send_keepalive()
+            self._send_keepalive(wait)
+
+    def _send_keepalive(self, wait: float) -> None:
+        """Send a keepalive, and schedule a dial unless it is acknowledged within `wait` seconds."""
+        # An acknowledgment beyond this offset proves that the keepalive has arrived.
+        self._awaited = self._replay.sent
+        self._keepalive_at = self._clock.now()
+        self._attempts = 0
+        self._attempted_at = -inf
+        self.has_written = False
+        self._schedule_dial(self._keepalive_at + wait)
+        self.connection.send_keepalive()
 
     def _patience(self) -> float:
         """Return the shortest wait before a dial, which only matters if the peer is slow."""
@@ -572,8 +577,9 @@ class ConnectionWatchdog:
             self.connection.abort()
             return "unknown"
 
-        if stalls & self._stalls:
-            # The last replacement is stuck at the same byte, so another one wouldn't help.
+        if stalls & self._previous_stalls:
+            # The last replacement is stuck at the same byte as the stream that it replaced, so
+            # another one wouldn't help.
             has_had_time = self._clock.now() >= self._switched_at + KEEPALIVE_WAIT
             return "stalled" if has_had_time else "wait"
         return "resume"
@@ -615,13 +621,14 @@ class ConnectionWatchdog:
         if not should_switch:
             return
 
-        # The dialer has moved on from the replacements whose `COMMIT` we are still waiting for.
+        # We may still be waiting for the `COMMIT` of earlier replacements. The dialer has moved on
+        # from those, so drop them.
         for skipped in range(self._generation, request.generation):
             dropped = self._accepted.pop(skipped, None)
             if dropped is not None:
                 dropped.stream.abort()
 
-        self._stalls = stalls
+        self._previous_stalls = stalls
         self._generation = request.generation  # Catch up with the dialer. `_switch` adds one.
         self._switch(new, request.received)
 

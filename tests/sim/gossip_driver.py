@@ -94,8 +94,8 @@ class SimGossipDriver(GossipDriver):
 
     def turn(self) -> None:
         super().turn()
-        if self._remember is not None:
-            self.host.remembered = self._remember
+        if self._unsaved_file is not None:
+            self.host.remembered = self._unsaved_file
         if self._sim.executed & 15 == 0:
             self.gossip.check()
         self._alarm.moved()

@@ -84,7 +84,7 @@ class ReplicatedLog:
             "Time to commit a config, lock or ring change to the Raft log.",
         )
         self._volatile = _VolatileMajority(members=None, configuration=None, names=[])
-        """A cache that is replaced as a whole, because other threads read it."""
+        """The cache of `volatile_majority`. Other threads read it, so it is replaced as a whole."""
         self.is_closed = False
         """Whether the node has stopped, after which all requests fail."""
 

@@ -106,25 +106,27 @@ class ClusterFinder:
         if settings.bootstrap == "join" or self.seeds.needs_expected_count:
             return f"waiting to join an existing cluster through the seeds {seeds}"
 
-        # This node is a seed if it advertises a seed's address, or has turned out to be reachable
-        # at one, which makes it an acceptor.
-        is_seed = self._address in self.seeds.addresses()
-        if self.bootstrapper is not None:
+        if self.bootstrapper is not None and settings.bootstrap_expect:
             acceptors = self.bootstrapper.census.acceptors
-            is_seed = is_seed or self._node in acceptors.nodes
-            if settings.bootstrap_expect:
-                return (
-                    f"waiting for {acceptors.quorum} nodes with bootstrap_expect="
-                    f"{settings.bootstrap_expect} at the seeds {seeds}, which reach "
-                    f"{len(acceptors.nodes)} so far"
-                )
-
-        if seeds_ok and not is_seed:
+            return (
+                f"waiting for {acceptors.quorum} nodes with bootstrap_expect="
+                f"{settings.bootstrap_expect} at the seeds {seeds}, which reach "
+                f"{len(acceptors.nodes)} so far"
+            )
+        if seeds_ok and not self._is_seed():
             return (
                 f"waiting for the seeds {seeds} to bootstrap a cluster; this node is not a seed, "
                 "so check that all nodes use the same seed list"
             )
         return f"waiting for a majority of the seeds {seeds}"
+
+    def _is_seed(self) -> bool:
+        """Return whether this node advertises a seed's address, or has been reached at one."""
+        if self._address in self.seeds.addresses():
+            return True
+        if self.bootstrapper is None:
+            return False
+        return self._node in self.bootstrapper.census.acceptors.nodes
 
     async def run(self, on_disk: Callable[[DiskFull | DiskWritable], None]) -> InitialCluster:
         """Find or bootstrap a cluster, and return it.

@@ -11,7 +11,7 @@ Entries beyond the last known commit index are applied too, because the lost vot
 committed them. Locks stay held until their sessions expire, so no lock ever has two owners.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 
 import msgspec
 
@@ -117,24 +117,32 @@ def replay_all(
 ) -> tuple[CompositeStateMachine, tuple[SkippedEntry, ...]]:
     """Apply every entry, and return the resulting state and the entries that were skipped."""
     skipped: dict[Index, SkippedEntry] = {}
-    # Each round replays the log from the snapshot, and either succeeds or finds one more entry to
-    # skip.
     while True:
         state = CompositeStateMachine(log.epoch, state_machines)
         state.restore(log.snapshot)
-        for entry in log.log.slice(Index(state.applied + 1), log.log.last_index):
-            if entry.index in skipped:
-                state.applied = entry.index
-                continue
-            try:
-                state.apply(entry)
-            except Exception as error:
-                # The failed entry may have been partially applied, so restart the replay
-                # without that entry.
-                skipped[entry.index] = _skipped_entry(entry, error, state_machines)
-                break
-        else:  # No entry has failed in this round.
+        failed = _replay_until_failure(log, state, state_machines, skipped)
+        if failed is None:
             return state, tuple(skipped.values())
+        # The entry may have been partially applied, so start over from the snapshot without it.
+        skipped[Index(failed.index)] = failed
+
+
+def _replay_until_failure(
+    log: OpenLog,
+    state: CompositeStateMachine,
+    state_machines: Sequence[StateMachine],
+    skipped: Container[Index],
+) -> SkippedEntry | None:
+    """Apply the entries that aren't in `skipped`, and return the first that fails, if any."""
+    for entry in log.log.slice(Index(state.applied + 1), log.log.last_index):
+        if entry.index in skipped:
+            state.applied = entry.index
+            continue
+        try:
+            state.apply(entry)
+        except Exception as error:
+            return _skipped_entry(entry, error, state_machines)
+    return None
 
 
 def _skipped_entry(

@@ -107,8 +107,8 @@ class GossipDriver:
 
         self.members: tuple[GossipMember, ...] = self.core.members()
         """An immutable snapshot of every known member, as of the last turn."""
-        self._gossiped = self.members
-        """The core's snapshot from which `members` was built."""
+        self._gossiped: tuple[GossipMember, ...] | None = self.members
+        """The core's snapshot from which `members` was built, or None if it must be rebuilt."""
         self._reported: dict[NodeId, GossipMember] = {}
         """The members that this node learns about by other means than gossip (`report`)."""
         self._next_change = -inf
@@ -116,9 +116,9 @@ class GossipDriver:
         self._is_change_due = False
         """Whether a throttled notification has been scheduled."""
 
-        self._remember: MemberFile | None = None
+        self._unsaved_file: MemberFile | None = None
         """The latest member file that has yet to be written."""
-        self._remember_awake = trio.Event()
+        self._has_unsaved_file = trio.Event()
 
         self._nursery: trio.Nursery | None = None
         """None unless `run` is active."""
@@ -285,8 +285,8 @@ class GossipDriver:
 
         # Publish first, so that whoever handles an event finds the change in `members`.
         if self._reported != previous:
-            self._gossiped = ()  # This makes `_publish` rebuild `members`.
-            self.turn()
+            self._gossiped = None
+            self.turn()  # This rebuilds `members`.
         for change in changes:
             self.on_diagnostic(change)
 
@@ -301,8 +301,8 @@ class GossipDriver:
 
         # Writing can block, so leave it to `_save_member_file`. Only the latest version matters.
         if effects.persist is not None:
-            self._remember = effects.persist
-            self._remember_awake.set()
+            self._unsaved_file = effects.persist
+            self._has_unsaved_file.set()
 
         # Publish before sending and reporting, which rely on the new members and their addresses.
         self._publish()
@@ -356,12 +356,12 @@ class GossipDriver:
 
     async def _save_member_file(self) -> None:
         while True:
-            while self._remember is None:
-                self._remember_awake = trio.Event()
-                await self._remember_awake.wait()
-            remember = self._remember
-            self._remember = None
-            await self._write(remember)
+            while self._unsaved_file is None:
+                self._has_unsaved_file = trio.Event()
+                await self._has_unsaved_file.wait()
+            member_file = self._unsaved_file
+            self._unsaved_file = None
+            await self._write(member_file)
             await self._clock.sleep_until(self._clock.now() + MEMBER_FILE_INTERVAL)
 
     async def _write(self, remembered: MemberFile) -> None:

@@ -18,7 +18,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
-from microos._base.types import Address, NodeId, is_untrusted
+from microos._base.types import NodeId, is_untrusted
 from microos._cluster.membership.driver import GossipDriver
 from microos._cluster.membership.health import health_of
 from microos.errors import RemoteProtocolError
@@ -233,19 +233,12 @@ class RingMembership:
             member for member in self._membership.members if not is_untrusted(member.node_id)
         ]
 
-        # First collect what each member's view needs to know about the others.
-        live_incarnations: dict[tuple[str, Address], int] = {}
-        # A process in a crash loop leaves dead members behind that share its name or address.
-        deaths_by_name: Counter[str] = Counter()
-        deaths_by_address: Counter[Address] = Counter()
-        for member in members:
-            if member.state is MemberState.ALIVE:
-                live_incarnations[member.name, member.address] = member.incarnation
-            elif member.state is MemberState.DEAD:
-                deaths_by_name[member.name] += 1
-                # A leaf needs no port of its own, so its address identifies nothing.
-                if not member.is_leaf:
-                    deaths_by_address[member.address] += 1
+        crashes = _count_crashes(members)
+        live_incarnations = {
+            (member.name, member.address): member.incarnation
+            for member in members
+            if member.state is MemberState.ALIVE
+        }
 
         views = []
         for member in members:
@@ -264,7 +257,7 @@ class RingMembership:
                 weight=advert.weight,
                 zone=advert.zone,
                 in_sync_epoch=advert.in_sync_epoch,
-                crashes=max(deaths_by_name[member.name], deaths_by_address[member.address]),
+                crashes=crashes[member.node_id],
                 entries_filled=advert.entries_filled,
                 is_full=advert.is_full,
                 host=member.address.host,
@@ -284,3 +277,17 @@ class RingMembership:
                     self._adverts[body] = advert_of(member)
                 return self._adverts[body]
         return NO_ADVERT
+
+
+def _count_crashes(members: list[GossipMember]) -> dict[NodeId, int]:
+    """Estimate how often each member's process has crashed.
+
+    A process in a crash loop leaves dead members behind that share its name or address.
+    """
+    dead = [member for member in members if member.state is MemberState.DEAD]
+    by_name = Counter(member.name for member in dead)
+    # A leaf needs no port of its own, so its address identifies nothing.
+    by_address = Counter(member.address for member in dead if not member.is_leaf)
+    return {
+        member.node_id: max(by_name[member.name], by_address[member.address]) for member in members
+    }

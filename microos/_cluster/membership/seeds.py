@@ -59,7 +59,7 @@ class SeedResolver:
         """Look a name up again and again, until this node leaves the cluster."""
         runtime = self._local.runtime
         address = parse_address(entry)
-        backoff = Seed(self._clock.now())
+        backoff = Seed(self._clock.now())  # Gossip's record of a seed, used only for its backoff.
         random = runtime.random(f"seeds/{entry}")
         interval = self._settings.gossip.reconnect_interval
         while not self._members.is_departing:
@@ -127,12 +127,12 @@ class SeedResolver:
 
         # A rejection is always worth reporting, but a failure to connect isn't if the same seed has
         # another address that works.
-        spare = self._spare_addresses(missing)
+        dispensable = self._dispensable_addresses(missing)
         rejected = [address for address, attempt in missing.items() if attempt.is_rejection]
         failed = [
             address
             for address, attempt in missing.items()
-            if not attempt.is_rejection and address not in spare
+            if not attempt.is_rejection and address not in dispensable
         ]
 
         if is_loopback(str(me)):
@@ -149,16 +149,16 @@ class SeedResolver:
             problems.append(f"{', '.join(seeds)}: {problem}")
         return problems
 
-    def _spare_addresses(self, missing: Mapping[Address, JoinOutcome]) -> set[Address]:
+    def _dispensable_addresses(self, missing: Mapping[Address, JoinOutcome]) -> set[Address]:
         """Return all addresses of the seeds that have at least one working address.
 
         It is normal for the others to fail, for example in an unused address family.
         """
-        spare: set[Address] = set()
+        dispensable: set[Address] = set()
         for addresses in self.found.values():
             if any(each not in missing or missing[each].outcome == "ok" for each in addresses):
-                spare.update(addresses)
-        return spare
+                dispensable.update(addresses)
+        return dispensable
 
     def _loopback_problems(self, me: Address, failed: Sequence[Address]) -> list[str]:
         """Explain why a node on loopback can't join its cluster, if that is on the network.

@@ -178,9 +178,9 @@ class UntrustedClient:
         last_responder: NodeId | None = None
         next_search_at = -inf
         while True:
-            # A member that was revoked or partitioned reports all others as dead, so prefer
-            # the one that streams its state to us. Any other is only relied on until the next
-            # search is due.
+            # A member that was revoked or partitioned reports all others as dead, so prefer the one
+            # that streams its state to us. Without one, stay with the last responder, but search
+            # anew from time to time, in case it is such a member.
             source = self._log.followed
             if source is None and self._clock.now() < next_search_at:
                 source = last_responder
@@ -188,13 +188,17 @@ class UntrustedClient:
                 source = await self._find_member()
                 next_search_at = self._clock.now() + TIMEOUT
 
-            # A successful poll does its own waiting, so only a failure needs a pause.
-            last_responder = None
+            has_responded = False
             if source is not None:
+                # The poll is cancelled if another member starts streaming its state to us.
                 with suppress(MicroosError), self._log.until_following_another(source):
                     await self._poll(source)
-                    last_responder = source
-            if last_responder is None:
+                    has_responded = True
+
+            if has_responded:
+                last_responder = source  # A long poll does its own waiting, so there is no pause.
+            else:
+                last_responder = None
                 await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
 
     async def _poll(self, source: NodeId) -> None:

@@ -98,7 +98,7 @@ class VoteHandover:
                 self._advanced_at = self._clock.now()
         if self._is_replaceable():
             self._led_at = self._clock.now()
-        return self._is_complete()
+        return not self._must_wait()
 
     def _nodes_to_ask(self) -> list[NodeId]:
         """Return the leader and, if the group depends on this node, all members that may stay."""
@@ -129,41 +129,43 @@ class VoteHandover:
         is_led = self._log.leader is not None and self._is_needed()
         return is_led and bool(self._staying()) and not self._has_majority()
 
-    def _is_complete(self) -> bool:
-        """Return whether this node is no longer needed, or waiting longer wouldn't help."""
+    def _must_wait(self) -> bool:
+        """Return whether the group still depends on this node, and waiting can change that."""
         if not self._is_needed():
             # The leader must know of the departure, or it could promote this node as it exits.
-            return not any(pong.counts_on_sender for pong in self._pongs.values())
+            return any(pong.counts_on_sender for pong in self._pongs.values())
 
-        configuration = self._log.configuration
         staying = self._staying()
         if not staying:
-            # Nobody can take over, so only a node that leaves permanently has a reason to wait.
-            # A member that appears dead may only be partitioned, and could never elect a leader
-            # without this node's vote.
-            return not (self._is_permanent and self._may_any_return())
+            # Nobody can take over now. But a member that appears dead may only be partitioned, and
+            # if this node leaves permanently, that member could never elect a leader again.
+            return self._is_permanent and self._may_any_return()
         if self._is_permanent:
-            return False  # Wait to be removed from the voters.
+            return True  # Wait to be removed from the voters.
         if self._has_majority():
-            return not self._leads()  # The others can do without our vote, but need a leader.
-        if configuration.outgoing:
-            return False  # The voters are being changed right now.
+            return self._leads()  # The others can do without our vote, but need a leader.
+        if self._log.configuration.outgoing:
+            return True  # The voters are being changed right now.
 
-        # This node's exit would cost the group its majority. Waiting only helps if enough spare
-        # nodes can be promoted. A voter that will restart with its data intact may only be replaced
-        # by a node with persistent storage, which an unknown `durable` doesn't rule out.
+        # This node's exit would cost the group its majority.
+        return self._can_restore_majority(staying)
+
+    def _can_restore_majority(self, staying: Mapping[NodeId, MemberHealth]) -> bool:
+        """Return whether enough of the staying nodes can be promoted to make up a majority."""
+        configuration = self._log.configuration
+        # A voter that will restart with its data intact may only be replaced by a node with
+        # persistent storage. `durable` is None if it is unknown, which doesn't rule that out.
         spares = [
             node_id
             for node_id, health in staying.items()
             if health.durable is not False and not is_voter(configuration, node_id)
         ]
         voters_lacking = -failure_tolerance(configuration, staying)
-        can_restore_majority = len(spares) >= voters_lacking
-        return not (spares and can_restore_majority)
+        return bool(spares) and len(spares) >= voters_lacking
 
     def backlog(self) -> HandoverBacklog | None:
         """Return a backlog for this node's vote if its transfer is possible but incomplete."""
-        if self._is_complete() or not self._is_replaceable():
+        if not self._must_wait() or not self._is_replaceable():
             return None
         return HandoverBacklog(
             remaining=1,

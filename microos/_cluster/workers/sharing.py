@@ -17,7 +17,7 @@ The simulator runs this module too, so files, locks and processes stay behind `r
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -288,7 +288,8 @@ class DirectorySharing:
                 live, ended = await self._read_or_fail(node)
                 self._record_siblings(node, live)
                 seeds = _replace_seeds(node, seeds, live)
-                if is_member and (ended or len(live) > 1):
+                has_siblings = bool(ended) or len(live) > 1  # `live` includes this process.
+                if is_member and has_siblings:
                     # Nothing signals that a file lock was released, so the member has to poll.
                     poll_delay = EXIT_POLL_INTERVAL
                     await self._clean_up(node, ended)
@@ -315,15 +316,7 @@ class DirectorySharing:
         Args:
             ended: The exited workers' registrations by path. An unreadable one is None.
         """
-        unclosed_boots: set[BootId] = set()
-        for sibling in ended.values():
-            # Closing the sessions of code that still runs would give its locks a second owner.
-            if sibling is not None and not sibling.may_still_run:
-                unclosed_boots.update(sibling.boots)
-        if unclosed_boots:
-            with suppress(MicroosError):  # The next round tries again.
-                await member.log.close_sessions(unclosed_boots, timeout=CLOSE_TIMEOUT)
-                unclosed_boots = set()
+        unclosed_boots = await _close_sessions(member, ended.values())
 
         # A registration is the only record of what remains to be done, so it is removed last.
         for path, sibling in ended.items():
@@ -405,6 +398,23 @@ async def _pass_on_failure(member: Kernel, own: Kernel) -> None:
     """Fail the application's node along with the member, so that its host replaces both."""
     await member.readiness.failed.wait()
     own.readiness.fail(member.readiness.failure)
+
+
+async def _close_sessions(
+    member: Kernel, ended: Iterable[WorkerRegistration | None]
+) -> set[BootId]:
+    """Close exited workers' sessions, and return the boot IDs for which that has failed."""
+    unclosed_boots: set[BootId] = set()
+    for sibling in ended:
+        # Closing the sessions of code that still runs would give its locks a second owner.
+        if sibling is not None and not sibling.may_still_run:
+            unclosed_boots.update(sibling.boots)
+
+    if unclosed_boots:
+        with suppress(MicroosError):  # The next round tries again.
+            await member.log.close_sessions(unclosed_boots, timeout=CLOSE_TIMEOUT)
+            return set()
+    return unclosed_boots
 
 
 async def _retire(member: Kernel, node_id: NodeId) -> bool:

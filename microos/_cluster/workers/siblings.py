@@ -160,8 +160,6 @@ class SiblingRegistry(WorkerRegistry):
 
     async def _enter(self) -> SystemDisk | None:
         """Register this process, and return the directory's disk unless a sibling has locked it."""
-        # No process can register while we hold the folder lock, so a locked data directory without
-        # a live registration must belong to a daemon rather than to a worker that is starting up.
         disk = None
 
         # A cancellation halfway through would leave locks held that nobody releases.
@@ -172,14 +170,15 @@ class SiblingRegistry(WorkerRegistry):
                 for other in live:
                     self._check(other)
 
+                # No process can register while we hold the folder lock. If the directory is locked
+                # without a live registration, its owner is thus a daemon, not a starting worker.
                 disk = await self._acquire_unless_shared(has_siblings=bool(live))
                 await _in_thread(self._register)
 
-                # Syncing the registration doubles as a test of the disk.
+                # Before taking over from a sibling, test the disk by syncing the registration.
                 if disk is not None and live and not await _in_thread(self._sync):
-                    # This worker would take over from a sibling, but the disk is failing.
-                    # Failing to open would make the server stop its other workers too. As an
-                    # observer, this one keeps trying to take the directory over.
+                    # The disk is failing. If this worker failed to open, the server would stop its
+                    # other workers too. So it starts as an observer, which keeps trying.
                     await disk.close()
                     disk = None
             except BaseException:

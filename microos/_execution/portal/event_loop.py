@@ -500,7 +500,8 @@ class AsyncioBlock(HeldBlock):
         # the context manager's exception.
         block_error = error
         if self._was_interrupted:
-            is_only_cause = self._task.uncancel() <= self._earlier_cancellations
+            cancellations_left = self._task.uncancel()  # Take back the one from `_on_ended`.
+            is_only_cause = cancellations_left <= self._earlier_cancellations
             if is_only_cause and isinstance(error, asyncio.CancelledError):
                 block_error = None
 
@@ -598,12 +599,12 @@ class _IteratorFrontEnd(AsyncioFrontEnd):
 
     async def submit(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Return the result left over from a cancelled read, or else run the coroutine."""
-        is_sent = False
+        has_sent_own = False
         try:
             while True:
                 # Send our own request only if no cancelled read has left one behind.
                 if self._pending is None:
-                    is_sent = True
+                    has_sent_own = True
                     self._pending = self._front_end.send(coroutine)
                 request, ended = self._pending
                 try:
@@ -614,8 +615,8 @@ class _IteratorFrontEnd(AsyncioFrontEnd):
                 self._pending = None
                 # If an earlier read's request was cancelled in time, it has no item, so we go
                 # around again and send our own.
-                if is_sent or not request.was_cancelled:
+                if has_sent_own or not request.was_cancelled:
                     return self._front_end.result(request)
         finally:
-            if not is_sent:
+            if not has_sent_own:
                 coroutine.close()  # Python would warn that it was never awaited.

@@ -17,7 +17,7 @@ from microos._base.types import BootId, NodeId, SessionId
 from microos._cluster.consensus.sessions.batch import CommandBatch
 from microos._cluster.consensus.sessions.driver import SessionManager
 from microos._cluster.consensus.sessions.expiry import KeepAliveResponse
-from microos._cluster.consensus.sessions.sender import CommandSender, _number
+from microos._cluster.consensus.sessions.sender import CommandSender, _assign_sequences
 from microos._cluster.consensus.sessions.session import NodeSession
 from microos._execution.scheduler import TrioScheduler
 from microos.errors import NoQuorumError, UncertainError
@@ -140,7 +140,7 @@ def test_a_blocked_thread_keeps_its_results_and_holds_up_no_other() -> None:
     table.restore((SessionSnapshot(session.id, SessionInfo(1.0, NodeId("a"), BootId(1)), 0, ()),))
 
     def begin() -> LogCommand:
-        (command,) = _number([SimpleNamespace(state_machine=1, body=b"")], session)  # type: ignore[list-item]
+        (command,) = _assign_sequences([SimpleNamespace(state_machine=1, body=b"")], session)  # type: ignore[list-item]
         return command
 
     def apply(command: LogCommand) -> bytes:

@@ -65,7 +65,11 @@ class AutopilotDriver:
 
     def _propose_change(self) -> bool:
         """Propose the next configuration change, if any. Return True if a change is in progress."""
-        view = self._view()
+        now = self.clock.now()
+        progress = self._follower_progress(now)
+        self._update_healthy_since(progress, now)
+        view = self._view(progress, now)
+
         change = next_action(view)
         match change:
             case ConfigurationChange():
@@ -81,15 +85,11 @@ class AutopilotDriver:
                     )
         return view.pending or change is not None
 
-    def _view(self) -> AutopilotInput:
-        """Collect what the autopilot needs to know, and note since when a majority responds."""
-        now = self.clock.now()
-        raft = self.consensus.raft
-        configuration = raft.configuration
-        leadership = raft.leadership
+    def _follower_progress(self, now: float) -> dict[NodeId, ReplicationStatus]:
+        """Return the status of each follower that this node has ever heard from."""
+        leadership = self.consensus.raft.leadership
         assert leadership is not None
 
-        # Followers that this node has never heard from are left out.
         progress: dict[NodeId, ReplicationStatus] = {}
         for node_id, follower in leadership.replication.progress.items():
             last_contact = self.consensus.inbox.last_contact(node_id)
@@ -98,22 +98,31 @@ class AutopilotDriver:
                 progress[node_id] = ReplicationStatus(
                     match=follower.match, recent_active=is_active, last_contact=last_contact
                 )
+        return progress
 
-        # Losing the majority, however briefly, restarts the healthy period.
+    def _update_healthy_since(self, progress: dict[NodeId, ReplicationStatus], now: float) -> None:
+        """Note since when a majority responds. Losing it, however briefly, restarts that period."""
+        voters = self.consensus.raft.configuration.voters
         active = {node_id for node_id, status in progress.items() if status.recent_active}
-        responsive_voters = {self.node_id, *active}.intersection(configuration.voters)
-        has_majority = 2 * len(responsive_voters) > len(configuration.voters)
+        active.add(self.node_id)
+        has_majority = 2 * len(active.intersection(voters)) > len(voters)
         if not has_majority:
             self._healthy_since = None
         elif self._healthy_since is None:
             self._healthy_since = now
+
+    def _view(self, progress: dict[NodeId, ReplicationStatus], now: float) -> AutopilotInput:
+        """Collect what the autopilot needs to know."""
+        raft = self.consensus.raft
+        leadership = raft.leadership
+        assert leadership is not None
 
         is_transferring = leadership.transferee is not None
         is_reconfiguring = raft.applied < leadership.pending_change
         return AutopilotInput(
             now=now,
             me=self.node_id,
-            configuration=configuration,
+            configuration=raft.configuration,
             members=self.members(),
             progress=progress,
             commit=raft.commit,

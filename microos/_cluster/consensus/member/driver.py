@@ -307,7 +307,8 @@ class RaftDriver:
             if self._crash is not None:
                 raise self._crash
 
-            # Each iteration does the most urgent job that there is.
+            # Each iteration does the most urgent job that there is. Announcements, which tell the
+            # followers the commit index, wait for as long as new entries may carry it instead.
             if self._is_turn_due:
                 self._take_turn()
                 if self._is_turn_due:  # A large backlog is applied over several iterations.
@@ -399,23 +400,26 @@ class RaftDriver:
 
         # An announcement is an append without entries, which only carries a new commit index. It
         # is held back because the next batch of entries would make it unnecessary.
-        announcements = {}
+        held_back = {}
         for node_id, message in effects.messages:
             if isinstance(message, AppendRequest):
-                self._delayed.pop(node_id, None)  # Any append supersedes an older announcement.
-                # Backtracking appends carry no commit index and must not be deferred, because the
-                # leader is waiting for the response.
-                only_announces = message.commit > 0 and not message.entries
-                if effects.committed and only_announces:
-                    announcements[node_id] = message
+                # Any append supersedes the follower's delayed announcement.
+                self._delayed.pop(node_id, None)
+                # An empty append with a commit index of 0 is no announcement. The leader is
+                # searching for the point where the logs match, and is waiting for the response.
+                is_announcement = message.commit > 0 and not message.entries
+                if effects.committed and is_announcement:
+                    held_back[node_id] = message
                     continue
+                # This append leaves now, so it supersedes an urgent announcement too.
                 self._announcements.pop(node_id, None)
             self._dispatch(node_id, message)
 
         if effects.committed:
-            # Only applying the entries reveals whether other nodes may be waiting for them.
+            # How long an announcement may wait depends on whether other nodes may be waiting for
+            # the entries, which only applying them reveals.
             is_private = self._apply(effects.committed)
-            for node_id, message in announcements.items():
+            for node_id, message in held_back.items():
                 self._defer(node_id, message, is_private)
 
         self.requests.complete_reads(effects)

@@ -6,7 +6,7 @@ too many voters are missing             ─▶ their names and addresses
 most have restarted without their data  ─▶ the majority is lost: `microos-node recover`
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from microos._base.types import NodeId
 from microos.gossip.members import GossipMember, MemberState, SavedMember
@@ -46,45 +46,51 @@ def explain_unavailability(
 
     # A voter only helps if it is running and can write. A suspected one may well be running.
     voters = all_voters(configuration)
-    alive = [node_id for node_id, health in group.items() if health.state in ("alive", "suspect")]
-    writable = [node_id for node_id in alive if group[node_id].writable]
-    if failure_tolerance(configuration, writable) >= 0:
+    running = [node_id for node_id, health in group.items() if health.state in ("alive", "suspect")]
+    writable = [node_id for node_id in running if group[node_id].writable]
+    if _is_quorum(configuration, writable):
         return f"waiting for a majority of the {len(voters)} voters to respond"
 
-    missing = [node_id for node_id in voters if node_id not in writable]
     # Voters that have lost their data never return. If the rest can't form a quorum even when all
     # of them are running, waiting is pointless.
-    replaced = _restarted_without_data(missing, alive, members, directory)
-    if failure_tolerance(configuration, set(voters) - set(replaced)) < 0:
+    unavailable = [node_id for node_id in voters if node_id not in writable]
+    lost = _restarted_without_data(unavailable, running, members, directory)
+    if not _is_quorum(configuration, set(voters) - set(lost)):
         return (
-            f"quorum lost: {len(replaced)} of {len(voters)} voters restarted without their data: "
-            f"{_describe(replaced, alive, directory)}. Stop this node and run "
+            f"quorum lost: {len(lost)} of {len(voters)} voters restarted without their data: "
+            f"{_describe(lost, running, directory)}. Stop this node and run "
             "`microos-node recover`"
         )
     return (
-        f"no quorum: {len(missing)} of {len(voters)} voters are unavailable: "
-        f"{_describe(missing, alive, directory)}. {_advice(missing, group)}"
+        f"no quorum: {len(unavailable)} of {len(voters)} voters are unavailable: "
+        f"{_describe(unavailable, running, directory)}. {_advice(unavailable, group)}"
     )
+
+
+def _is_quorum(configuration: Configuration, nodes: Collection[NodeId]) -> bool:
+    return failure_tolerance(configuration, nodes) >= 0
 
 
 def _restarted_without_data(
     missing: Sequence[NodeId],
-    alive: Sequence[NodeId],
+    running: Sequence[NodeId],
     members: Sequence[GossipMember],
     directory: _Directory,
 ) -> list[NodeId]:
     """Return the voters that have rejoined as new members, which keep only their name."""
     names_in_use = {member.name for member in members if member.state is MemberState.ALIVE}
-    gone = [node_id for node_id in missing if node_id not in alive and node_id in directory]
+    gone = [node_id for node_id in missing if node_id not in running and node_id in directory]
     return [node_id for node_id in gone if directory[node_id].name in names_in_use]
 
 
-def _describe(unavailable: Sequence[NodeId], alive: Sequence[NodeId], directory: _Directory) -> str:
+def _describe(
+    unavailable: Sequence[NodeId], running: Sequence[NodeId], directory: _Directory
+) -> str:
     descriptions = []
     for node_id in unavailable:
         member = directory.get(node_id)
         description = node_id if member is None else f"{member.name} ({member.address})"
-        if node_id in alive:  # A running voter is unavailable only if it can't write.
+        if node_id in running:  # A running voter is unavailable only if it can't write.
             description += ", whose disk is full"
         descriptions.append(description)
     return "; ".join(descriptions)

@@ -312,7 +312,8 @@ class RaftRequests:
 
     def _failure(self, pending: PendingCommands) -> MicroosError:
         """Return the error for abandoned commands, which tells whether they may still commit."""
-        # A snapshot can reveal a result before the command has been proposed here.
+        # A result proves that a command has committed. A snapshot can bring one before the command
+        # has been proposed here, so `is_sent` alone might wrongly promise that nothing happened.
         if pending.is_sent or pending.results:
             return UncertainError(
                 f"timed out waiting for a response after the command was sent: {self.reason()}"

@@ -23,7 +23,7 @@ import trio
 
 from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
-from microos._base.types import Index
+from microos._base.types import Index, NodeId
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.client.group import ClientGroup
 from microos._cluster.consensus.current_group import CurrentGroup
@@ -215,10 +215,10 @@ class MemberRole(RaftRole):
         Returns:
             A position that the leader's history doesn't include.
         """
-        # `verified` is the latest position that no leader has disputed. We ask about that one, from
-        # before the new leader's time, rather than about the current one: if terms and indexes
-        # happen to match, Raft appends the leader's entries to the abandoned ones, and later
-        # positions look right.
+        # `verified` is the latest position that no leader has disputed, so it dates from before the
+        # new leader's time. Asking about the current position instead could miss a replacement: if
+        # terms and indexes happen to match, Raft appends the new leader's entries to our abandoned
+        # ones, and the leader recognizes every position after that as its own.
         verified = position_of(self._local.cluster_id, group.state_machines)
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
@@ -232,16 +232,18 @@ class MemberRole(RaftRole):
             # A tenure's boot ID identifies the process that was the leader at that position.
             is_new_leader = verified.tenure is not None and verified.tenure.boot != leader.boot
             if is_new_leader and not group.leads():
-                deadline = self._clock.now() + VACANCY_TIMEOUT
                 try:
-                    reply = await self._calls.attempt(
-                        leader.node_id, IS_REPLACED, encode(verified), deadline
-                    )
-                    if _decode_bool(reply.body):
+                    if await self._leader_lacks(verified, leader.node_id):
                         return verified
                 except MicroosError:
                     continue  # Ask about the same position again.
             verified = current
+
+    async def _leader_lacks(self, position: FeedRequest, leader_id: NodeId) -> bool:
+        """Ask the leader whether its history lacks `position`."""
+        deadline = self._clock.now() + VACANCY_TIMEOUT
+        reply = await self._calls.attempt(leader_id, IS_REPLACED, encode(position), deadline)
+        return _decode_bool(reply.body)
 
     async def _has_vacancy(self, call: IncomingCall) -> bytes:
         group = await self._log.wait_member(call.deadline)
@@ -269,23 +271,23 @@ class MemberRole(RaftRole):
         """
         readiness = self._readiness
         registry = self._parts.state_machines
-        log: OpenLog | None = None
+        new_log: OpenLog | None = None
 
         async def begin_log(last: FeedSnapshotChunk, state: list[bytes]) -> bool:
             """Try to create the log, and return whether this node's time as an observer is over.
 
             The observer's group calls this with a full snapshot once this node has been added.
             """
-            nonlocal log
+            nonlocal new_log
             mark = last.mark
             cluster = InitialCluster(last.cluster, last.epoch)
             assert mark is not None
             try:
-                log = await self._local.files.begin_log(cluster, mark, state)
+                new_log = await self._local.files.begin_log(cluster, mark, state)
             except StorageError as error:
                 if error.reason != "full":
                     readiness.disk_problem = str(error)
-                    return True  # `log` stays None, which stops the node.
+                    return True  # `new_log` stays None, which stops the node.
                 if not readiness.disk_problem:
                     readiness.report_disk(DiskFull(str(error)))
                 return False  # Keep observing until the disk has room.
@@ -309,4 +311,6 @@ class MemberRole(RaftRole):
 
         # This returns once `begin_log` has returned True.
         await self._follow(group)
-        return None if log is None else await self.replay(log)
+        if new_log is None:
+            return None  # The storage has failed.
+        return await self.replay(new_log)

@@ -123,7 +123,7 @@ class SessionManager:
         self._opening = trio.Lock()
         """Held while a session is opened, so that concurrent tasks share it."""
 
-        self._number = 0
+        self._keep_alive_number = 0
         """The number of the latest keep-alive."""
         self._sent: dict[int, tuple[float, NodeId]] = {}
         """The send time and recipient of each keep-alive, keyed by its number."""
@@ -372,10 +372,15 @@ class SessionManager:
             self._has_logged_hang = False
             return live
 
-        # Warn once per hang, and only when it has gone on long enough to endanger a lease.
+        self._warn_about_hang(live)
+        # The leases are left to expire, so that a hung process can't hold its locks forever.
+        return [session for session in live if not session.has_leases]
+
+    def _warn_about_hang(self, sessions: list[NodeSession]) -> None:
+        """Warn once per hang, and only when it has gone on long enough to endanger a lease."""
         now = self._clock.now()
         is_lease_at_risk = any(
-            session.has_leases and session.deadline - now < session.ttl / 2 for session in live
+            session.has_leases and session.deadline - now < session.ttl / 2 for session in sessions
         )
         if is_lease_at_risk and not self._has_logged_hang:
             self._has_logged_hang = True
@@ -389,9 +394,6 @@ class SessionManager:
                     "synchronous (`def`) handler"
                 ),
             )
-
-        # The leases are left to expire, so that a hung process can't hold its locks forever.
-        return [session for session in live if not session.has_leases]
 
     def _forget_unused(self) -> None:
         """Stop renewing sessions that have ended or are no longer used by any lock.
@@ -436,11 +438,11 @@ class SessionManager:
         return chosen
 
     def _send_keep_alive(self, to: NodeId, ids: tuple[SessionId, ...]) -> None:
-        self._number += 1
-        self._sent[self._number] = self._clock.now(), to
+        self._keep_alive_number += 1
+        self._sent[self._keep_alive_number] = self._clock.now(), to
         while len(self._sent) > UNANSWERED_MAX:
             del self._sent[next(iter(self._sent))]
-        message = KeepAliveRequest(self._number, ids)
+        message = KeepAliveRequest(self._keep_alive_number, ids)
         if to == self._node:
             self.expiry.receive(message, self._node)
         else:

@@ -273,17 +273,17 @@ class SessionExpiry:
                 continue  # An expiry or a checkpoint has been proposed, and may still commit.
 
             # Keep-alives can be confirmed out of order, so a deadline must never move backward.
-            deadline = self._deadlines.get(session_id, -inf)
-            self._deadlines[session_id] = max(deadline, arrival + info.ttl)
+            old_deadline = self._deadlines.get(session_id, -inf)
+            self._deadlines[session_id] = max(old_deadline, arrival + info.ttl)
+
             if info.checkpoint is None:
                 renewed.append(session_id)
-                continue
-
-            # The next leader would expire the session at its checkpoint, so it can't be renewed
-            # until the checkpoint's removal has been committed.
-            remove_checkpoint = CheckpointSession(session_id, None)
-            if self._propose(remove_checkpoint):
-                self._unsettled[session_id] = None
+            else:
+                # The log says that only part of the TTL is left, and a new leader would go by that.
+                # The owner can't rely on a full TTL until that checkpoint has been removed.
+                remove_checkpoint = CheckpointSession(session_id, None)
+                if self._propose(remove_checkpoint):
+                    self._unsettled[session_id] = None
 
         response = KeepAliveResponse(message.number, tuple(renewed), tuple(gone), message.origin)
         self._respond(response, sender)

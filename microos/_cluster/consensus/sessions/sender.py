@@ -145,7 +145,7 @@ class CommandSender:
         # A trusted node has authorized the command itself, so it doesn't send a token.
         caller = actor.get() if self._is_untrusted else None
         # The nonce stands in for the sequence number, which a session assigns later.
-        command = _Command(state_machine, body, deadline, at_leader, caller, waiter, nonce)
+        command = _Command(state_machine, body, deadline, at_leader, caller, waiter, sequence=nonce)
 
         queue = self._queues.get(session)
         if queue is None:
@@ -195,7 +195,7 @@ class CommandSender:
             commands = self._take_batch(queue)
             first = commands[0]
             batch = CommandBatch(
-                commands=_number(commands, session),
+                commands=_assign_sequences(commands, session),
                 deadline=first.deadline,
                 history=history,
                 actor=first.actor,
@@ -258,7 +258,8 @@ class CommandSender:
 
         # A group fails its batches when this node switches between member and observer.
         has_role_changed = sent.log is not None and sent.log is not self._current_log()
-        # A new history may have given the session's ID to another session.
+        # If the cluster's history was replaced meanwhile, the session's ID may now belong to
+        # another session, in whose name a retry would commit.
         may_retry = has_role_changed and batch.history == self._registry.history
         if may_retry and isinstance(outcome, UnavailableError | UncertainError):
             # Retrying is safe, because commands are deduplicated.
@@ -341,7 +342,7 @@ class CommandSender:
             self._forget_if_idle(queue)
 
 
-def _number(commands: list[_Command], session: NodeSession | None) -> list[LogCommand]:
+def _assign_sequences(commands: list[_Command], session: NodeSession | None) -> list[LogCommand]:
     """Allocate the commands' sequence numbers, and return them as they will appear in the log."""
     if session is None:
         return [LogCommand(each.state_machine, 0, each.sequence, 0, each.body) for each in commands]
