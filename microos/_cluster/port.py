@@ -105,16 +105,16 @@ async def choose_host(
             ]
         )
 
-    # The host in `bind` is a wildcard, empty, or a specific address.
     is_wildcard = bind.host in WILDCARDS
-    is_specific = bool(bind.host) and not is_wildcard
-    if is_specific or (is_wildcard and advertise.host):
-        return settings  # There is nothing left to choose.
+    if bind.host and not is_wildcard:
+        return settings  # `bind` already names a specific address.
+    if is_wildcard and advertise.host:
+        return settings  # A wildcard only needs a host to advertise, and it has one.
 
-    # Stay on loopback, unless the node belongs on the network and has an address there.
-    host = LOOPBACK[bind.host]
     if is_networked(settings):
-        host = await _find_host(settings, known_peers, observe) or host
+        host = await _find_host(settings, known_peers, observe)
+    else:
+        host = LOOPBACK[bind.host]
     if remote_seed and is_loopback_host(host):
         raise UnavailableError(
             f"this machine has no address that routes to the seed {remote_seed}; start the node "
@@ -133,7 +133,7 @@ async def _find_host(
     known_peers: Callable[[], Awaitable[Sequence[Address]]],
     observe: Callable[[str, object], None],
 ) -> str:
-    """Return this machine's address on the cluster's network, or "" to stay on loopback."""
+    """Return this machine's address on the cluster's network, or else a loopback address."""
     bind, advertise = port_ranges(settings)
     seeds = [host for host in peer_hosts(settings) if not is_loopback_host(host)]
 
@@ -152,18 +152,25 @@ async def _find_host(
 
     # Nothing has a route. Stay on loopback if that is where all the seeds are. A seed that hasn't
     # resolved may well be remote, so it rules this out.
-    are_all_local = len(resolved) == len(seeds) and all(map(_implies_local_cluster, seed_hosts))
-    if are_all_local and not advertise.host:
-        return ""
+    have_all_resolved = len(resolved) == len(seeds)
+    is_local_cluster = have_all_resolved and all(map(_implies_local_cluster, seed_hosts))
+    if is_local_cluster and not advertise.host:
+        return LOOPBACK[bind.host]
+    return _guess_host(bind, seeds, observe)
 
-    # Guess from the default route, or else from the first interface.
-    host = _route_to(ANYWHERE, bind) or _route_to(interface_addresses(), bind)
+
+def _guess_host(
+    bind: PortRange, seeds: Sequence[str], observe: Callable[[str, object], None]
+) -> str:
+    """Log and return the address of the default route, of the first interface, or of loopback."""
+    routable = _route_to(ANYWHERE, bind) or _route_to(interface_addresses(), bind)
+    host = routable or LOOPBACK[bind.host]
     # This is no warning, because an unresolved seed and a wrong guess each have one of their own.
     log_event(
         observe,
         "info",
         "node.address_guessed",
-        host=host or LOOPBACK[bind.host],
+        host=host,
         seeds=", ".join(seeds),
         advice=(
             "no seed resolved to a routable address in time; if other nodes can't reach this host "
@@ -235,26 +242,30 @@ def avoid_seed_port(settings: Settings, *, needs_port: bool) -> Settings:
     has_spare_ports = bind.first != bind.last
     seeds = with_join_token(settings).seeds
 
-    if first_address not in seeds:
-        # A seed that is a name may still lead to this host, now or later. That is only a
-        # possibility, so its port is avoided only if the range has others.
-        named_ports = {parse_address(seed).port for seed in seeds if not is_ip_address(seed)}
-        if has_spare_ports and advertise.first in named_ports:
-            return without_first_port(settings)
-        return settings
+    if first_address in seeds:
+        # Giving up its only port leaves the client with a random one, which won't do if
+        # others have to dial it.
+        if needs_port and not has_spare_ports:
+            raise _seed_port_error(first_address, bind, advertise)
+        return without_first_port(settings)
 
-    # The first port is a seed's. If it is the only one, the client is left with a random port,
-    # which won't do if others have to dial it.
-    if needs_port and not has_spare_ports:
-        name = "advertise" if advertise.host else "bind"
-        example = _example_range(advertise if advertise.host else bind)
-        raise SettingsError(
-            [
-                f"{name}: {first_address} is the address of a seed, so this client can't serve "
-                f"calls there; set `{name}` to another address, or to a range such as {example}"
-            ]
-        )
-    return without_first_port(settings)
+    # A seed that is a name may still lead to this host, now or later. That is only a possibility,
+    # so its port is avoided only if the range has others.
+    named_ports = {parse_address(seed).port for seed in seeds if not is_ip_address(seed)}
+    if has_spare_ports and advertise.first in named_ports:
+        return without_first_port(settings)
+    return settings
+
+
+def _seed_port_error(address: str, bind: PortRange, advertise: PortRange) -> SettingsError:
+    name = "advertise" if advertise.host else "bind"
+    example = _example_range(advertise if advertise.host else bind)
+    return SettingsError(
+        [
+            f"{name}: {address} is the address of a seed, so this client can't serve "
+            f"calls there; set `{name}` to another address, or to a range such as {example}"
+        ]
+    )
 
 
 async def bind(
@@ -289,11 +300,14 @@ async def _bind_free_port(
     configured, advertised = port_ranges(settings)
     host = configured.host or LOOPBACK[""]
 
-    # Try the configured ports first. Random ones follow if none is configured, or if any will do.
     has_fixed_ports = configured.first != ANY_PORT
-    ports = list(configured.ports) if has_fixed_ports else []
-    if not ports or not needs_port:
-        ports += [ANY_PORT] * BIND_ATTEMPTS
+    random_ports = [ANY_PORT] * BIND_ATTEMPTS
+    if not has_fixed_ports:
+        ports = random_ports
+    elif needs_port:
+        ports = list(configured.ports)
+    else:
+        ports = [*configured.ports, *random_ports]
 
     for port in ports:
         try:
@@ -305,17 +319,20 @@ async def _bind_free_port(
 
         # The port is ours. Work out under which address the other nodes reach it.
         bound = listener.address
-        if port == ANY_PORT:
-            public_port = bound.port
-        else:
+        if port != ANY_PORT:
             # The two ranges correspond port by port, as in a container's port mapping.
             public_port = advertised.first + (port - configured.first)
-
-        if port == ANY_PORT and has_fixed_ports:
-            reason = f"{configured} is in use, but a client without services needs no fixed port"
-            log_event(runtime.observe, "info", "node.random_port", port=bound.port, reason=reason)
+        else:
+            public_port = bound.port
+            if has_fixed_ports:
+                _log_random_port(runtime, configured, bound.port)
         return listener, udp, Address(advertised.host or bound.host, public_port)
     return None
+
+
+def _log_random_port(runtime: Runtime, configured: PortRange, port: int) -> None:
+    reason = f"{configured} is in use, but a client without services needs no fixed port"
+    log_event(runtime.observe, "info", "node.random_port", port=port, reason=reason)
 
 
 def _bind_error(bind: PortRange, error: OSError) -> UnavailableError:

@@ -205,6 +205,7 @@ class NodeReadiness:
 
     async def log_waiting(self) -> None:
         """Log why this node isn't ready or has no leader. Seed problems skip the usual delay."""
+        emit = self._telemetry.emit
         healthy_at = self._clock.now()
         first_dials_end = self._clock.now() + DIAL_TIMEOUT
         # Remember several reasons, because they alternate as a client tries each member in turn.
@@ -216,29 +217,20 @@ class NodeReadiness:
             now = self._clock.now()
             dns_problem = self._finder.seeds.resolution_problem()
 
-            # A healthy node has no reason that would mention its unresolved seeds, so they get a
-            # warning of their own, once.
             if not reason:
                 healthy_at = now
                 logged_reasons.clear()
+                # With no reason to mention the unresolved seeds, they get a warning of their own.
                 if dns_problem and not is_dns_reported:
-                    log_event(
-                        self._telemetry.emit,
-                        "warning",
-                        "node.seeds_unresolved",
-                        problem=dns_problem,
-                    )
+                    log_event(emit, "warning", "node.seeds_unresolved", problem=dns_problem)
                     is_dns_reported = True
-                continue
-
-            if reason in logged_reasons:
-                continue
-            is_starting = now < first_dials_end
-            if self._is_worth_logging(reason, now - healthy_at, is_starting=is_starting):
-                log_event(self._telemetry.emit, "warning", "node.not_ready", reason=reason)
-                logged_reasons.append(reason)
-                if dns_problem:  # It is one of the seed problems that a reason lists.
-                    is_dns_reported = True
+            elif reason not in logged_reasons:
+                is_starting = now < first_dials_end
+                if self._is_worth_logging(reason, now - healthy_at, is_starting=is_starting):
+                    log_event(emit, "warning", "node.not_ready", reason=reason)
+                    logged_reasons.append(reason)
+                    if dns_problem:  # It is one of the seed problems that a reason lists.
+                        is_dns_reported = True
 
     def _is_worth_logging(self, reason: str, duration: float, *, is_starting: bool) -> bool:
         """Return whether a reason is news, and is unlikely to go away by itself.

@@ -217,34 +217,38 @@ class Rendezvous:
             direct_dial_ended.set()
 
         async with trio.open_nursery() as nursery:
-            # Give the direct dial a head start. It keeps running during the steps below.
+            # Give the direct dial a head start. It keeps running during the reversal.
             nursery.start_soon(dial_directly)
             with self._clock.timeout_at(self._clock.now() + HEAD_START):
                 await direct_dial_ended.wait()
             if self._links.is_linked(leaf_id):
                 return result
 
-            # Ask the leaf to connect to us, through every mediator.
-            request = RendezvousFrame(RendezvousKind.REVERSE, leaf_id, address=own_address)
-            candidates = set()
-            for mediator_id in mediators:
-                if self._send(mediator_id, request):
-                    candidates.add(mediator_id)
-            # While we wait, `receive` and `link_changed` remove each mediator from this set that
-            # turns out to be of no use.
-            self._candidates[leaf_id] = candidates
-
-            # Wait for the link while any mediator remains. Allow time for two dials, because the
-            # leaf may need one to find out that it must use a tunnel.
-            with self._clock.timeout_at(self._clock.now() + 2 * self._timeout):
-                while candidates and not self._links.is_linked(leaf_id):
-                    await self._changed.park()
-            self._candidates.pop(leaf_id, None)
-
+            await self._request_reversal(leaf_id, mediators, own_address)
             # Without a link, the nursery waits for the direct dial, which is the last hope.
             if self._links.is_linked(leaf_id):
                 nursery.cancel_scope.cancel()
         return result
+
+    async def _request_reversal(
+        self, leaf_id: NodeId, mediators: Sequence[NodeId], own_address: Address | None
+    ) -> None:
+        """Ask a leaf to connect to us, and wait for the link while any mediator may reach it."""
+        request = RendezvousFrame(RendezvousKind.REVERSE, leaf_id, address=own_address)
+        candidates = set()
+        for mediator_id in mediators:
+            if self._send(mediator_id, request):
+                candidates.add(mediator_id)
+        # While we wait, `receive` and `link_changed` remove each mediator from this set that turns
+        # out to be of no use.
+        self._candidates[leaf_id] = candidates
+
+        # Allow time for two dials, because the leaf may need one to find out that it must use a
+        # tunnel.
+        with self._clock.timeout_at(self._clock.now() + 2 * self._timeout):
+            while candidates and not self._links.is_linked(leaf_id):
+                await self._changed.park()
+        self._candidates.pop(leaf_id, None)
 
     def link_changed(self, node_id: NodeId) -> None:
         """Handle a link that came up, was lost, or couldn't be established."""

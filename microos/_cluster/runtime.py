@@ -112,13 +112,7 @@ def system(
         except Exception:
             counters["observe.failures"] += 1
             if counters["observe.failures"] == 1:
-                with suppress(Exception):  # A logging handler can raise too.
-                    logging.getLogger("microos").exception(
-                        "observe(%r, %r) raised an exception; further errors will be counted but "
-                        "not logged",
-                        source,
-                        diagnostic,
-                    )
+                _log_observe_failure(source, diagnostic)
 
     raise_descriptor_limit()
     return Runtime(
@@ -138,3 +132,13 @@ def system(
         pid=os.getpid(),
         user_credential=UserCredential.of_this_process(data_dir),
     )
+
+
+def _log_observe_failure(source: str, diagnostic: object) -> None:
+    """Log the exception that is being handled, which `observe` has raised."""
+    with suppress(Exception):  # A logging handler can raise too.
+        logging.getLogger("microos").exception(
+            "observe(%r, %r) raised an exception; further errors will be counted but not logged",
+            source,
+            diagnostic,
+        )

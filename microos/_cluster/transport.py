@@ -98,13 +98,14 @@ class NodeTransport:
         self._tasks = tasks
         self._telemetry = telemetry
         self._registered = registered
-        self._keys = keys
+        self._cluster_keys = keys
         self._keyring = local.shared_keyring if keys is None else keys.traffic
+        """The symmetric keys that protect the traffic between nodes, if this node has any."""
 
         self._started_at = self._clock.now()
         self._other_clusters: dict[bytes, tuple[float, str]] = {}
         """The time and source of each foreign cluster's last connection attempt."""
-        self._is_copy = False
+        self._is_duplicate = False
         """Whether an older process has this node's ID, so that this one is about to exit."""
         self.receivers: dict[Channel, Callable[[bytes, NodeId], None]] = {}
         """Handlers for the role-dependent channels. Frames without a handler are dropped."""
@@ -197,24 +198,26 @@ class NodeTransport:
         elif settings.raft.observer:
             labels[OBSERVER] = ""
 
+        me = LocalMember(
+            node_id=local.node_id,
+            boot=local.boot,
+            name=local.name,
+            address=local.address,
+            labels=labels,
+        )
+        core = Gossip(
+            me,
+            settings=settings.gossip,
+            random=local.runtime.random("gossip"),
+            now=self._clock.now(),
+            wall_ms=int(self._clock.wall() * 1000),
+            remembered=local.remembered,
+            signer=self._cluster_keys,
+            received_at=self.links.watchdogs.received_at,
+        )
         return GossipDriver(
             runtime=local.runtime,
-            core=Gossip(
-                LocalMember(
-                    node_id=local.node_id,
-                    boot=local.boot,
-                    name=local.name,
-                    address=local.address,
-                    labels=labels,
-                ),
-                settings=settings.gossip,
-                random=local.runtime.random("gossip"),
-                now=self._clock.now(),
-                wall_ms=int(self._clock.wall() * 1000),
-                remembered=local.remembered,
-                signer=self._keys,
-                received_at=self.links.watchdogs.received_at,
-            ),
+            core=core,
             boot=local.boot,
             label=label_hash(settings.cluster),
             udp=None if local.is_untrusted else local.udp,
@@ -391,21 +394,27 @@ class NodeTransport:
                 self.calls.link_lost(diagnostic.node_id, diagnostic.boot)
             case DialFailed():
                 self.calls.dial_failed(diagnostic.node_id, diagnostic.outcome)
-                is_revoked = diagnostic.outcome == "rejected:revoked"
-                if is_revoked and not is_untrusted(diagnostic.node_id):
-                    # A member says that this node has been revoked. Our clients would learn that
-                    # from the log, but the members no longer send it to us. Disconnect the clients,
-                    # so that they turn to another member.
-                    for client_id in filter(is_untrusted, self._connected()):
-                        self.links.close(client_id, "leave")
-            case DuplicateNodeId() if diagnostic.is_older and not self._is_copy:
+                is_member = not is_untrusted(diagnostic.node_id)
+                if is_member and diagnostic.outcome == "rejected:revoked":
+                    self._on_revoked()
+            case DuplicateNodeId(address=other_address, is_older=is_other_older):
                 # Of two processes with the same node ID, the younger one exits.
-                self._is_copy = True
-                self._tasks.spawn(lambda: self._exit_as_duplicate(diagnostic.address))
+                if is_other_older and not self._is_duplicate:
+                    self._is_duplicate = True
+                    self._tasks.spawn(lambda: self._exit_as_duplicate(other_address))
             case ForeignTraffic():
                 self._counters["links.foreign"] += 1
 
         self._telemetry.emit("links", diagnostic)
+
+    def _on_revoked(self) -> None:
+        """Send the untrusted clients away, because a member says that this node has been revoked.
+
+        They would normally learn that from the log, but the members no longer send it to us. Once
+        they are disconnected, they turn to another member.
+        """
+        for client_id in filter(is_untrusted, self._connected()):
+            self.links.close(client_id, "leave")
 
     def _on_gossip_diagnostic(self, diagnostic: object) -> None:
         match diagnostic:

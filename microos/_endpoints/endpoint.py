@@ -130,7 +130,7 @@ class TypedContract:
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name}>"
 
-    def without_stream(
+    def take_stream(
         self, arguments: tuple[Any, ...], keywords: dict[str, Any] | None = None
     ) -> tuple[tuple[Any, ...], AsyncIterable[Any] | None]:
         """Split the arguments into those to encode and the async iterator, if there is one.
@@ -144,11 +144,13 @@ class TypedContract:
         values = (*arguments, *keywords.values()) if keywords else arguments
         for value in values:
             if hasattr(value, "__aiter__"):
-                break
-        else:
-            return arguments, None
+                return self._take_only_stream(arguments, keywords)
+        return arguments, None
 
-        # There is at least one. Collect them all, so that a second one can be rejected.
+    def _take_only_stream(
+        self, arguments: tuple[Any, ...], keywords: dict[str, Any] | None
+    ) -> tuple[tuple[Any, ...], AsyncIterable[Any]]:
+        """Do the work of `take_stream` for a call that has at least one async iterator."""
         streams = [value for value in arguments if hasattr(value, "__aiter__")]
         if keywords:
             for keyword, value in list(keywords.items()):
@@ -271,44 +273,34 @@ class Endpoint(TypedContract):
         self.scope = scope
         self.public = public
 
-        # Each of these steps uses the attributes that the previous one has set.
-        self._set_parameters(signature.parameters)
-        self._set_arguments()
+        declared = signature.parameters
+        self.parameters = tuple(each for each in declared if not each.is_stream)
+        """The handler's parameters, excluding the stream parameter."""
+        self.positions = _keyword_positions(declared)
+        self.keyword_only = tuple(each.name for each in declared if each.is_keyword_only)
+        """The names of the keyword-only parameters, including the stream parameter."""
+        self.invoke = _positionally(handler, self.keyword_only) if self.keyword_only else handler
+        """Calls the handler with what `arguments` returns, where keyword-only values come last."""
+        self._set_stream_parameter(declared)
+        self._prepare_for_calls()
         self.rate_key = None if limit is None else key_function(name, limit.key, self.parameters)
         """Returns the rate limit's key for a call's `arguments`, if the key depends on them."""
 
-    def _set_parameters(self, declared: tuple[types.HandlerParameter, ...]) -> None:
-        """Work out how the handler is called, and set its stream parameter apart."""
-        self.keyword_only = tuple(each.name for each in declared if each.is_keyword_only)
-        """The names of the keyword-only parameters, including the stream parameter."""
-        self.invoke = self.handler
-        """Calls the handler with what `arguments` returns, where keyword-only values come last."""
-        if self.keyword_only:
-            self.invoke = _positionally(self.handler, self.keyword_only)
-
-        self.parameters = tuple(each for each in declared if not each.is_stream)
-        """The handler's parameters, excluding the stream parameter."""
+    def _set_stream_parameter(self, declared: tuple[types.HandlerParameter, ...]) -> None:
+        """Record the parameter that receives the caller's stream. A handler has at most one."""
+        self._stream_parameter: types.HandlerParameter | None = None
         self.stream_index: int | None = None
-        """The index of the parameter that receives the caller's stream, if there is one."""
+        """The index of the stream parameter, if there is one."""
         self.takes: Any = None
         """The item type of the stream parameter."""
-        self._stream: types.HandlerParameter | None = None
         for index, parameter in enumerate(declared):
             if parameter.is_stream:
+                self._stream_parameter = parameter
                 self.stream_index = index
                 self.takes = parameter.kind
-                self._stream = parameter
         self._item_codec = codec_of(self.takes, self.name)
 
-        self.positions: dict[str, float] = {}
-        """The position of each parameter that accepts a keyword."""
-        for index, parameter in enumerate(declared):
-            if parameter.is_keyword_only:
-                self.positions[parameter.name] = math.inf  # No positional argument can fill it.
-            elif not parameter.is_positional_only:
-                self.positions[parameter.name] = index
-
-    def _set_arguments(self) -> None:
+    def _prepare_for_calls(self) -> None:
         """Compute from `parameters` whatever each call would otherwise have to."""
         parameters = self.parameters
         self._positional = [each for each in parameters if not each.is_keyword_only]
@@ -318,6 +310,8 @@ class Endpoint(TypedContract):
         self._needs_defaults = bool(self.keyword_only) or any(each.field for each in parameters)
         """Whether the handler can't be left to fill in its own defaults."""
         self._prefixes = self._encode_prefixes()
+        self._valid_counts = frozenset(self._prefixes)
+        """The numbers of positional arguments that make a valid call without any keywords."""
 
     def _encode_prefixes(self) -> dict[int, bytes]:
         """Return how the `SentArguments` start, for each valid number of positional arguments."""
@@ -339,7 +333,7 @@ class Endpoint(TypedContract):
 
     # Caller side.
 
-    def without_stream(
+    def take_stream(
         self, arguments: tuple[Any, ...], keywords: dict[str, Any] | None = None
     ) -> tuple[tuple[Any, ...], AsyncIterable[Any] | None]:
         """Split the arguments into those to encode and the async iterator, if there is one.
@@ -352,26 +346,30 @@ class Endpoint(TypedContract):
         index = self.stream_index
         if index is None:
             return arguments, None  # The handler takes no stream.
-        assert self._stream is not None
-        name = self._stream.name
+        parameter = self._stream_parameter
+        assert parameter is not None
+        name = parameter.name
 
-        # Take the stream from wherever the caller has put it. It stays None if it is missing.
-        stream = None
-        is_passed_by_position = index < len(arguments) and not self._stream.is_keyword_only
+        # Take the stream from wherever the caller has put it. A missing one fails the check below.
+        is_passed_by_position = index < len(arguments) and not parameter.is_keyword_only
         if is_passed_by_position:
             if keywords and name in keywords:
                 raise TypeError(f"{self.name}() got multiple values for argument {name!r}")
             stream = arguments[index]
-            arguments = (*arguments[:index], *arguments[index + 1 :])
-        elif keywords and not self._stream.is_positional_only:
+            others = (*arguments[:index], *arguments[index + 1 :])
+        elif keywords and not parameter.is_positional_only:
             stream = keywords.pop(name, None)
+            others = arguments
+        else:
+            stream = None
+            others = arguments
 
         if not isinstance(stream, AsyncIterable):
             raise TypeError(
                 f"{self.name}: argument {index + 1} must be an async iterator, or an iterator in "
                 f"the blocking API, got a value of type {type(stream).__name__} for {name!r}"
             )
-        return arguments, stream
+        return others, stream
 
     def encode(self, arguments: tuple[Any, ...]) -> bytes:
         """Encode the arguments as a request body.
@@ -381,7 +379,7 @@ class Endpoint(TypedContract):
             RejectedError: If a dict or ORM object passed in place of a record fails validation.
         """
         count = len(arguments)
-        if count not in self._prefixes:
+        if count not in self._valid_counts:
             self._bind_at_caller(*arguments)  # Raises Python's own TypeError.
         # The length of `parts` is the index of the current argument, also in the error handler.
         parts: list[bytes] = []
@@ -478,15 +476,18 @@ class Endpoint(TypedContract):
             raise mark_as_request_error(failure) from None
 
         # Most calls pass a valid number of positional arguments, in the order of our parameters.
-        # Those are decoded right here, and all others take the slower path through `_bind`.
+        # Those are decoded right here, and all others take the slower `_bind_and_decode`.
         if type(sent) is list:  # A plain array of positional arguments.
             parts = sent
-        elif sent.keywords or (sent.names != self._names and self._may_disagree(sent)):
-            return self._bind(sent, is_json)
         else:
+            if sent.keywords:
+                return self._bind_and_decode(sent, is_json)
+            has_our_names = sent.names == self._names
+            if not has_our_names and self._may_disagree(sent):
+                return self._bind_and_decode(sent, is_json)
             parts = sent.positional
-        if len(parts) not in self._prefixes:  # Its keys are the valid numbers of arguments.
-            return self._bind(SentArguments(positional=parts), is_json)
+        if len(parts) not in self._valid_counts:
+            return self._bind_and_decode(SentArguments(positional=parts), is_json)
 
         format: Format = "json" if is_json else "msgpack"
         # The length of `arguments` is the index of the current one, also in the error handler.
@@ -510,7 +511,7 @@ class Endpoint(TypedContract):
         # A caller without a signature may have taken one of our parameters for an option.
         return has_other_signature or not self._indexes.keys().isdisjoint(sent.options)
 
-    def _bind(self, sent: SentArguments, is_json: bool) -> tuple[Any, ...]:
+    def _bind_and_decode(self, sent: SentArguments, is_json: bool) -> tuple[Any, ...]:
         """Match arguments to parameters and decode them, returning a value for every parameter."""
         # Match the arguments while they are still encoded, because their parameters determine how
         # they are decoded.
@@ -648,6 +649,17 @@ class Endpoint(TypedContract):
                 f"{type_name(self.returns)}: {error.__cause__}; fix the return value or the "
                 "annotation"
             ) from None
+
+
+def _keyword_positions(declared: tuple[types.HandlerParameter, ...]) -> dict[str, float]:
+    """Return the position of each parameter that accepts a keyword."""
+    positions: dict[str, float] = {}
+    for index, parameter in enumerate(declared):
+        if parameter.is_keyword_only:
+            positions[parameter.name] = math.inf  # No positional argument can fill it.
+        elif not parameter.is_positional_only:
+            positions[parameter.name] = index
+    return positions
 
 
 def _positionally(handler: types.Handler, keyword_only: tuple[str, ...]) -> types.Handler:

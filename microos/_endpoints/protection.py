@@ -93,34 +93,38 @@ class RateLimit(msgspec.Struct, frozen=True):
 
 
 def key_function(
-    endpoint: str, key: object, parameters: Sequence[HandlerParameter]
+    endpoint: str, rate_key: object, parameters: Sequence[HandlerParameter]
 ) -> Callable[[tuple[Any, ...]], int] | None:
     """Return a function that derives a fixed-size key from a call's decoded arguments.
 
-    Returns None if the rate limit's `key` doesn't depend on the arguments.
+    Returns None if the key doesn't depend on the arguments.
+
+    Args:
+        rate_key: The option of `Service.rpc`, such as a parameter's name or a function.
 
     Raises:
-        TypeError: If `key` is invalid or refers to an unknown parameter.
+        TypeError: If `rate_key` is invalid or refers to an unknown parameter.
     """
-    if key in (None, BY_ACCOUNT, BY_SERVICE):
+    if rate_key in (None, BY_ACCOUNT, BY_SERVICE):
         return None
 
     # The key is computed from some of the handler's parameters, which must all exist.
-    compute_key, names = _key_source(endpoint, key, parameters)
+    compute_value, input_names = _key_source(endpoint, rate_key, parameters)
     indexes = {each.name: index for index, each in enumerate(parameters)}
-    unknown = [name for name in names if name not in indexes]
-    if unknown:
-        raise TypeError(
-            f"{endpoint}: rate_key refers to {unknown[0]!r}, which is not a parameter; use one of "
-            f"{', '.join(map(repr, [*indexes, BY_ACCOUNT, BY_SERVICE]))}"
-        )
+    for name in input_names:
+        if name not in indexes:
+            raise TypeError(
+                f"{endpoint}: rate_key refers to {name!r}, which is not a parameter; use one of "
+                f"{', '.join(map(repr, [*indexes, BY_ACCOUNT, BY_SERVICE]))}"
+            )
 
     def key_of(arguments: tuple[Any, ...]) -> int:
-        # Trailing arguments that were left at their defaults may be missing.
+        # A caller must not get a new allowance by spelling out a default or by reordering a dict.
+        # So fill in the trailing arguments that were omitted, and encode in a fixed order.
         omitted = parameters[len(arguments) :]
-        values = [*arguments, *(parameter.new_default() for parameter in omitted)]
-        value = compute_key(**{name: values[indexes[name]] for name in names})
-        # A caller must not get a new allowance by reordering a dict or spelling out a default.
+        all_arguments = [*arguments, *(parameter.new_default() for parameter in omitted)]
+        inputs = {name: all_arguments[indexes[name]] for name in input_names}
+        value = compute_value(**inputs)
         return secure_u64(msgspec.json.encode(value, enc_hook=_plain_key, order="deterministic"))
 
     return key_of
@@ -184,10 +188,10 @@ class RateLimiter:
         self._logged_at = -inf
 
     async def admit(self, key: object, deadline: float) -> None:
-        """Return when a call with this key may start. See `turn` for the error."""
-        turn = self.turn(self._clock.now(), deadline, key)
-        if turn is not None:
-            await self._clock.sleep_until(turn)
+        """Return when a call with this key may start. See `reserve` for the error."""
+        start_at = self.reserve(self._clock.now(), deadline, key)
+        if start_at is not None:
+            await self._clock.sleep_until(start_at)
 
     def protect(self, handler: Handler) -> Handler:
         """Wrap a handler so that calls above an unkeyed limit are rejected or delayed."""
@@ -198,8 +202,8 @@ class RateLimiter:
 
         return limited
 
-    def turn(self, now: float, deadline: float, key: object = None) -> float | None:
-        """Admit a call and return the time at which it may start, or None if it needn't wait.
+    def reserve(self, now: float, deadline: float, key: object = None) -> float | None:
+        """Count a call against the limit, and return when it may start, or None if right now.
 
         Raises:
             OverloadedError: With reason `rate_limit`, if the call exceeds the rate limit and
@@ -221,16 +225,17 @@ class RateLimiter:
 
         # A burst of n calls is allowed by letting each call be n - 1 intervals ahead of its time.
         burst = max(1.0, limit.burst / instances)
-        wait = due - now - (burst - 1.0) * interval
-        must_wait = wait > WAIT_MIN
-        if must_wait:
-            can_wait = limit.wait and now + wait < deadline
-            if not can_wait:
-                raise self._rejection(wait)
+        delay = due - now - (burst - 1.0) * interval
+        if delay <= WAIT_MIN:
+            start_at = None
+        elif limit.wait and now + delay < deadline:
+            start_at = now + delay
+        else:
+            raise self._rejection(delay)
 
         # Only an admitted call uses up the allowance, so that retries can't starve a key.
         self._due[key] = due + interval
-        return now + wait if must_wait else None
+        return start_at
 
     def _rejection(self, wait: float) -> OverloadedError:
         limit = self._limit

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from inspect import isasyncgen
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from microos._base import forks
 from microos._cluster.calls.outgoing import CallerStreams
@@ -164,10 +164,10 @@ def wrap_iterators(arguments: tuple[Any, ...], threads: Adapter) -> tuple[Any, .
     )
 
 
-async def call_with_arguments(
+async def call_with_upload(
     scheduler: TaskScheduler,
     name: str,
-    arguments: AsyncIterable[Any],
+    items: AsyncIterable[Any],
     encode: Callable[[Any], bytes],
     call: Callable[..., Awaitable[Any]],
     *call_arguments: Any,
@@ -177,18 +177,18 @@ async def call_with_arguments(
 
     Args:
         name: The endpoint name, for error messages.
-        arguments: The stream argument, whose items are sent to the handler.
-        encode: Encodes one item from `arguments`.
+        items: The stream argument, whose items are sent to the handler.
+        encode: Encodes one of the items.
         call: The function that performs the call. It receives `call_arguments` and `streams=`.
         streams: Holds the result stream, if the call is bidirectional.
 
     Raises:
-        Exception: The exception raised by the `arguments` iterator if there is one, and otherwise
+        Exception: The exception raised by the `items` iterator if there is one, and otherwise
             the call's own error. An `UnavailableError` or `RejectedError` from the iterator would
             wrongly imply that the call had no effect, so such an error is wrapped in
             `UncertainError` if the handler may have started.
     """
-    upload = _Upload(scheduler, name, arguments, encode)
+    upload = _Upload(scheduler, name, items, encode)
     results = None if streams is None else streams.results
     result = None
     call_error: Exception | None = None
@@ -204,23 +204,30 @@ async def call_with_arguments(
     # too, and it is the cause that the caller needs to see.
     await scheduler.run_alongside(make_call, upload.run)
 
-    upload_error = upload.failure
-    if upload_error is None:
-        if call_error is not None:
-            raise call_error
-        return result
+    if upload.failure is not None:
+        _raise_upload_failure(name, upload, call_error)
+    if call_error is not None:
+        raise call_error
+    return result
 
-    # The upload has failed, perhaps because the iterator made a call of its own. If we passed on
-    # its `UnavailableError` or `RejectedError`, the caller would conclude that our call had no
-    # effect. Only our own rejection of an invalid item is passed on as it is.
-    denies_effect = isinstance(upload_error, UnavailableError | RejectedError)
+
+def _raise_upload_failure(name: str, upload: _Upload, call_error: Exception | None) -> NoReturn:
+    """Raise the upload's error, in a form that doesn't misstate whether the handler has run."""
+    error = upload.failure
+    assert error is not None
+    if upload.has_invalid_item:
+        raise error  # This rejection is our own, so it does describe our call.
+
+    # The iterator may have made a call of its own. If we passed on its `UnavailableError` or
+    # `RejectedError`, the caller would conclude that our call had no effect.
+    denies_effect = isinstance(error, UnavailableError | RejectedError)
     may_have_run = not isinstance(call_error, UnavailableError)
-    if denies_effect and may_have_run and not upload.has_invalid_item:
+    if denies_effect and may_have_run:
         raise UncertainError(
-            f"{name}: the handler may have run, but the input stream failed: {upload_error}",
+            f"{name}: the handler may have run, but the input stream failed: {error}",
             reason="interrupted",
-        ) from upload_error
-    raise upload_error
+        ) from error
+    raise error
 
 
 class _Upload:

@@ -98,7 +98,7 @@ def signature(name: str, handler: Handler, *, needs_hints: bool = True) -> Handl
     if not inspect.isfunction(handler):
         raise TypeError(f"{name}: a handler must be a function, got {handler!r}")
 
-    hints = _resolve_hints(name, handler)
+    given_hints = _resolve_hints(name, handler)
     parameters = list(inspect.signature(handler).parameters.values())
     for parameter in parameters:
         if parameter.kind in VARIADIC:
@@ -107,17 +107,7 @@ def signature(name: str, handler: Handler, *, needs_hints: bool = True) -> Handl
                 "accept a list or a dict"
             )
 
-    # Every parameter and the result need a type.
-    needed_hints = [parameter.name for parameter in parameters] + ["return"]
-    for hint_name in needed_hints:
-        if hint_name in hints:
-            continue
-        if hint_name == "self":  # In the body of its class, a method is still a plain function.
-            raise TypeError(METHOD_ERROR.format(name))
-        if needs_hints:
-            raise TypeError(f"{name}: `{hint_name}` is missing a type annotation")
-        hints[hint_name] = Any
-
+    hints = _complete_hints(name, given_hints, parameters, needs_hints=needs_hints)
     returns, yields = _result_type(name, handler, hints["return"])
     described = tuple(
         _parameter(name, parameter, hints[parameter.name], is_async(handler))
@@ -143,6 +133,23 @@ def _resolve_hints(name: str, handler: Handler) -> dict[str, Any]:
         ) from error
 
 
+def _complete_hints(
+    name: str, given: dict[str, Any], parameters: Sequence[inspect.Parameter], *, needs_hints: bool
+) -> dict[str, Any]:
+    """Return a type for every parameter and for `return`. See `signature` for the arguments."""
+    hints: dict[str, Any] = {}
+    for hinted in [parameter.name for parameter in parameters] + ["return"]:
+        if hinted in given:
+            hints[hinted] = given[hinted]
+        elif hinted == "self":  # In the body of its class, a method is still a plain function.
+            raise TypeError(METHOD_ERROR.format(name))
+        elif needs_hints:
+            raise TypeError(f"{name}: `{hinted}` is missing a type annotation")
+        else:
+            hints[hinted] = Any
+    return hints
+
+
 def _result_type(name: str, handler: Handler, hint: Any) -> tuple[Any, bool]:
     """Like `_item_type`, but check that exactly the generators are annotated as streams."""
     is_generator = inspect.isasyncgenfunction(handler) or inspect.isgeneratorfunction(handler)
@@ -165,21 +172,26 @@ def _parameter(
 ) -> HandlerParameter:
     """Describe one parameter of the endpoint `name`, given its resolved annotation."""
     value_type, is_stream = _item_type(name, parameter.name, hint, is_async_def)
-    default = msgspec.NODEFAULT if parameter.default is parameter.empty else parameter.default
 
     field: Any = None
-    # The class is recognized by its name, so that we needn't import pydantic.
-    if type(default).__name__ == "FieldInfo":
+    default: Any
+    if parameter.default is parameter.empty:
+        default = msgspec.NODEFAULT
+    elif _is_pydantic_field(parameter.default):
         # In `limit: int = Field(10, gt=0)`, the field holds both constraints and the real default.
-        field = default
+        field = parameter.default
         if field.metadata:
             value_type = Annotated[value_type, *field.metadata]
         if field.is_required():
             default = msgspec.NODEFAULT
         else:
             default = field.get_default(call_default_factory=True)
-    elif is_stream and default is not msgspec.NODEFAULT:
-        raise TypeError(f"{name}: stream parameter `{parameter.name}` cannot have a default value")
+    else:
+        default = parameter.default
+        if is_stream and default is not msgspec.NODEFAULT:
+            raise TypeError(
+                f"{name}: stream parameter `{parameter.name}` cannot have a default value"
+            )
 
     return HandlerParameter(
         name=parameter.name,
@@ -190,6 +202,10 @@ def _parameter(
         is_positional_only=parameter.kind is parameter.POSITIONAL_ONLY,
         is_keyword_only=parameter.kind is parameter.KEYWORD_ONLY,
     )
+
+
+def _is_pydantic_field(value: object) -> bool:
+    return type(value).__name__ == "FieldInfo"  # Going by the name saves importing pydantic.
 
 
 def binder(
@@ -205,16 +221,16 @@ def binder(
             because a JSON object has no other way to pass them.
     """
     positional = [each for each in parameters if not each.is_keyword_only]
-    keyword_only = parameters[len(positional) :]
-    positional_only = [each for each in positional if each.is_positional_only]
+    keyword_only = [each for each in parameters if each.is_keyword_only]
 
-    # For `def f(a, /, b=1, *, c)`, the source is `lambda a, /, b, *, c: (a, b, c, )`. The star is
-    # inserted first, because inserting the slash would shift its position.
-    header = [each.name for each in parameters]
+    # For `def f(a, /, b=1, *, c)`, the source is `lambda a, /, b, *, c: (a, b, c, )`.
+    header = [each.name for each in positional if each.is_positional_only]
+    if header and is_strict:
+        header.append("/")
+    header += [each.name for each in positional if not each.is_positional_only]
     if keyword_only:
-        header.insert(len(positional), "*")
-    if is_strict and positional_only:
-        header.insert(len(positional_only), "/")
+        header.append("*")
+    header += [each.name for each in keyword_only]
     values = "".join(f"{each.name}, " for each in parameters)
     bind: FunctionType = eval(f"lambda {', '.join(header)}: ({values})", {})
 
@@ -310,38 +326,33 @@ def _describe_parameters(
     Args:
         schemas: The schema of each parameter, to which its name and its default are added.
     """
-    described: dict[str, Any] = {}
-    positional: list[HandlerParameter] = []
-    positional_schemas: list[dict[str, Any]] = []
-    keywords: dict[str, Any] = {}
-    required_keywords: list[str] = []
-
-    # Sort the parameters by how they are passed: as a stream, only by keyword, or by position.
+    schema_of: dict[str, dict[str, Any]] = {}
     for parameter, parameter_schema in zip(parameters, schemas, strict=True):
         parameter_schema["title"] = parameter.name
         _add_default(name, parameter, parameter_schema)
-        if parameter.is_stream:
-            described["takes"] = parameter_schema
-        elif parameter.is_keyword_only:
-            keywords[parameter.name] = parameter_schema
-            if parameter.required:
-                required_keywords.append(parameter.name)
-        else:
-            positional.append(parameter)
-            positional_schemas.append(parameter_schema)
+        schema_of[parameter.name] = parameter_schema
 
+    # A parameter is passed as a stream, by position, or only by keyword.
+    stream = next((each for each in parameters if each.is_stream), None)
+    others = [each for each in parameters if not each.is_stream]
+    positional = [each for each in others if not each.is_keyword_only]
+    keyword_only = [each for each in others if each.is_keyword_only]
+
+    described: dict[str, Any] = {}
     described["arguments"] = {
         "type": "array",
-        "prefixItems": positional_schemas,
+        "prefixItems": [schema_of[each.name] for each in positional],
         "minItems": required_count(positional),
-        "maxItems": len(positional_schemas),
+        "maxItems": len(positional),
     }
-    if keywords:
+    if keyword_only:
         described["keywords"] = {
             "type": "object",
-            "properties": keywords,
-            "required": sorted(required_keywords),
+            "properties": {each.name: schema_of[each.name] for each in keyword_only},
+            "required": sorted(each.name for each in keyword_only if each.required),
         }
+    if stream is not None:
+        described["takes"] = schema_of[stream.name]
     return described
 
 

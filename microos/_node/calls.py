@@ -19,7 +19,7 @@ from microos._cluster.calls.streams import ItemReceiver
 from microos._cluster.kernel import Kernel
 from microos._endpoints.endpoint import BoundContract, JsonContract, TypedContract
 from microos._endpoints.remote import CallOptions
-from microos._endpoints.stream import Stream, call_with_arguments, wrap_iterators
+from microos._endpoints.stream import Stream, call_with_upload, wrap_iterators
 from microos._execution.handle import current_front_end, in_caller
 from microos._execution.scheduler import Scheduler, TaskScheduler
 from microos._values import Codec, codec_of
@@ -72,7 +72,7 @@ class CallStarter:
                 keywords = dict(zip(keywords, wrapped, strict=True))
 
         # One argument may be a stream, whose items travel separately from the other values.
-        values, stream = contract.without_stream(arguments, keywords)
+        values, stream = contract.take_stream(arguments, keywords)
         # A contract is shared by all calls to its endpoint, so what is specific to this call goes
         # into a wrapper. A plain positional call is spared that allocation.
         if keywords or assumed_options or self._has_middleware:
@@ -133,11 +133,11 @@ class CallStarter:
         ) -> Coroutine[Any, Any, Any]:
             return self._routing.call_on(path, callee, arguments, timeout, key, only, streams)
 
-        # If the call takes a stream, `call_with_arguments` sends its items while `route` runs.
+        # If the call takes a stream, `call_with_upload` sends its items while `route` runs.
         call: Callable[..., Any] = route
         if stream is not None:
             encode = contract.encode_item
-            call = partial(call_with_arguments, scheduler, contract.name, stream, encode, route)
+            call = partial(call_with_upload, scheduler, contract.name, stream, encode, route)
         if not contract.yields:
             return _send_stream(scheduler, contract, values, call, self._has_middleware)
 

@@ -24,7 +24,7 @@ class SubscriberEndpoint(Endpoint):
             msgspec.structs.replace(each, kind=Event) if get_origin(each.kind) is Event else each
             for each in self.parameters
         )
-        self._set_arguments()
+        self._prepare_for_calls()
 
     def check_signature(self, *, is_durable: bool) -> None:
         """Raise `TypeError` unless the handler takes a value and perhaps its topic or event."""

@@ -134,15 +134,15 @@ def test_memory_is_bounded_without_freeing_a_busy_key(monkeypatch: pytest.Monkey
     events: list[object] = []
     limit = RateLimit(0.1, 1, key="user")
     limiter = RateLimiter("a.b", limit, lambda: 1, SystemClock(), lambda _, e: events.append(e))
-    limiter.turn(0.0, inf, "busy")
+    limiter.reserve(0.0, inf, "busy")
 
     for key in range(100):
-        limiter.turn(1.0, inf, key)
+        limiter.reserve(1.0, inf, key)
         with pytest.raises(OverloadedError):
-            limiter.turn(1.0, inf, "busy")
+            limiter.reserve(1.0, inf, "busy")
     assert len(limiter._due) == 10
     for key in range(100, 110):
-        limiter.turn(key * 20.0, inf, key)
+        limiter.reserve(key * 20.0, inf, key)
 
     assert len(limiter._due) == 1
     fields = {"endpoint": "a.b", "keys": 10}

@@ -195,7 +195,7 @@ class HeapProposer(OwnershipProposer):
             clock=agent.host.clock,
             settings=settings,
             state=lambda: state_machine.state,
-            seen=self._members,
+            member_table=self._members,
             leads=lambda: agent.term_led() is not None,
             submit=self._execute,
             observe=lambda note: agent.host.note("ring", note),
@@ -218,7 +218,7 @@ class HeapProposer(OwnershipProposer):
                 self._planner = None
             elif self._planner is None:
                 self._planner = RingPlanner(self.settings)
-            if self._planner is None or not await self._plan(self._planner):
+            if self._planner is None or not await self._submit_next_command(self._planner):
                 await self._agent.host.wait(PLAN_INTERVAL)
 
 

@@ -20,7 +20,7 @@ from microos._cluster.telemetry import NodeTelemetry
 from microos.raft.composite import StateMachineRestored
 from microos.raft.diagnostics import BecameLeader, LeaderChanged
 from microos.ring.diagnostics import OwnersDecommissioned, ReplicasLost
-from microos.ring.epochs import RingState
+from microos.ring.epochs import RingCommand, RingCommandResult, RingState
 from microos.ring.reports import InSyncReport
 from microos.ring.ring import ReplicaOwner, Ring
 
@@ -43,20 +43,21 @@ class RingOwnership:
         self._calls = calls
         self._members = members
         self._log = log
-        self._callbacks: list[Callable[[], None]] = []
+        self._change_callbacks: list[Callable[[], None]] = []
         self._data_checks: list[Callable[[tuple[ReplicaOwner, ...]], bool]] = []
+        """The functions that features have passed to `add_data_check`."""
         self.owner = ReplicaOwner(local.node_id, local.boot)
         """This process's identity as a replica owner."""
 
         # Every node applies the ring's commands, but the proposer is only active on the leader.
-        self.state_machine = OwnershipStateMachine(self._changed)
+        self.state_machine = OwnershipStateMachine(self._on_ring_changed)
         self.proposer = OwnershipProposer(
             clock=local.runtime.clock,
             settings=local.settings.ring,
             state=lambda: self.state_machine.state,
-            seen=members.adverts.table,
+            member_table=members.adverts.table,
             leads=log.leads,
-            submit=lambda command: log.execute(OwnershipStateMachine, command, timeout=TIMEOUT),
+            submit=self._submit,
             observe=self.report_event,
         )
 
@@ -78,7 +79,7 @@ class RingOwnership:
 
     def on_change(self, callback: Callable[[], None]) -> None:
         """Call `callback` whenever the ring changes."""
-        self._callbacks.append(callback)
+        self._change_callbacks.append(callback)
 
     def add_data_check(self, has_data: Callable[[tuple[ReplicaOwner, ...]], bool]) -> None:
         """Let a feature say whether the departure of some owners puts application data at risk.
@@ -109,10 +110,13 @@ class RingOwnership:
         if self._log.caught_up.is_set() and not isinstance(event, StateMachineRestored):
             self._runtime.observe("ring", event)
 
-    def _changed(self, ring: Ring) -> None:
+    async def _submit(self, command: RingCommand) -> RingCommandResult:
+        return await self._log.execute(OwnershipStateMachine, command, timeout=TIMEOUT)
+
+    def _on_ring_changed(self, ring: Ring) -> None:
         self.proposer.notify()
         self._supersede_predecessor()
-        for callback in self._callbacks:
+        for callback in self._change_callbacks:
             callback()
 
     def _supersede_predecessor(self) -> None:

@@ -68,6 +68,11 @@ class RingAdvert(msgspec.Struct, frozen=True, array_like=True):
     has_saved_keys: bool = False
     """Whether the node started with keys from its previous run, and hasn't discarded them."""
 
+    @property
+    def awaits_ring(self) -> bool:
+        """Whether the node wants to own slots, but hasn't been in sync with any ring epoch yet."""
+        return self.participate and self.in_sync_epoch == 0
+
 
 _decode_advert: Decoder[RingAdvert] = Decoder(RingAdvert)
 
@@ -215,7 +220,7 @@ class RingMembership:
             cluster_version=advert.cluster_version,
             linked=self._membership.links.is_linked(member.node_id),
             draining=health_of(member).phase == "draining",
-            awaits_ring=advert.participate and advert.in_sync_epoch == 0,
+            awaits_ring=advert.awaits_ring,
         )
 
     def table(self) -> RingMemberTable:
@@ -223,35 +228,21 @@ class RingMembership:
         return RingMemberTable(self.views(), self._membership.core.score)
 
     def views(self) -> tuple[RingMemberView, ...]:
-        """Return the ring planner's view of all members.
-
-        A dead member is treated as having left if a newer member has the same name and address.
-        Only one process can bind an address, so the old process must have exited and its replicas
-        are lost.
-        """
+        """Return the ring planner's view of all members except untrusted clients."""
         members = [
             member for member in self._membership.members if not is_untrusted(member.node_id)
         ]
-
         crashes = _count_crashes(members)
-        live_incarnations = {
-            (member.name, member.address): member.incarnation
-            for member in members
-            if member.state is MemberState.ALIVE
-        }
+        replaced = _find_replaced(members)
 
         views = []
         for member in members:
             advert = self._advert(member)
-            is_replaced = (
-                member.state is MemberState.DEAD
-                and live_incarnations.get((member.name, member.address), 0) > member.incarnation
-            )
             view = RingMemberView(
                 node_id=member.node_id,
                 boot=member.boot,
                 incarnation=member.incarnation,
-                state="left" if is_replaced else STATES[member.state],
+                state="left" if member.node_id in replaced else STATES[member.state],
                 since=member.since,
                 participate=advert.participate,
                 weight=advert.weight,
@@ -277,6 +268,22 @@ class RingMembership:
                     self._adverts[body] = advert_of(member)
                 return self._adverts[body]
         return NO_ADVERT
+
+
+def _find_replaced(members: list[GossipMember]) -> set[NodeId]:
+    """Return the dead members whose name and address now belong to a newer, live member.
+
+    Only one process can bind an address, so such a member must have exited and lost its replicas.
+    The ring can treat it as having left, instead of waiting for it to return.
+    """
+    live = {(each.name, each.address): each for each in members if each.state is MemberState.ALIVE}
+    replaced = set()
+    for member in members:
+        if member.state is MemberState.DEAD:
+            successor = live.get((member.name, member.address))
+            if successor is not None and successor.incarnation > member.incarnation:
+                replaced.add(member.node_id)
+    return replaced
 
 
 def _count_crashes(members: list[GossipMember]) -> dict[NodeId, int]:

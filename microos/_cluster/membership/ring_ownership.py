@@ -14,7 +14,6 @@ This module connects both of them to the Raft log, the clock and the leader elec
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from dataclasses import dataclass
 
 import msgspec
@@ -133,7 +132,7 @@ class OwnershipProposer:
 
     Args:
         state: Returns the ring state, as applied on this node.
-        seen: Returns the member table and this node's own health score.
+        member_table: Returns the member table and this node's own health score.
         leads: Returns whether this node is the leader.
         submit: Commits a command and returns its result. It raises the same exceptions as
             `kernel.log.execute`.
@@ -143,7 +142,7 @@ class OwnershipProposer:
     clock: Clock
     settings: RingSettings
     state: Callable[[], RingState]
-    seen: Callable[[], RingMemberTable]
+    member_table: Callable[[], RingMemberTable]
     leads: Callable[[], bool]
     submit: Callable[[RingCommand], Awaitable[RingCommandResult]]
     observe: Callable[[PlannerDiagnostic], None]
@@ -187,18 +186,18 @@ class OwnershipProposer:
                 continue
             if self._planner is None:
                 self._planner = RingPlanner(self.settings)
-            has_submitted = await self._plan(self._planner)
+            has_submitted = await self._submit_next_command(self._planner)
             if not has_submitted:
                 wake_at = min(self._planner.deadline, next_second(self.clock.now()))
                 with self.clock.timeout_at(wake_at):
                     await self._notified.wait()
 
-    async def _plan(self, planner: RingPlanner) -> bool:
+    async def _submit_next_command(self, planner: RingPlanner) -> bool:
         """Submit the planner's next command, and return whether there was one."""
         # Give the planner the current ring and members, and let it decide.
         now = self.clock.now()
         planner.receive(self.state(), now)
-        planner.receive(self.seen(), now)
+        planner.receive(self.member_table(), now)
         planner.wake(now)
         effects = planner.take()
         for diagnostic in effects.diagnostics:
@@ -206,11 +205,12 @@ class OwnershipProposer:
         if effects.command is None:
             return False
 
-        is_accepted = False
-        # Errors can be ignored: if the command was committed anyway, the planner will observe the
-        # updated ring state.
-        with suppress(MicroosError):
+        try:
             await self.submit(effects.command)
+        except MicroosError:
+            # If the command was committed anyway, the planner will see that in the ring's state.
+            is_accepted = False
+        else:
             is_accepted = True
 
         # Tell the planner how its command has ended, and what the ring looks like now.

@@ -57,32 +57,37 @@ class SeedResolver:
 
     async def _keep_resolving(self, entry: str) -> None:
         """Look a name up again and again, until this node leaves the cluster."""
-        runtime = self._local.runtime
-        address = parse_address(entry)
         backoff = Seed(self._clock.now())  # Gossip's record of a seed, used only for its backoff.
-        random = runtime.random(f"seeds/{entry}")
+        random = self._local.runtime.random(f"seeds/{entry}")
         interval = self._settings.gossip.reconnect_interval
         while not self._members.is_departing:
-            try:
-                addresses = await runtime.network.resolve(address.host, address.port)
-            except OSError:
-                # The name keeps its last addresses, so a DNS outage doesn't remove any seeds.
-                runtime.counters["seeds.unresolved"] += 1
-                self._failed.add(entry)
-            else:
-                self._update(entry, addresses[:SEEDS_MAX])
-
-            # A node that has company only checks now and then whether the seeds have moved. One
-            # that is alone retries sooner, with the backoff that gossip uses for dialing seeds.
+            await self._resolve(entry)
             now = self._clock.now()
-            alive = [member for member in self._members.all() if member.state is MemberState.ALIVE]
-            has_peers = len(alive) > 1  # The list includes this node.
-            if self._local.cluster_id and has_peers:
+            if self._has_peers() and self._local.cluster_id:
+                # This node has joined, so it only checks now and then whether the seeds have moved.
                 backoff.reset(now)
                 delay = interval
             else:
+                # It needs the seeds to join, so it retries as eagerly as gossip dials them.
                 delay = backoff.next_delay(now, interval, random)
             await self._clock.sleep_until(now + delay)
+
+    async def _resolve(self, entry: str) -> None:
+        """Look a name up once, and record its addresses or the failure."""
+        runtime = self._local.runtime
+        address = parse_address(entry)
+        try:
+            addresses = await runtime.network.resolve(address.host, address.port)
+        except OSError:
+            # The name keeps its last addresses, so a DNS outage doesn't remove any seeds.
+            runtime.counters["seeds.unresolved"] += 1
+            self._failed.add(entry)
+        else:
+            self._update(entry, addresses[:SEEDS_MAX])
+
+    def _has_peers(self) -> bool:
+        alive = [member for member in self._members.all() if member.state is MemberState.ALIVE]
+        return len(alive) > 1  # The list includes this node.
 
     def _update(self, entry: str, found: Sequence[Address]) -> None:
         before = self.addresses()
@@ -135,19 +140,23 @@ class SeedResolver:
             if not attempt.is_rejection and address not in dispensable
         ]
 
-        if is_loopback(str(me)):
-            causes = self._loopback_problems(me, failed)
-            if causes:
-                return problems + causes  # The seeds' own failures would only be symptoms.
-
-        # Combine seeds that failed for the same reason into one message, and list rejections first.
-        seeds_by_problem: dict[str, list[str]] = {}
-        for address in rejected + failed:
-            if problem := self._problem(missing[address], me, name):
-                seeds_by_problem.setdefault(problem, []).append(str(address))
-        for problem, seeds in seeds_by_problem.items():
-            problems.append(f"{', '.join(seeds)}: {problem}")
+        loopback_problems = self._loopback_problems(me, failed) if is_loopback(str(me)) else []
+        if loopback_problems:
+            problems += loopback_problems  # The failed attempts would only be symptoms of these.
+        else:
+            attempts = {address: missing[address] for address in rejected + failed}
+            problems += self._describe_attempts(attempts, me, name)
         return problems
+
+    def _describe_attempts(
+        self, attempts: Mapping[Address, JoinOutcome], me: Address, name: str
+    ) -> list[str]:
+        """Return a message for each distinct problem, which lists the seeds that have it."""
+        seeds_by_problem: dict[str, list[str]] = {}
+        for address, attempt in attempts.items():
+            if problem := self._problem(attempt, me, name):
+                seeds_by_problem.setdefault(problem, []).append(str(address))
+        return [f"{', '.join(seeds)}: {problem}" for problem, seeds in seeds_by_problem.items()]
 
     def _dispensable_addresses(self, missing: Mapping[Address, JoinOutcome]) -> set[Address]:
         """Return all addresses of the seeds that have at least one working address.

@@ -32,6 +32,7 @@ from microos._cluster.membership.roster import (
     MemberChanges,
 )
 from microos._cluster.membership.seeds import SeedResolver
+from microos._net.diagnostics import DialResult
 from microos._storage.files import write_small
 from microos._telemetry.log_record import log_event
 from microos.errors import LimitError, MicroosError, StorageError
@@ -81,26 +82,30 @@ class UntrustedClient:
 
         self._table: dict[NodeId, tuple[int, GossipMember]] = {}
         """The members, each with its digest, as of the last poll."""
-        self._changed = trio.Event()
-        """Wakes `run`, because the member table has changed."""
+        self._members_changed = trio.Event()
+        """Wakes `run`, which replaces this event in each round."""
         self._announcing = trio.Lock()
+        """Keeps the announcements in order."""
         self._announced: AnnounceClient | None = None
         """The announcement that the roster is known to hold, if any."""
         self._session: NodeSession | None = None
         """The session that keeps this client alive in the roster."""
         self._has_left = False
-        self._saved = keys.credentials
+        self._saved_credentials = keys.credentials
         """The credentials as they were last written to the key store."""
-        self._problem = ""
+        self._logged_problem = ""
         """The last error that was logged."""
-        parts.members.on_change(lambda: self._changed.set())  # `run` keeps replacing the event.
+        parts.members.on_change(self._on_members_changed)
+
+    def _on_members_changed(self) -> None:
+        self._members_changed.set()
 
     async def run(self) -> None:
         """Follow the member table, and announce this client whenever that is necessary."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow_members)
             while True:
-                self._changed = trio.Event()
+                self._members_changed = trio.Event()
                 wake_at = next_second(self._clock.now())  # The session may be lost by then.
                 try:
                     await self._announce()
@@ -109,15 +114,15 @@ class UntrustedClient:
                     wake_at = self._clock.now() + RETRY_DELAY
                     self._report(error)
                 with self._clock.timeout_at(wake_at):
-                    await self._changed.wait()
+                    await self._members_changed.wait()
 
     def _report(self, error: MicroosError) -> None:
         """Log an error that retries are unlikely to fix, unless it was the last one logged."""
         is_lasting = isinstance(error, LimitError | StorageError)
-        if is_lasting and str(error) != self._problem:
-            self._problem = str(error)
+        if is_lasting and str(error) != self._logged_problem:
+            self._logged_problem = str(error)
             observe = self._local.runtime.observe
-            log_event(observe, "warning", "node.client_problem", reason=self._problem)
+            log_event(observe, "warning", "node.client_problem", reason=self._logged_problem)
 
     def on_registry_event(self, event: object) -> None:
         """Adopt the registered machines, and disconnect from revoked ones."""
@@ -168,38 +173,43 @@ class UntrustedClient:
     async def _save(self) -> None:
         """Save the members' keys, so that the next process can find and authenticate them."""
         credentials = self._keys.credentials
-        if credentials.cluster.changes != self._saved.cluster.changes:
+        if credentials.cluster.changes != self._saved_credentials.cluster.changes:
             async with self._local.open_key_store() as disk:
                 await write_small(disk, FILE, encode(credentials))
-            self._saved = credentials
+            self._saved_credentials = credentials
 
     async def _follow_members(self) -> None:
         """Long-poll one member after another for changes of the member table."""
         last_responder: NodeId | None = None
-        next_search_at = -inf
+        next_search_at = self._clock.now()
         while True:
-            # A member that was revoked or partitioned reports all others as dead, so prefer the one
-            # that streams its state to us. Without one, stay with the last responder, but search
-            # anew from time to time, in case it is such a member.
-            source = self._log.followed
-            if source is None and self._clock.now() < next_search_at:
+            source: NodeId | None
+            if self._log.followed is not None:
+                # A member that was revoked or partitioned reports all others as dead. The one that
+                # streams its state to us is in contact with a quorum, so it is the best source.
+                source = self._log.followed
+            elif last_responder is not None and self._clock.now() < next_search_at:
+                # This member may be cut off, so we only stay with it until the next search.
                 source = last_responder
-            if source is None:
+            else:
                 source = await self._find_member()
                 next_search_at = self._clock.now() + TIMEOUT
 
-            has_responded = False
-            if source is not None:
-                # The poll is cancelled if another member starts streaming its state to us.
-                with suppress(MicroosError), self._log.until_following_another(source):
-                    await self._poll(source)
-                    has_responded = True
-
-            if has_responded:
+            if source is not None and await self._try_poll(source):
                 last_responder = source  # A long poll does its own waiting, so there is no pause.
             else:
                 last_responder = None
                 await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+
+    async def _try_poll(self, source: NodeId) -> bool:
+        """Poll a member once, and return whether it has responded."""
+        try:
+            with self._log.until_following_another(source):
+                await self._poll(source)
+                return True
+        except MicroosError:
+            return False
+        return False  # The poll was cancelled, as when another member starts streaming to us.
 
     async def _poll(self, source: NodeId) -> None:
         digests = encode({node_id: digest for node_id, (digest, _) in self._table.items()})
@@ -220,18 +230,22 @@ class UntrustedClient:
 
         If none does, record why in `admission_error`, and return None.
         """
+        results = await self._dial_until_accepted()
+        for result in results.values():
+            if _is_accepted_by_member(result):
+                self._keys.admission_error = ""
+                return result.node_id
+        self._keys.admission_error = _describe_failures(results)
+        return None
+
+    async def _dial_until_accepted(self) -> dict[Address, DialResult]:
+        """Dial addresses until a member accepts, and return the results in order of arrival."""
         timeout = TIMEOUT * self._transport.links.timeouts.latency_factor
-        accepted: list[NodeId] = []
-        outcomes: dict[Address, str] = {}
+        results: dict[Address, DialResult] = {}
 
         async def dial(address: Address) -> None:
-            result = await self._transport.links.dial(address, None, timeout)
-            outcomes[address] = result.outcome
-            node_id = result.node_id
-            # Another client may be listening at the address of a former member. Only a member's
-            # node ID is the same as that of its registered machine.
-            if result.outcome == "ok" and node_id and registered_id(node_id) == node_id:
-                accepted.append(node_id)
+            results[address] = await self._transport.links.dial(address, None, timeout)
+            if _is_accepted_by_member(results[address]):
                 nursery.cancel_scope.cancel()
 
         # Shuffling spreads the clients over the members. The first success cancels the other dials,
@@ -242,12 +256,7 @@ class UntrustedClient:
             for address in addresses:
                 nursery.start_soon(dial, address)
                 await self._clock.sleep_until(self._clock.now() + DIAL_STAGGER)
-
-        if not accepted:
-            self._keys.admission_error = _describe_failures(outcomes)
-            return None
-        self._keys.admission_error = ""
-        return accepted[0]
+        return results
 
     def _member_addresses(self) -> list[Address]:
         """Return every address at which a member may be listening."""
@@ -261,12 +270,20 @@ class UntrustedClient:
         return sorted(addresses)
 
 
-def _describe_failures(outcomes: dict[Address, str]) -> str:
+def _is_accepted_by_member(result: DialResult) -> bool:
+    if result.outcome != "ok" or not result.node_id:
+        return False
+    # Another client may be listening at the address of a former member. Only a member's node ID is
+    # the same as that of its registered machine.
+    return registered_id(result.node_id) == result.node_id
+
+
+def _describe_failures(results: dict[Address, DialResult]) -> str:
     """Explain up to three failed dials."""
     rejections = []
     failures = []
-    for address, outcome in outcomes.items():
-        reason = outcome.removeprefix("rejected:")
+    for address, result in results.items():
+        reason = result.outcome.removeprefix("rejected:")
         if reason in _PROBLEMS:
             rejections.append(f"{address}: {_PROBLEMS[reason]}")
         else:

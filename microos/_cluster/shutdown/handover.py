@@ -144,36 +144,18 @@ class HandoverTracker:
         Args:
             reason: Why the node stopped waiting early, as a key of `REMEDIES`. Empty if it didn't.
         """
-        # One description for each handover that could have succeeded.
+        at_risk = {name: each for name, each in self._current.items() if each.is_at_risk}
         incomplete = []
-        for name, backlog in self._current.items():
-            if not backlog.is_at_risk:
-                continue
-
-            if not backlog.has_recipient:
+        for name, backlog in at_risk.items():
+            if backlog.has_recipient:
+                cause = self._explain(reason)
+                if backlog.obstacle:
+                    cause += f": {backlog.obstacle}"
+                self._log_incomplete(name, backlog, cause)
+                incomplete.append(f"{backlog.description} ({name}), because {cause}")
+            else:
                 # Waiting couldn't have helped, as when the whole cluster stops, so it's no error.
-                log_event(
-                    self._emit,
-                    "warning",
-                    "node.in_memory_data_dropped",
-                    feature=name,
-                    data=backlog.description,
-                    reason="no running node is available to receive the data",
-                )
-                continue
-
-            cause = self._explain(reason)
-            if backlog.obstacle:
-                cause += f": {backlog.obstacle}"
-            log_event(
-                self._emit,
-                "error",
-                "node.handover_incomplete",
-                feature=name,
-                at_risk=backlog.description,
-                reason=cause,
-            )
-            incomplete.append(f"{backlog.description} ({name}), because {cause}")
+                self._log_dropped(name, backlog)
 
         if not incomplete:
             return None
@@ -181,6 +163,26 @@ class HandoverTracker:
             f"node {node_name!r} stopped without handing over {' and '.join(incomplete)}; this "
             f"data has lost a replica and may be lost entirely; {REMEDIES[reason]}",
             reason=reason,
+        )
+
+    def _log_incomplete(self, name: str, backlog: HandoverBacklog, cause: str) -> None:
+        log_event(
+            self._emit,
+            "error",
+            "node.handover_incomplete",
+            feature=name,
+            at_risk=backlog.description,
+            reason=cause,
+        )
+
+    def _log_dropped(self, name: str, backlog: HandoverBacklog) -> None:
+        log_event(
+            self._emit,
+            "warning",
+            "node.in_memory_data_dropped",
+            feature=name,
+            data=backlog.description,
+            reason="no running node is available to receive the data",
         )
 
     def _explain(self, reason: str) -> str:

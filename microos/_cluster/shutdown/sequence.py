@@ -78,15 +78,17 @@ class ShutdownSequence:
         self._backlogs: dict[str, Callable[[], HandoverBacklog | None]] = {}
 
         # The progress of the shutdown.
-        self._is_acknowledged = False
+        self._is_departure_acknowledged = False
         """Whether any member has acknowledged the gossip about this node's departure."""
-        self._is_spread = trio.Event()
+        self._departure_spread = trio.Event()
         """Set when gossip has finished announcing the departure."""
         self._lock = trio.Lock()
+        """Held by the task that runs the sequence."""
         self._has_left = False
         self._drain_scope = trio.CancelScope()
-        self._aborted_at = inf
-        """When `abort` was first called, or infinity if it hasn't been."""
+        """Surrounds the waits that `abort` cuts short."""
+        self._aborted_at: float | None = None
+        """When `abort` was first called, if it has been."""
 
         self.leases = LeaseTracker(local.runtime, local.settings, quorum_check)
         self.leave_confirmed = trio.Event()
@@ -168,21 +170,24 @@ class ShutdownSequence:
 
     def abort(self) -> None:
         """Skip the waits for application code and handovers in the current or next shutdown."""
-        self._aborted_at = min(self._aborted_at, self._clock.now())
+        if self._aborted_at is None:
+            self._aborted_at = self._clock.now()
         self._drain_scope.cancel()
 
     def conclude_interrupted(self) -> None:
         """Report the data at risk if the node's tasks ended in the middle of the handover."""
-        has_begun = self._members.shutdown_started_at < inf
-        if has_begun and not self._members.is_departing:
+        if self._has_begun() and not self._members.is_departing:
             now = self._clock.now()
             handovers = HandoverTracker(self._backlogs, self._settings.shutdown, self._emit, now)
             handovers.poll(now)
             self.error = handovers.conclude(self._name, "aborted")
 
+    def _has_begun(self) -> bool:
+        return self._members.shutdown_started_at < inf
+
     def _on_leave_completed(self, diagnostic: LeaveCompleted) -> None:
-        self._is_acknowledged = diagnostic.acknowledged > 0
-        self._is_spread.set()
+        self._is_departure_acknowledged = diagnostic.acknowledged > 0
+        self._departure_spread.set()
 
     async def _run_once(self, *, is_permanent: bool) -> None:
         """Run the shutdown sequence, or wait for it if another task has already started it."""
@@ -198,10 +203,10 @@ class ShutdownSequence:
         self._members.gossip.update(lambda gossip, now: gossip.leave(now))
         deadline = self._clock.now() + LEAVE_GOSSIP_TIMEOUT
         with self._clock.timeout_at(deadline), self._quorum_check.until_cluster_gone():
-            await self._is_spread.wait()
+            await self._departure_spread.wait()
         timeout = self._settings.gossip.leave_timeout
         # An untrusted client has announced its departure through the log instead.
-        is_announced = self._is_acknowledged or self._is_untrusted
+        is_announced = self._is_departure_acknowledged or self._is_untrusted
         if self._settings.client and (self._quorum_check.is_cluster_gone or not is_announced):
             timeout = min(timeout, UNREACHABLE_CLOSE_TIMEOUT)
         await self._transport.links.bye(timeout)
@@ -233,15 +238,15 @@ class ShutdownSequence:
         # timed out.
         minimum_wait = self._settings.raft.election_timeout_max
         drain_timeout = self._settings.shutdown.drain_timeout
-        timeout_at = inf
+        timeout_at: float | None = None
         if drain_timeout is not None:
             drain_ends_at = self._members.shutdown_started_at + drain_timeout
             timeout_at = max(drain_ends_at, clock.now() + minimum_wait)
 
         while not await self._vote.poll():
-            if clock.now() > self._aborted_at + minimum_wait:
+            if self._aborted_at is not None and clock.now() > self._aborted_at + minimum_wait:
                 return "aborted"
-            if clock.now() > timeout_at:
+            if timeout_at is not None and clock.now() > timeout_at:
                 return "timeout"
             # This deadline moves for as long as the other nodes make progress.
             if clock.now() > self._vote.deadline:
@@ -254,10 +259,11 @@ class ShutdownSequence:
         settings = self._settings.shutdown
         # This method runs again if `leave` was cancelled. The time limits keep counting from the
         # first run, but a cancel scope can only be used once.
-        started_at = min(self._members.shutdown_started_at, self._clock.now())
-        self._members.shutdown_started_at = started_at
+        if not self._has_begun():
+            self._members.shutdown_started_at = self._clock.now()
+        started_at = self._members.shutdown_started_at
         self._drain_scope = trio.CancelScope()
-        if self._aborted_at < inf:
+        if self._aborted_at is not None:
             self._drain_scope.cancel()
 
         # Announce the shutdown, so that calls and ring slots start moving to other nodes.
@@ -267,7 +273,7 @@ class ShutdownSequence:
         # Wait for application code, and then for the data, to which that code may have added.
         # Finally, save whatever no other node has taken.
         handovers = HandoverTracker(self._backlogs, settings, self._emit, started_at)
-        give_up_reason = "aborted"  # It only stays so if `abort` cancels the scope.
+        give_up_reason: str | None = None
         with self._drain_scope:
             await self._wait_for_work(handovers, started_at + settings.grace_period)
             self._members.adverts.set_stage("drained")
@@ -276,9 +282,12 @@ class ShutdownSequence:
                 if await save():
                     handovers.discard(name)
 
-        if give_up_reason == "aborted":
-            handovers.poll(self._clock.now())  # The last poll is out of date, if there was one.
-        self.error = handovers.conclude(self._name, give_up_reason)
+        if give_up_reason is None:
+            # `abort` has cancelled the waits, so the last poll is out of date, if there was one.
+            handovers.poll(self._clock.now())
+            self.error = handovers.conclude(self._name, "aborted")
+        else:
+            self.error = handovers.conclude(self._name, give_up_reason)
 
     async def _wait_for_work(self, handovers: HandoverTracker, deadline: float) -> None:
         """Run `_end_work`, while tracking the progress that the handovers make meanwhile."""

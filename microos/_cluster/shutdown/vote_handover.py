@@ -52,52 +52,55 @@ class VoteHandover:
     ) -> None:
         self._clock = local.runtime.clock
         self._settings = local.settings
-        self._node = local.node_id
+        self._node_id = local.node_id
         self._members = members
         self._log = log
         self._quorum_check = quorum_check
 
         # The rest is filled in by `begin` and `poll`.
         self._is_permanent = False
-        self._applied = 0
-        """The last entry that this node had applied when it announced its departure."""
+        """Whether this node leaves the group, rather than stopping with the intent to return."""
+        self._target_index = 0
+        """The log index that the remaining nodes are catching up to: the last one that this node
+        had applied when it announced its departure.
+        """
         self._pongs: dict[NodeId, QuorumPong] = {}
         """The responses to the latest round of pings."""
         self._departed: set[NodeId] = set()
         """The nodes that have responded to a ping by saying that they are departing too."""
-        self._caught_up: dict[NodeId, tuple[int, int]] = {}
-        """The furthest `QuorumPong.progress` of each node, capped at `_applied`."""
+        self._best_progress: dict[NodeId, tuple[int, int]] = {}
+        """The furthest `QuorumPong.progress` of each node, capped at `_target_index`."""
         self._advanced_at = 0.0
-        """When a remaining node last came closer to `_applied`."""
-        self._led_at = 0.0
+        """When a remaining node last came closer to `_target_index`."""
+        self._replaceable_at = 0.0
         """When there last was a leader that could reassign this node's vote."""
 
     def begin(self, *, is_permanent: bool) -> None:
         """Announce the departure."""
         self._is_permanent = is_permanent
-        self._applied, _ = self._log.progress()
+        self._target_index, _ = self._log.progress()
         self._advanced_at = self._clock.now()
-        self._led_at = self._advanced_at
+        self._replaceable_at = self._advanced_at
         # This must precede the first ping, or two departing voters could each count on the other.
         self._quorum_check.is_departing = True
         self._members.adverts.end("leave" if is_permanent else "stop")
 
     async def poll(self) -> bool:
         """Check which other members are staying, and return whether this node may exit."""
-        is_in_group = self._node in self._log.configuration.members()
+        is_in_group = self._node_id in self._log.configuration.members()
         if not is_in_group and not self._leads():
             return True
         self._pongs = await self._quorum_check.ping(self._nodes_to_ask())
         for node_id, pong in self._pongs.items():
             # Without the cap, a busy log would look like progress and postpone `deadline` forever.
-            progress = min(pong.progress, (self._applied, 0))
+            progress = min(pong.progress, (self._target_index, 0))
             if pong.is_departing:
                 self._departed.add(node_id)
-            elif progress > self._caught_up.get(node_id, (-1, 0)):
-                self._caught_up[node_id] = progress
+            elif progress > self._best_progress.get(node_id, (-1, 0)):
+                self._best_progress[node_id] = progress
                 self._advanced_at = self._clock.now()
         if self._is_replaceable():
-            self._led_at = self._clock.now()
+            self._replaceable_at = self._clock.now()
         return not self._must_wait()
 
     def _nodes_to_ask(self) -> list[NodeId]:
@@ -105,7 +108,7 @@ class VoteHandover:
         relevant = {self._log.leader}
         if self._is_needed():
             relevant.update(self._staying())
-        relevant.discard(self._node)
+        relevant.discard(self._node_id)
         return [node_id for node_id in self._log.configuration.members() if node_id in relevant]
 
     @property
@@ -115,14 +118,14 @@ class VoteHandover:
         timeout = max(timeout, 3 * self._settings.raft.election_timeout_max)
         stall_timeout = max(timeout, self._settings.shutdown.stall_timeout)
         # A leader that could replace this node extends the wait, but only until it has stalled.
-        last_hope_at = max(self._advanced_at, self._led_at)
+        last_hope_at = max(self._advanced_at, self._replaceable_at)
         return min(last_hope_at + timeout, self._advanced_at + stall_timeout)
 
     def _leads(self) -> bool:
-        return self._log.leader == self._node
+        return self._log.leader == self._node_id
 
     def _is_needed(self) -> bool:
-        return is_voter(self._log.configuration, self._node) or self._leads()
+        return is_voter(self._log.configuration, self._node_id) or self._leads()
 
     def _is_replaceable(self) -> bool:
         """Return whether the group needs this node's vote and has a leader that can reassign it."""
@@ -176,23 +179,20 @@ class VoteHandover:
     def warn_if_majority_stops(self, emit: Callable[[str, object], None]) -> None:
         """Log a warning if this node's exit leaves the running nodes without a quorum."""
         running = [node_id for node_id, pong in self._pongs.items() if not pong.is_stopping]
-        configuration = self._log.configuration
         if not running:
-            return  # We know of no node that keeps running, and would miss the quorum.
-        if not self._is_needed() or self._has_majority():
-            return
+            return  # As far as we know, all nodes are stopping, so none will need the quorum.
+        if not self._is_needed():
+            return  # This node neither votes nor leads.
+        if self._has_majority():
+            return  # Enough voters are staying.
 
         names = names_of(self._members.all())
-        stopped = [
-            names.get(node_id, node_id)
-            for node_id in voters(configuration)
-            if node_id not in running
-        ]
+        stopped = [node_id for node_id in voters(self._log.configuration) if node_id not in running]
         log_event(
             emit,
             "warning",
             "node.majority_stopped",
-            stopped=stopped,
+            stopped=[names.get(node_id, node_id) for node_id in stopped],
             running=[names.get(node_id, node_id) for node_id in running],
             advice=(
                 "config changes, locks and events are unavailable until a stopped voter is "

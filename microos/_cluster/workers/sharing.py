@@ -28,6 +28,7 @@ import trio
 from microos._base.types import Address, BootId, NodeId, is_loopback, parse_port_range
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_ownership import OwnershipStateMachine
+from microos._cluster.port import ANY_PORT
 from microos._cluster.workers.registry import (
     REPLACEMENT_STARTUP,
     Registrations,
@@ -118,10 +119,13 @@ class DirectorySharing:
         if not self.member_settings.seeds:
             # The directory's member is the only voter, and this worker would restart it.
             own.quorum_check.restarts_voter = True
+        self._warn_if_port_missing(own)
+        own.tasks.spawn(partial(self._take_over, own))
 
-        # A single port is reserved for the member, which leaves this worker with a random one.
+    def _warn_if_port_missing(self, own: Kernel) -> None:
+        """Warn if the member takes the only configured port, leaving `own` with a random one."""
         bind, _ = port_ranges(self.member_settings)
-        has_single_port = bind.first != 0 and bind.first == bind.last
+        has_single_port = bind.first != ANY_PORT and bind.first == bind.last
         if has_single_port and not is_loopback(str(own.local.address)):
             log_event(
                 own.telemetry.emit,
@@ -134,8 +138,6 @@ class DirectorySharing:
                     "worker"
                 ),
             )
-
-        own.tasks.spawn(partial(self._take_over, own))
 
     async def _other_workers(self) -> list[NodeId]:
         live, _ = await self._siblings.read()
@@ -152,7 +154,8 @@ class DirectorySharing:
         while True:
             while not self._siblings.is_directory_free():
                 await clock.sleep_until(clock.now() + POLL_INTERVAL)
-            if own.members.adverts.own.stage == "frozen":
+            shutdown_stage = own.members.adverts.own.stage
+            if shutdown_stage == "frozen":
                 return  # This worker has saved its keys, and needs the log no longer.
 
             try:
@@ -161,14 +164,9 @@ class DirectorySharing:
                 # This returns immediately if a sibling wins the lock, and we go back to waiting.
                 await self._hold_directory(own)
             except (MicroosError, OSError) as error:
-                # Two kinds of errors propagate: those that keep a starting worker from ever
-                # becoming ready, such as a cluster label mismatch, and an incomplete handover.
-                is_disk_failing = isinstance(error, StorageError) and error.reason == "failed"
-                is_fatal = not own.readiness.is_ready and not is_disk_failing
-                if is_fatal or isinstance(error, ShutdownError):
+                if _is_fatal(error, own):
                     raise
-
-                # Anything else may pass, so keep trying, and log each problem once.
+                # The problem may pass, so keep trying, but don't repeat it in the log.
                 if str(error) != last_problem:
                     last_problem = str(error)
                     log_event(
@@ -226,12 +224,12 @@ class DirectorySharing:
         try:
             # This process already owns keys through its own node.
             settings = self.member_settings.replace(ring={"participate": False})
-            await self._run_member(settings, disk, is_exiting, partial(self._connect_member, own))
+            await self._run_member(settings, disk, is_exiting, partial(self._accompany_member, own))
         finally:
             with trio.CancelScope(shield=True):
                 await disk.close()
 
-    async def _connect_member(self, own: Kernel, member: Kernel) -> None:
+    async def _accompany_member(self, own: Kernel, member: Kernel) -> None:
         """Keep the newly started member connected to all workers, until cancelled.
 
         Args:
@@ -253,15 +251,19 @@ class DirectorySharing:
         own.readiness.member = member.readiness
 
         try:
-            # If publishing the addresses fails, the member can still dial the other workers.
-            with suppress(OSError):
-                addresses = [own.local.address, member.local.address]
-                await self._siblings.publish(addresses, own.node_id, is_observer=True)
+            await self._publish_both(own, member)
             await self._follow_siblings(member)
         finally:
             own.readiness.member = None
             # The member is about to stop, and must know whether a sibling will restart it.
             await self._check_for_successor(member)
+
+    async def _publish_both(self, own: Kernel, member: Kernel) -> None:
+        """Add the member's address to this worker's registration, for the siblings to dial."""
+        addresses = [own.local.address, member.local.address]
+        with suppress(OSError):  # The member can still dial the siblings.
+            # The registration continues to describe `own`, which remains an observer.
+            await self._siblings.publish(addresses, own.node_id, is_observer=True)
 
     async def _pass_on_departure(self, member: Kernel, own: Kernel) -> None:
         """Apply `microos leave` to the application's node, which its host is watching."""
@@ -278,27 +280,28 @@ class DirectorySharing:
         clock = node.runtime.clock
         is_member = not node.settings.raft.observer
         changed = trio.Event()
-        node.members.on_change(lambda: changed.set())  # Each round replaces the event.
+        # The lambda looks up `changed` at each call, because every round has a new event.
+        node.members.on_change(lambda: changed.set())
         seeds: list[Address] = []
         while True:
             changed = trio.Event()
-            # A worker that starts later causes a change by joining, so a lone one needn't poll.
-            poll_delay = inf
             try:
                 live, ended = await self._read_or_fail(node)
                 self._record_siblings(node, live)
                 seeds = _replace_seeds(node, seeds, live)
                 has_siblings = bool(ended) or len(live) > 1  # `live` includes this process.
                 if is_member and has_siblings:
-                    # Nothing signals that a file lock was released, so the member has to poll.
-                    poll_delay = EXIT_POLL_INTERVAL
                     await self._clean_up(node, ended)
+                    # Nothing signals that a file lock was released, so the member has to poll.
+                    timeout = EXIT_POLL_INTERVAL
+                else:
+                    # A worker that starts later sets `changed` by joining, so we needn't poll.
+                    timeout = inf
             except OSError:
-                poll_delay = RETRY_DELAY
+                timeout = RETRY_DELAY
 
-            # The first wait limits the rate of reads. The second ends at a change or the next poll.
-            await clock.sleep_until(clock.now() + REFRESH_INTERVAL)
-            with clock.timeout_at(clock.now() + poll_delay):
+            await clock.sleep_until(clock.now() + REFRESH_INTERVAL)  # Limit the rate of reads.
+            with clock.timeout_at(clock.now() + timeout):
                 await changed.wait()
 
     def _record_siblings(self, node: Kernel, live: Sequence[WorkerRegistration]) -> None:
@@ -362,19 +365,31 @@ class DirectorySharing:
         # remaining worker must not wait for one.
         will_be_replaced = len(self._contemporaries) > 1 and siblings.is_being_recycled()
 
-        with suppress(OSError):  # Without the registrations, there is nobody to wait for.
-            # A node that isn't working can't hand anything over.
-            while own.readiness.is_ready and not own.readiness.failed.is_set():
-                waited = clock.now() - started_at
-                if waited >= timeout:
-                    return
-                is_expected = will_be_replaced and waited < REPLACEMENT_STARTUP
+        # A node that isn't working can't hand anything over.
+        while own.readiness.is_ready and not own.readiness.failed.is_set():
+            waited = clock.now() - started_at
+            if waited >= timeout:
+                return
+            expects_replacement = will_be_replaced and waited < REPLACEMENT_STARTUP
+            try:
                 may_stop = await siblings.try_to_stop(
-                    _key_recipients(own), expects_replacement=is_expected
+                    _key_recipients(own), expects_replacement=expects_replacement
                 )
-                if may_stop:
-                    return
-                await clock.sleep_until(clock.now() + POLL_INTERVAL)
+            except OSError:
+                return  # Without the registrations, there is nobody to wait for.
+            if may_stop:
+                return
+            await clock.sleep_until(clock.now() + POLL_INTERVAL)
+
+
+def _is_fatal(error: Exception, own: Kernel) -> bool:
+    """Return whether an error from running the directory's member must end this worker too."""
+    if isinstance(error, ShutdownError):
+        return True  # The application must learn of an incomplete handover.
+    if isinstance(error, StorageError) and error.reason == "failed":
+        return False  # The disk may recover.
+    # A worker that is still starting would never become ready, as after a cluster label mismatch.
+    return not own.readiness.is_ready
 
 
 def _key_recipients(node: Kernel) -> list[NodeId]:
@@ -445,11 +460,15 @@ async def _retire(member: Kernel, node_id: NodeId) -> bool:
         for owner in ring_state.owners()
         if owner.node_id == node_id and owner not in ring_state.decommissioned
     )
-    # The leader removes an owner that has left. After a full cluster restart, however, the worker
-    # is no longer in the gossip member table, so we have to do that ourselves.
-    if owners and state is None:
-        with suppress(MicroosError):
-            await member.log.execute(
-                OwnershipStateMachine, DecommissionOwners(owners), timeout=RETRY_DELAY
-            )
-    return not owners  # If we have just removed any, the next call confirms it.
+    if not owners:
+        return True
+    if state is MemberState.LEFT:
+        return False  # The leader removes an owner that has left.
+
+    # After a full cluster restart, gossip doesn't know the worker at all, so we have to remove it
+    # ourselves. The next call finds out whether that has worked.
+    with suppress(MicroosError):
+        await member.log.execute(
+            OwnershipStateMachine, DecommissionOwners(owners), timeout=RETRY_DELAY
+        )
+    return False

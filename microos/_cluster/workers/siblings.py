@@ -123,19 +123,21 @@ class SiblingRegistry(WorkerRegistry):
         if settings.data_dir is not None:
             siblings = cls(settings.data_dir.absolute(), own, parent)
             try:
-                return siblings, await siblings._enter()
+                disk = await siblings._register_and_acquire()
             except OSError:
                 # Continue without registering, because a node must be able to restart on a full
                 # disk. If the directory is unusable for another reason, `acquire` raises a
                 # descriptive error.
                 return None, await SystemDisk.acquire(settings.data_dir)
+            return siblings, disk
 
-        # Without `data_dir`, only the workers of an application server share a directory. If seeds
-        # are configured, even they only need to coordinate when they share fixed ports.
+        # Without `data_dir`, only the workers of an application server share a directory.
         bind, _ = port_ranges(settings)
         has_fixed_ports = bind.first != 0
-        if parent is None or (settings.seeds and not has_fixed_ports):
+        if parent is None:
             return None, None
+        if settings.seeds and not has_fixed_ports:
+            return None, None  # The seeds connect the workers, and they don't compete for ports.
         try:
             return await cls._enter_temporary(parent, own, settings)
         except OSError as error:
@@ -153,18 +155,18 @@ class SiblingRegistry(WorkerRegistry):
         siblings = cls(directory, own, parent)
         siblings._is_temporary = True
         try:
-            return siblings, await siblings._enter()
+            return siblings, await siblings._register_and_acquire()
         except BaseException:
             del _claims[directory]  # Nobody will call `close`, which normally does this.
             raise
 
-    async def _enter(self) -> SystemDisk | None:
+    async def _register_and_acquire(self) -> SystemDisk | None:
         """Register this process, and return the directory's disk unless a sibling has locked it."""
         disk = None
 
         # A cancellation halfway through would leave locks held that nobody releases.
         with trio.CancelScope(shield=True):
-            folder = await _in_thread(self._lock_folder)
+            folder_lock = await _in_thread(self._lock_folder)
             try:
                 live, _ = await _in_thread(self._read)
                 for other in live:
@@ -176,18 +178,20 @@ class SiblingRegistry(WorkerRegistry):
                 await _in_thread(self._register)
 
                 # Before taking over from a sibling, test the disk by syncing the registration.
-                if disk is not None and live and not await _in_thread(self._sync):
-                    # The disk is failing. If this worker failed to open, the server would stop its
-                    # other workers too. So it starts as an observer, which keeps trying.
-                    await disk.close()
-                    disk = None
+                if disk is not None and live:
+                    is_disk_working = await _in_thread(self._sync)
+                    if not is_disk_working:
+                        # If this worker failed to open, the server would stop its other workers
+                        # too. So it gives the directory back, and keeps trying as an observer.
+                        await disk.close()
+                        disk = None
             except BaseException:
                 if disk is not None:
                     await disk.close()
                 self._unlock()
                 raise
             finally:
-                folder.close()
+                folder_lock.close()
         return disk
 
     async def _acquire_unless_shared(self, *, has_siblings: bool) -> SystemDisk | None:
@@ -279,15 +283,20 @@ class SiblingRegistry(WorkerRegistry):
 
             try:
                 fcntl.flock(folder.number, fcntl.LOCK_EX)
-                # The last worker to exit may have removed the directory while we were waiting for
-                # the lock.
-                with suppress(FileNotFoundError):
-                    if os.path.samestat(os.fstat(folder.number), self._folder.stat()):
-                        return folder
+                is_current = self._is_current_folder(folder)
             except OSError:
                 folder.close()
                 raise
-            folder.close()
+            if is_current:
+                return folder
+            folder.close()  # The last worker to exit removed it while we were waiting for the lock.
+
+    def _is_current_folder(self, folder: _UninheritedFile) -> bool:
+        """Return whether an open folder is still the one at the registrations' path."""
+        try:
+            return os.path.samestat(os.fstat(folder.number), self._folder.stat())
+        except FileNotFoundError:
+            return False
 
     def _locked(self) -> AbstractContextManager[_UninheritedFile]:
         return closing(self._lock_folder(create=False))

@@ -34,6 +34,7 @@ from microos._execution.portal.proxy import (
     FrontEnd,
     HeldBlock,
     Proxy,
+    RunningBlock,
     attach_failure_note,
     block_starter,
     make_proxy,
@@ -329,7 +330,9 @@ class _AsyncioCall:
             self._jobs = ExecutorJobs(self._activity)
 
         self._is_cancelled_by_node = False
+        """Whether `cancel` has cancelled the task."""
         self._is_cancelled_by_application = False
+        """Whether someone else has cancelled the task, or a signal handler has exited from it."""
 
     # Called in the application's event loop.
 
@@ -428,6 +431,10 @@ class AsyncioBlock(HeldBlock):
     _is_in_block = False
     _was_interrupted = False
     """Whether we have cancelled the application's task, because the context manager exited."""
+    _entered: asyncio.Future[Any]
+    """Receives the context manager's value, or the exception if entering it fails."""
+    _ended: asyncio.Future[None]
+    """Done once the context manager has exited, or has failed to enter."""
 
     async def __aenter__(self) -> Any:
         """Enter the context manager in the node's thread, and return its value."""
@@ -438,15 +445,10 @@ class AsyncioBlock(HeldBlock):
         self._process = forks.process
         # `__aexit__` needs this count to tell our own cancellation from anyone else's.
         self._earlier_cancellations = task.cancelling()
-        self._entered: asyncio.Future[Any] = loop.create_future()
-        self._ended: asyncio.Future[None] = loop.create_future()
+        self._entered = loop.create_future()
+        self._ended = loop.create_future()
 
-        # Both callbacks are called in the node's thread, and continue in the application's loop.
-        post = LoopMailbox(partial(wake, loop)).post
-        self._held = self._start(
-            lambda value, end: post(partial(self._on_entered, value, end)),
-            lambda: post(self._on_ended),
-        )
+        self._held = self._start_in_node(loop)
         try:
             value = await self._entered
         except asyncio.CancelledError:
@@ -462,6 +464,19 @@ class AsyncioBlock(HeldBlock):
         if self._ended.done():
             self._held.result()
         return self._convert(value)
+
+    def _start_in_node(self, loop: asyncio.AbstractEventLoop) -> RunningBlock:
+        """Start entering the context manager, and have its progress reported in `loop`."""
+        mailbox = LoopMailbox(partial(wake, loop))
+
+        # These two are called in the node's thread.
+        def post_entered(value: Any, end: Callable[[], None]) -> None:
+            mailbox.post(partial(self._on_entered, value, end))
+
+        def post_ended() -> None:
+            mailbox.post(self._on_ended)
+
+        return self._start(post_entered, post_ended)
 
     def _on_entered(self, value: Any, end: Callable[[], None]) -> None:
         self._value = value
@@ -496,24 +511,27 @@ class AsyncioBlock(HeldBlock):
         abort = None if self._abort is None else partial(self._abort, self._value)
         cancellation = await _wait_shielded(self._ended, abort)
 
-        # If nobody but `_on_ended` has cancelled the block, its `CancelledError` only stands in for
-        # the context manager's exception.
-        block_error = error
-        if self._was_interrupted:
-            cancellations_left = self._task.uncancel()  # Take back the one from `_on_ended`.
-            is_only_cause = cancellations_left <= self._earlier_cancellations
-            if is_only_cause and isinstance(error, asyncio.CancelledError):
-                block_error = None
-
-        # The application's exceptions take precedence over that of the context manager.
-        if block_error is not None:
-            attach_failure_note(self._held, block_error)
+        # The application's exceptions take precedence over that of the context manager. A
+        # `CancelledError` that only we have caused doesn't count: it stands in for the latter.
+        is_only_ours = self._withdraw_interruption()
+        is_stand_in = is_only_ours and isinstance(error, asyncio.CancelledError)
+        if error is not None and not is_stand_in:
+            attach_failure_note(self._held, error)
+            if cancellation is not None:
+                raise cancellation
+            # Returning lets `error` propagate.
         elif cancellation is not None:
             attach_failure_note(self._held, cancellation)
+            raise cancellation
         else:
             self._held.result()  # This raises the context manager's exception, if it has one.
-        if cancellation is not None:
-            raise cancellation
+
+    def _withdraw_interruption(self) -> bool:
+        """Take back the cancellation from `_on_ended`, and return whether it was the only one."""
+        if not self._was_interrupted:
+            return False
+        cancellations_left = self._task.uncancel()
+        return cancellations_left <= self._earlier_cancellations
 
 
 async def _wait_shielded(
@@ -599,24 +617,35 @@ class _IteratorFrontEnd(AsyncioFrontEnd):
 
     async def submit(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Return the result left over from a cancelled read, or else run the coroutine."""
-        has_sent_own = False
-        try:
-            while True:
-                # Send our own request only if no cancelled read has left one behind.
-                if self._pending is None:
-                    has_sent_own = True
-                    self._pending = self._front_end.send(coroutine)
-                request, ended = self._pending
-                try:
-                    await asyncio.shield(ended)  # The next read may have to await it again.
-                except asyncio.CancelledError:
-                    request.cancel()
-                    raise
-                self._pending = None
-                # If an earlier read's request was cancelled in time, it has no item, so we go
-                # around again and send our own.
-                if has_sent_own or not request.was_cancelled:
-                    return self._front_end.result(request)
-        finally:
-            if not has_sent_own:
+        if self._pending is not None:
+            try:
+                leftover = await self._finish_leftover(*self._pending)
+            except BaseException:
                 coroutine.close()  # Python would warn that it was never awaited.
+                raise
+            # If the cancellation reached that request in time, it has no item, and we need our own.
+            if not leftover.was_cancelled:
+                coroutine.close()
+                return self._front_end.result(leftover)
+
+        self._pending = self._front_end.send(coroutine)
+        request, ended = self._pending
+        try:
+            await asyncio.shield(ended)  # The next read may have to await it again.
+        except asyncio.CancelledError:
+            request.cancel()
+            raise
+        self._pending = None
+        return self._front_end.result(request)
+
+    async def _finish_leftover(
+        self, request: PortalRequest, ended: asyncio.Future[None]
+    ) -> PortalRequest:
+        """Wait for the request of a cancelled read. It stays pending if we are cancelled too."""
+        try:
+            await asyncio.shield(ended)
+        except asyncio.CancelledError:
+            request.cancel()
+            raise
+        self._pending = None
+        return request

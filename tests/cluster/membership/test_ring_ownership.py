@@ -187,7 +187,7 @@ class Group:
             clock=SystemClock(),
             settings=RingSettings(),
             state=lambda: self.stuck or self.state_machine.state,
-            seen=self.seen,
+            member_table=self.member_table,
             leads=lambda: self.leading,
             submit=self.submit,
             observe=self.diagnostics.append,
@@ -204,7 +204,7 @@ class Group:
             )
         self.proposer.notify()
 
-    def seen(self) -> RingMemberTable:
+    def member_table(self) -> RingMemberTable:
         self.looks += 1
         return RingMemberTable(tuple(self.views.values()), 0)
 
