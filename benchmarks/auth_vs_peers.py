@@ -164,7 +164,7 @@ def tokens() -> list[str]:
         account, account.scopes, key=key, keyring=keyring, id="1", client="ann", ttl=3600
     )
     checker.verify(token)
-    public = checker._public[key.id]
+    public = checker._public_keys[key.id]
 
     def first() -> None:
         checker._identities.clear()

@@ -118,7 +118,8 @@ def lazy(
         SettingsError: If the settings are invalid.
     """
 
-    def open_now() -> Any:
+    def create_block() -> Any:
+        """Return a context manager that starts a node when it is entered."""
         return open(
             *services,
             seeds=seeds,
@@ -128,8 +129,8 @@ def lazy(
             client=client,
         )
 
-    open_now()  # Validates the settings without starting a node.
-    return LazyNode(open_now, services)
+    create_block()  # Report invalid settings now. This block is never entered.
+    return LazyNode(create_block, services)
 
 
 def current_node() -> Any:
@@ -176,10 +177,10 @@ class LazyNode:
     """
 
     def __init__(
-        self, open_now: Callable[[], ThreadBlock], services: Sequence[Service] = ()
+        self, create_block: Callable[[], ThreadBlock], services: Sequence[Service] = ()
     ) -> None:
         self._services = services
-        self._open_now = open_now
+        self._create_block = create_block
         self._forget()
         lazy_nodes[self] = LazyNode._opened
 
@@ -214,20 +215,24 @@ class LazyNode:
         if self._node is None and self._is_used_by_own_code():
             return front_ends_of(handle_of(hosting_node.get())).node_for_threads
 
-        # Threads that queue up behind a failing attempt share its error, rather than each making a
-        # slow attempt of its own. An error that was there before we queued doesn't count.
-        earlier_failure = self._failure
+        failure_before_waiting = self._failure
         with self._lock:
-            if self._failure is not None and self._failure is not earlier_failure:
-                raise self._failure  # Another thread failed to open the node while we were waiting.
-            if self._node is not None and front_ends_of(self._node).portal.has_ended:
+            if self._failure is not None and self._failure is not failure_before_waiting:
+                # Another thread failed to open the node while we waited for the lock. Share its
+                # error, so that the waiting threads don't each make a slow attempt of their own.
+                raise self._failure
+
+            if self._node is not None:
+                if not front_ends_of(self._node).portal.has_ended:
+                    return self._node
                 # The node has stopped by itself. Exiting its block re-raises the exception that
                 # stopped it, if there was one. Otherwise, we go on to open a new node.
                 self._detach().__exit__(None, None, None)
-            if self._node is None:
-                if self._closing is not None:
-                    return self._closing  # The threads of its last tasks mustn't open another.
-                self._open()
+
+            if self._closing is not None:
+                # `close` is waiting for the node's last tasks, whose threads mustn't open another.
+                return self._closing
+            self._open()
             return self._node  # Read this while holding the lock, because `close` resets it.
 
     def _is_used_by_own_code(self) -> bool:
@@ -240,7 +245,7 @@ class LazyNode:
     def _open(self) -> None:
         """Open the node, and have it replaced if it fails. The caller must hold the lock."""
         try:
-            block = self._open_now()
+            block = self._create_block()
             self._node = block.__enter__()
         except Exception as error:
             self._failure = error

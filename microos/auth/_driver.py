@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -23,6 +23,9 @@ from microos.auth._own_token import ServiceToken
 from microos.auth._secrets import SecretChecker
 from microos.errors import MicroosError, UnauthorizedError
 from microos.settings import AuthSettings
+
+if TYPE_CHECKING:
+    from microos.auth._oidc import ExternalProvider
 
 CONFIRM_RETRY_DELAY = 0.5
 """Seconds that an untrusted client waits after no member could confirm a token."""
@@ -86,7 +89,7 @@ class AuthDriver(Handle):
         self.rejections = self.issuer.rejections
         self.own_token = ServiceToken(kernel, settings, self.log, self.issuer)
         if kernel.settings.oidc.issuer:
-            self._trust_provider()
+            self.issuer.provider = self._create_provider()
 
         # Let the authorizer ask us about tokens, and keep it up to date as accounts, rules and
         # cluster secrets change.
@@ -97,7 +100,7 @@ class AuthDriver(Handle):
             kernel.keyring.on_change(self._on_secrets_changed)
 
         kernel.tasks.on_start(self._run)
-        self._has_changed = trio.Event()
+        self._must_confirm_tokens = trio.Event()
         """Set when an untrusted client must ask a member about its tokens again."""
         if kernel.local.is_untrusted:
             kernel.tasks.on_start(self._confirm_tokens)
@@ -113,12 +116,11 @@ class AuthDriver(Handle):
             with on_behalf_of(Actor(self._access.own, self._access.source, self._kernel.node_id)):
                 self._access.require_scope(operation, scope)
 
-    def _trust_provider(self) -> None:
-        """Accept the external provider's tokens as well as the cluster's own."""
+    def _create_provider(self) -> ExternalProvider:
+        """Create the verifier for the tokens of the external provider (`oidc.issuer`)."""
         from microos.auth._oidc import ExternalProvider  # It loads an HTTP client.
 
-        on_keys_changed = partial(self._on_event, None)
-        self.issuer.provider = ExternalProvider(self._kernel, self.rejections, on_keys_changed)
+        return ExternalProvider(self._kernel, self.rejections, on_keys_changed=self._apply_changes)
 
     def new_secret(self) -> str:
         """Return a random 256-bit secret."""
@@ -127,13 +129,16 @@ class AuthDriver(Handle):
     def _on_secrets_changed(self) -> None:
         """Stop trusting the signing keys of exposed secrets, here and on this node's clients."""
         self.log.state_machine.projection_version += 1
-        self._on_event(None)
+        self._apply_changes()
 
     def _on_event(self, event: object) -> None:
+        self._apply_changes()
+
+    def _apply_changes(self) -> None:
         """Apply changed accounts, keys and rules, even to streams that are already open."""
         self.issuer.changed()
         self._access.replace(self.log.state_machine.rules.values(), self.log.state_machine.mode)
-        self._has_changed.set()
+        self._must_confirm_tokens.set()
         self._drop_invalid_tokens()
 
     def _drop_invalid_tokens(self) -> None:
@@ -155,9 +160,9 @@ class AuthDriver(Handle):
         """After each change, ask a member about the tokens that this untrusted client is using."""
         clock = self._kernel.runtime.clock
         while True:
-            await self._has_changed.wait()
+            await self._must_confirm_tokens.wait()
             # Replace the event first, so that a change during the requests causes another round.
-            self._has_changed = trio.Event()
+            self._must_confirm_tokens = trio.Event()
             try:
                 in_use = [self._access.request_token(), *self._access.streams.values()]
                 for token in filter(None, in_use):
@@ -165,13 +170,13 @@ class AuthDriver(Handle):
                     with suppress(UnauthorizedError):
                         await self.issuer.inspect(token)
             except MicroosError:
-                self._has_changed.set()
+                self._must_confirm_tokens.set()
                 await clock.sleep_until(clock.now() + CONFIRM_RETRY_DELAY)
             self._drop_invalid_tokens()
 
     async def _run(self) -> None:
         """Load the stored rules, then keep the service account's token valid."""
-        self._on_event(None)
+        self._apply_changes()
         has_account = bool(self._settings.client_id)
         if has_account or not self._access.is_known:
             with suppress(MicroosError):

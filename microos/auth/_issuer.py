@@ -103,6 +103,7 @@ class TokenIssuer:
         self._settings = settings
         self._clock = kernel.runtime.clock
         self._log = log
+        self._secrets = secrets
 
         # Trust in a signing key depends on this node's keyring, which the state machine doesn't
         # have.
@@ -110,28 +111,27 @@ class TokenIssuer:
         self.rejections = RejectionAuditor(kernel, log)
         self.tokens = tokens.TokenCodec(
             log.state_machine,
-            self.name,
-            services,
-            self._clock.wall,
+            issuer_name=self.name,
+            services=services,
+            wall=self._clock.wall,
             has_accounts=not kernel.local.is_untrusted,
         )
         self.provider: ExternalProvider | None = None
         """Verifies the tokens of the external provider, if one is configured."""
-        self._secrets = secrets
 
         # An untrusted client has a member run these operations. A trusted node runs them itself.
-        self._issue = MemberOperation(
+        self._issue_operation = MemberOperation(
             kernel, "auth.issue", IssueRequest, Token, self._authenticate_and_issue, idempotent=True
         )
-        self._confirm = MemberOperation(
+        self._confirm_operation = MemberOperation(
             kernel, "auth.confirm", ConfirmRequest, TokenStatus, self._status_of, idempotent=True
         )
-        self._bind = MemberOperation(
+        self._bind_operation = MemberOperation(
             kernel, "auth.bind", BindRequest, str, self._bind_here, idempotent=True
         )
 
-        self._bound: dict[str, str] = {}
-        """The bound copies of the tokens that this node has recently forwarded."""
+        self._bound_copies: dict[str, str] = {}
+        """Maps each recently forwarded token to a copy that only this node can use."""
         self._looking_for_key = trio.Lock()
         self._last_key_lookup = -inf
         """When an unknown key ID last made this node catch up with the Raft log."""
@@ -154,7 +154,7 @@ class TokenIssuer:
 
     async def request(self, request: IssueRequest) -> Token:
         """Authenticate an account, and return a token for it. See `Auth.issue`."""
-        return await self._issue.run(request, TIMEOUT)
+        return await self._issue_operation.run(request, TIMEOUT)
 
     async def _authenticate_and_issue(self, request: IssueRequest, timeout: float) -> Token:
         account = await self._secrets.authenticate(request.credentials)
@@ -185,15 +185,7 @@ class TokenIssuer:
             client: The OAuth client's account, if a user logged in through it.
             login: The ID of that login.
         """
-        if scopes is None:
-            scopes = account.scopes
-        granted = tuple(dict.fromkeys(scopes))  # Drop duplicates, but keep the order.
-        if missing := sorted(set(granted) - set(account.scopes)):
-            raise UnauthorizedError(
-                f"the account {account.name!r} does not have the scope {', '.join(missing)}",
-                reason="invalid_scope",
-            )
-
+        granted = _scopes_to_grant(account, scopes)
         self._require_fresh_replica()
         keyring = self.keyring()
         key = await self._signing_key()
@@ -201,9 +193,8 @@ class TokenIssuer:
         # The account may have changed while we waited for the key. There must be no checkpoint
         # between this check and the signature, or it could change again.
         self._require_unchanged(account, login)
-        if ttl is None:
-            ttl = self._settings.token_ttl
-        ttl = min(ttl, ACCESS_TOKEN_TTL_MAX)
+        requested_ttl = self._settings.token_ttl if ttl is None else ttl
+        granted_ttl = min(requested_ttl, ACCESS_TOKEN_TTL_MAX)
         access_token = self.tokens.sign(
             account,
             granted,
@@ -213,10 +204,10 @@ class TokenIssuer:
             client=client or account.name,
             login=login,
             audience=audience,
-            ttl=ttl,
+            ttl=granted_ttl,
             issuer=issuer,
         )
-        return Token(access_token, expires_in=int(ttl), scopes=granted)
+        return Token(access_token, expires_in=int(granted_ttl), scopes=granted)
 
     def _require_unchanged(self, account: StoredAccount, login: str) -> None:
         """Raise `UnauthorizedError` if an account's tokens or a login have just been invalidated.
@@ -236,15 +227,16 @@ class TokenIssuer:
 
     async def bind_own(self, token: str) -> str:
         """Return the copy of the service account's token that this node's calls carry."""
-        return await self._bind.run(BindRequest(token, is_own=True), TIMEOUT)
+        return await self._bind_operation.run(BindRequest(token, is_own=True), TIMEOUT)
 
     async def bind(self, token: str, timeout: float) -> str:
         """Return a copy of someone else's token that only this node can use."""
-        cache = self._bound  # `changed` replaces it, which also discards a copy that is on its way.
+        # `changed` replaces the cache, which also discards a copy that is on its way.
+        cache = self._bound_copies
         bound = cache.get(token)
         if bound is None:
             with on_behalf_of(None):  # The copy is for this node, even if it is serving a client.
-                bound = await self._bind.run(BindRequest(token, is_own=False), timeout)
+                bound = await self._bind_operation.run(BindRequest(token, is_own=False), timeout)
             if len(cache) >= limits.DECISIONS_MAX:
                 cache.clear()
             cache[token] = bound
@@ -253,7 +245,7 @@ class TokenIssuer:
     def changed(self) -> None:
         """Drop what is cached about tokens, after a change to the accounts, keys or revocations."""
         self.tokens.changed()
-        self._bound = {}
+        self._bound_copies = {}
 
     async def _bind_here(self, request: BindRequest, timeout: float) -> str:
         """Bind a token to the requesting node. Holding the token is sufficient."""
@@ -399,8 +391,8 @@ class TokenIssuer:
             with suppress(tokens.UnconfirmedTokenError):
                 return check(token)
             # `confirm` stores the response for the next `check`. `run` raises at the deadline.
-            request = ConfirmRequest(token, self._log.state_machine.invalidated)
-            status = await self._confirm.run(request, deadline - self._clock.now())
+            request = ConfirmRequest(token, self._log.state_machine.last_invalidation)
+            status = await self._confirm_operation.run(request, deadline - self._clock.now())
             self.tokens.confirm(token, request.invalidated, status)
 
     async def _look_for_new_keys(self) -> None:
@@ -416,7 +408,7 @@ class TokenIssuer:
 
     async def _status_of(self, request: ConfirmRequest, timeout: float) -> TokenStatus:
         """Tell an untrusted client whether a token is valid. Holding the token is sufficient."""
-        is_behind_client = self._log.state_machine.invalidated < request.invalidated
+        is_behind_client = self._log.state_machine.last_invalidation < request.invalidated
         if is_behind_client and not await self._log.catch_up():
             raise NoQuorumError(f"node {self._kernel.name!r} is behind and cannot catch up")
         try:
@@ -426,6 +418,18 @@ class TokenIssuer:
                 raise
             return TokenStatus(revocation=str(error))
         return TokenStatus(held=tuple(sorted(identity.held)))
+
+
+def _scopes_to_grant(account: StoredAccount, requested: Collection[str] | None) -> tuple[str, ...]:
+    """Return the requested scopes, by default all of the account's, or raise if it lacks one."""
+    wanted = account.scopes if requested is None else requested
+    distinct = tuple(dict.fromkeys(wanted))  # Unlike a set, this keeps the order.
+    if missing := sorted(set(distinct) - set(account.scopes)):
+        raise UnauthorizedError(
+            f"the account {account.name!r} does not have the scope {', '.join(missing)}",
+            reason="invalid_scope",
+        )
+    return distinct
 
 
 def _require_meant_for(identity: Identity, recipient: TokenRecipient | None) -> None:

@@ -31,6 +31,8 @@ from microos.auth._messages import (
     LoginGranted,
     RefreshLogin,
     RefreshRequest,
+    StoredAccount,
+    StoredLogin,
     normalize_name,
 )
 from microos.errors import NoQuorumError, RejectedError, UnauthorizedError
@@ -79,9 +81,9 @@ class Logins(Handle):
         self._state_machine = driver.log.state_machine
         self._accounts = accounts
 
-        # Each step runs its `_here` method on a node that holds the accounts. Only the first is
-        # idempotent, because the others create or use up a code or a refresh token.
-        self._client_scopes: MemberOperation[ClientRequest, list[str]] = MemberOperation(
+        # An operation calls its `_here` method on a node that holds the accounts: on this node, or
+        # on a member if this is an untrusted client.
+        self._client_scopes_operation: MemberOperation[ClientRequest, list[str]] = MemberOperation(
             kernel,
             "auth.client",
             ClientRequest,
@@ -89,13 +91,14 @@ class Logins(Handle):
             self._client_scopes_here,
             idempotent=True,
         )
-        self._authorize = MemberOperation(
+        # These aren't idempotent, because they create or use up a code or a refresh token.
+        self._authorize_operation = MemberOperation(
             kernel, "auth.authorize", AuthorizeRequest, str, self._authorize_here
         )
-        self._exchange = MemberOperation(
+        self._exchange_operation = MemberOperation(
             kernel, "auth.exchange", ExchangeRequest, Token, self._exchange_here
         )
-        self._refresh = MemberOperation(
+        self._refresh_operation = MemberOperation(
             kernel, "auth.refresh", RefreshRequest, Token, self._refresh_here
         )
 
@@ -110,7 +113,7 @@ class Logins(Handle):
             RejectedError: If there is no such client with this URI (`invalid_request`). Don't
                 redirect the browser in that case.
         """
-        return await self._client_scopes.run(ClientRequest(client, redirect), TIMEOUT)
+        return await self._client_scopes_operation.run(ClientRequest(client, redirect), TIMEOUT)
 
     async def authorize(
         self,
@@ -152,7 +155,7 @@ class Logins(Handle):
         address = self._driver.secrets.client_address(address)
         user = AccountCredentials(name, password, address, is_user=True, device=device)
         request = AuthorizeRequest(ClientRequest(client, redirect), user, tuple(scopes), challenge)
-        return await self._authorize.run(request, timeout)
+        return await self._authorize_operation.run(request, timeout)
 
     async def exchange(
         self,
@@ -188,7 +191,7 @@ class Logins(Handle):
         address = self._driver.secrets.client_address(address)
         credentials = AccountCredentials(client, secret, address, is_user=False)
         request = ExchangeRequest(credentials, code, redirect, verifier, issuer)
-        return await self._exchange.run(request, timeout)
+        return await self._exchange_operation.run(request, timeout)
 
     async def refresh(
         self,
@@ -224,7 +227,9 @@ class Logins(Handle):
         address = self._driver.secrets.client_address(address)
         credentials = AccountCredentials(client, secret, address, is_user=False)
         subset = None if scopes is None else tuple(scopes)
-        return await self._refresh.run(RefreshRequest(credentials, token, subset, issuer), timeout)
+        return await self._refresh_operation.run(
+            RefreshRequest(credentials, token, subset, issuer), timeout
+        )
 
     # The remaining methods run on a node that holds the accounts.
 
@@ -248,56 +253,59 @@ class Logins(Handle):
 
     async def _authorize_here(self, request: AuthorizeRequest, timeout: float) -> str:
         """Check the client and the user, commit a new authorization code, and return it."""
-        client = request.client
-        allowed = await self._client_scopes_here(client, timeout)
-        check_login_scopes(client.client, request.scopes, allowed)
+        link = request.client  # The client's name and the redirect URI, from the login link.
+        allowed = await self._client_scopes_here(link, timeout)
+        check_login_scopes(link.client, request.scopes, allowed)
 
-        if request.user.secret is None:  # The caller vouches for the user.
-            name = await self._driver.secrets.identify(request.user)
-            user = self._accounts._stored(name)
-        else:
-            user = await self._driver.secrets.authenticate(request.user)
+        user = await self._verify_user(request.user)
+        granted = tuple(scope for scope in dict.fromkeys(request.scopes) if scope in user.scopes)
 
         # Only the code's digest is replicated, so reading the Raft log doesn't reveal the code.
         code = self._driver.new_secret()
         record = AuthorizationCode(
             digest=tokens.digest(code),
-            client=normalize_name(client.client),
+            client=normalize_name(link.client),
             account=user.name,
-            scopes=tuple(scope for scope in dict.fromkeys(request.scopes) if scope in user.scopes),
-            redirect=client.redirect,
+            scopes=granted,
+            redirect=link.redirect,
             challenge=request.challenge,
             valid_from=user.valid_from,
         )
         await self._log.submit(IssueCode(self._log.audit_context(user.name), record), timeout)
         return code
 
+    async def _verify_user(self, credentials: AccountCredentials) -> StoredAccount:
+        """Return a user's account, if the password is correct or the caller may vouch for them."""
+        if credentials.secret is not None:
+            return await self._driver.secrets.authenticate(credentials)
+        # For a user without a password, `identify` checks that the caller may vouch for them.
+        name = await self._driver.secrets.identify(credentials)
+        return self._accounts._stored(name)
+
     async def _exchange_here(self, request: ExchangeRequest, timeout: float) -> Token:
         """Start a login in exchange for an authorization code, and return its first tokens."""
-        client = await self._driver.secrets.identify(request.client)
+        client_name = await self._driver.secrets.identify(request.client)
         if not VERIFIER.fullmatch(request.verifier):
             raise RejectedError(
                 "the PKCE code verifier must consist of 43 to 128 letters, digits and - . _ ~",
                 reason="invalid_request",
             )
-        digest = tokens.digest(request.code)
-        await self._require_known(lambda: digest in self._state_machine.codes, "code")
+        code_digest = tokens.digest(request.code)
+        await self._catch_up_or_reject(lambda: code_digest in self._state_machine.codes, "code")
 
-        # All refresh tokens of a login share the random prefix from which its ID is derived.
+        # All refresh tokens of a login share a random prefix, from which its ID is derived.
         prefix = self._kernel.runtime.entropy(12).hex()
-        refresh_token = f"{prefix}.{self._driver.new_secret()}"
-        login_id = login_of(refresh_token)
-        assert login_id is not None
+        refresh_token = self._new_refresh_token(prefix)
 
         # The state machine compares the redirect URI and the challenge with those of the code.
-        context = self._log.audit_context(client)
+        context = self._log.audit_context(client_name)
         command = ExchangeCode(
             context,
-            digest=digest,
-            client=client,
+            digest=code_digest,
+            client=client_name,
             redirect=request.redirect,
             challenge=tokens.challenge_of(request.verifier),
-            login=login_id,
+            login=_login_id(prefix),
             refresh=tokens.digest(refresh_token),
             expires=context.time + int(self._kernel.settings.auth.login_ttl * 1000),
         )
@@ -307,27 +315,24 @@ class Logins(Handle):
 
     async def _refresh_here(self, request: RefreshRequest, timeout: float) -> Token:
         """Replace a login's refresh token, and return the new one with an access token."""
-        client = await self._driver.secrets.identify(request.client)
+        client_name = await self._driver.secrets.identify(request.client)
         login_id = login_of(request.token)
         if login_id is None:
             raise UnauthorizedError("the token is not a refresh token", reason="invalid_grant")
-        await self._require_known(lambda: login_id in self._state_machine.logins, "refresh token")
+        await self._catch_up_or_reject(
+            lambda: login_id in self._state_machine.logins, "refresh token"
+        )
 
         # Check the scopes before the command uses up the client's refresh token.
-        granted = self._state_machine.logins[login_id].scopes
-        for scope in request.scopes or ():
-            if scope not in granted:
-                raise UnauthorizedError(
-                    f"the login doesn't include the scope {scope}; log in again to request it",
-                    reason="invalid_scope",
-                )
+        if request.scopes is not None:
+            _require_scopes(self._state_machine.logins[login_id], request.scopes)
 
-        # The new token keeps the prefix, which identifies the login (see `login_of`).
+        # The new token keeps the prefix, and so belongs to the same login.
         prefix, _, _ = request.token.partition(".")
-        next_token = f"{prefix}.{self._driver.new_secret()}"
+        next_token = self._new_refresh_token(prefix)
         command = RefreshLogin(
-            self._log.audit_context(client),
-            client=client,
+            self._log.audit_context(client_name),
+            client=client_name,
             login=login_id,
             refresh=tokens.digest(request.token),
             next=tokens.digest(next_token),
@@ -336,8 +341,11 @@ class Logins(Handle):
             command, next_token, requested=request.scopes, issuer=request.issuer, timeout=timeout
         )
 
-    async def _require_known(self, is_known: Callable[[], bool], what: str) -> None:
-        """Reject an unknown code or refresh token without submitting a command.
+    def _new_refresh_token(self, prefix: str) -> str:
+        return f"{prefix}.{self._driver.new_secret()}"
+
+    async def _catch_up_or_reject(self, is_known: Callable[[], bool], what: str) -> None:
+        """If a code or refresh token is unknown, catch up, and reject it if it is still unknown.
 
         Public clients don't authenticate, so without this check anyone could flood the Raft log.
 
@@ -379,17 +387,14 @@ class Logins(Handle):
         assert isinstance(result, LoginGranted)
         login = result.login
 
-        # The user or the client may have lost scopes since the login began.
         user = self._accounts._stored(login.account)
         client = self._accounts._stored(login.client)
-        allowed = set(user.scopes) & set(client.login_scopes)
-        if requested is not None:
-            allowed &= set(requested)
-        scopes = [scope for scope in login.scopes if scope in allowed]
+        scopes = _access_token_scopes(login, user, client, requested)
 
         # The access token expires with its login, but a token's TTL is at least one second.
-        remaining = (login.expires - command.audit_context.time) / 1000
-        ttl = min(self._kernel.settings.auth.token_ttl, max(1.0, remaining))
+        seconds_left = (login.expires - command.audit_context.time) / 1000
+        ttl = min(self._kernel.settings.auth.token_ttl, max(1.0, seconds_left))
+
         # The command has been committed, so an error from here on must not claim that nothing has
         # changed.
         with MultiStepChange("the code or refresh token has been used up"):
@@ -409,18 +414,47 @@ def check_login_scopes(client: str, requested: Collection[str], allowed: Collect
         )
 
 
+def _require_scopes(login: StoredLogin, requested: Collection[str]) -> None:
+    """Raise `UnauthorizedError` unless a login includes all of the requested scopes."""
+    for scope in requested:
+        if scope not in login.scopes:
+            raise UnauthorizedError(
+                f"the login doesn't include the scope {scope}; log in again to request it",
+                reason="invalid_scope",
+            )
+
+
+def _access_token_scopes(
+    login: StoredLogin,
+    user: StoredAccount,
+    client: StoredAccount,
+    requested: Collection[str] | None,
+) -> list[str]:
+    """Return those of a login's scopes that its next access token carries."""
+    # The user or the client may have lost scopes since the login began.
+    allowed = set(user.scopes) & set(client.login_scopes)
+    if requested is not None:
+        allowed &= set(requested)
+    return [scope for scope in login.scopes if scope in allowed]
+
+
 def _without_port(redirect: str) -> str:
     """Remove the port from a loopback redirect URI, because any is allowed (RFC 8252, §7.3)."""
     return LOOPBACK_PORT.sub(r"\1", redirect)
 
 
 def login_of(refresh_token: str) -> str | None:
-    """Return the ID of a refresh token's login, or None if the string is not a refresh token.
+    """Return the ID of a refresh token's login, or None if the string is not a refresh token."""
+    prefix, dot, secret = refresh_token.partition(".")
+    is_refresh_token = dot and secret and "." not in secret and len(prefix) == 24
+    return _login_id(prefix) if is_refresh_token else None
+
+
+def _login_id(prefix: str) -> str:
+    """Return the ID of the login whose refresh tokens start with `prefix`.
 
     The login ID appears in access tokens, so every service can read it. To prevent a service from
     revoking the login by forging a refresh token, the ID is a hash of the token's prefix rather
     than the prefix itself.
     """
-    prefix, dot, secret = refresh_token.partition(".")
-    is_refresh_token = dot and secret and "." not in secret and len(prefix) == 24
-    return tokens.digest(prefix)[:12].hex() if is_refresh_token else None
+    return tokens.digest(prefix)[:12].hex()

@@ -339,7 +339,7 @@ class ConfirmRequest(msgspec.Struct, frozen=True, array_like=True):
 
     token: str
     invalidated: Number
-    """`AuthStateMachine.invalidated` as the client knows it. The response must not be older."""
+    """The client's `AuthStateMachine.last_invalidation`. The response must not be older."""
 
 
 class TokenStatus(msgspec.Struct, frozen=True, array_like=True):

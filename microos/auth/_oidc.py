@@ -79,10 +79,14 @@ class ExternalProvider:
 
         self._threads = trio.CapacityLimiter(4)
         """Bounds the abandoned download threads that a hung provider can tie up."""
-        self._is_wanted = trio.Event()
+        self._download_requested = trio.Event()
         """Set when a token needs a key that isn't cached."""
-        self._has_tried = trio.Event()
-        """Set after a download, and for as long as tokens must not wait for another one."""
+        self._download_finished = trio.Event()
+        """What such a token waits for.
+
+        It stays set during the cooldown and while the provider is down, so that the token fails
+        promptly instead of causing another download.
+        """
         kernel.tasks.on_start(self._run)
 
     def is_issuer_of(self, token: str) -> bool:
@@ -112,9 +116,9 @@ class ExternalProvider:
             return self.verify_offline(token)
         except UnknownProviderKeyError:
             # The provider may have added a key. `_run` decides whether a download is allowed now.
-            if not self._has_tried.is_set():
-                self._is_wanted.set()
-                await self._has_tried.wait()
+            if not self._download_finished.is_set():
+                self._download_requested.set()
+                await self._download_finished.wait()
         if self._failure:
             self._rejections.record("fetch provider keys", self.settings.issuer, self._failure)
             # The cause may reveal internal host names, and the caller is unauthenticated.
@@ -155,9 +159,8 @@ class ExternalProvider:
         registry.max_header_length = limits.TOKEN_BYTES
 
         try:
-            return joserfc.jwt.decode(token, self._key, registry=registry)
-        except UnauthorizedError:  # `_key` has raised it.
-            raise
+            # joserfc calls `_find_key`, and lets its `UnknownProviderKeyError` through.
+            return joserfc.jwt.decode(token, self._find_key, registry=registry)
         except joserfc.errors.UnsupportedAlgorithmError as error:
             reason = "its algorithm is not allowed; the provider must sign with RSA or ECDSA"
             raise invalid_token("forged", reason) from error
@@ -166,7 +169,7 @@ class ExternalProvider:
                 "forged", f"it was not signed by {self.settings.issuer}, or has been tampered with"
             ) from error
 
-    def _key(self, unverified: Any) -> Any:
+    def _find_key(self, unverified: Any) -> Any:
         """Look up the signing key by `kid`. Keys and URLs in the header are never used."""
         header = unverified.headers()
         kind = "EC" if str(header["alg"]).startswith("ES") else "RSA"
@@ -187,14 +190,14 @@ class ExternalProvider:
             await self._download()
             # While this event stays set, tokens neither wait for a download nor ask for one. That
             # is the case during the cooldown, and for as long as the provider is down.
-            self._has_tried.set()
-            if self._failure or self._is_wanted.is_set():
+            self._download_finished.set()
+            if self._failure or self._download_requested.is_set():
                 await clock.sleep_until(clock.now() + COOLDOWN)
             if not self._failure:
-                self._has_tried = trio.Event()
-                self._is_wanted = trio.Event()
+                self._download_finished = trio.Event()
+                self._download_requested = trio.Event()
                 with clock.timeout_at(self._downloaded_at + REFRESH_INTERVAL):
-                    await self._is_wanted.wait()
+                    await self._download_requested.wait()
 
     async def _download(self) -> None:
         try:

@@ -14,6 +14,7 @@ Sources: RFC 9068, §4 (validation); RFC 8725, §3.11 and §3.12 (telling kinds 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import inf
 from typing import Any
 
 import msgspec
@@ -33,6 +34,8 @@ SPACE_SEPARATED = ("scope", "scp")
 
 
 class _RegisteredClaims(msgspec.Struct, frozen=True):
+    """The standard claims that validation needs (RFC 7519, §4.1). Times are in Unix time."""
+
     iss: str
     aud: str | list[str]
     exp: float
@@ -56,7 +59,8 @@ class ClaimMapper:
             UnauthorizedError: If the claims aren't those of a valid access token for this cluster.
         """
         settings = self._settings
-        expires = self._validate(header, claims, now)
+        registered = _registered_claims(claims)
+        self._validate(header, claims, registered, now)
 
         name = _first(claims, settings.name_claim)
         if not (0 < len(name) <= limits.OIDC_NAME_LENGTH and name.isprintable()):
@@ -69,13 +73,12 @@ class ClaimMapper:
         scopes = self._scopes(claims)
         # Providers disagree on which claim names the OAuth client.
         client = _first(claims, "client_id", "azp", "appid", "cid")
-        metadata = {claim: " ".join(values_of(claims, claim)) for claim in settings.metadata_claims}
         return Identity(
             EXTERNAL_PREFIX + name,
             scopes,
             client=EXTERNAL_PREFIX + client,
-            expires=expires,
-            metadata={claim: value for claim, value in metadata.items() if value},
+            expires=registered.exp,
+            metadata=self._metadata(claims),
             token=token,
             held=scopes,  # There is no local account that could hold further scopes.
         )
@@ -93,14 +96,23 @@ class ClaimMapper:
                 scopes.update(grant.scopes)
         return frozenset(scopes)
 
-    def _validate(self, header: Mapping[str, Any], claims: dict[str, Any], now: float) -> float:
-        """Check everything but the signature, and return the expiry time."""
-        settings = self._settings
-        try:
-            registered = msgspec.convert(claims, _RegisteredClaims)
-        except DECODE_ERRORS as error:
-            raise invalid_token("forged", f"its claims are malformed: {error}") from error
+    def _metadata(self, claims: Mapping[str, Any]) -> dict[str, str]:
+        """Return those of the claims in `oidc.metadata_claims` that have a value, as strings."""
+        metadata = {}
+        for claim in self._settings.metadata_claims:
+            if text := " ".join(values_of(claims, claim)):
+                metadata[claim] = text
+        return metadata
 
+    def _validate(
+        self,
+        header: Mapping[str, Any],
+        claims: Mapping[str, Any],
+        registered: _RegisteredClaims,
+        now: float,
+    ) -> None:
+        """Raise `UnauthorizedError` unless this is a current access token for this cluster."""
+        settings = self._settings
         if registered.iss != settings.issuer:
             raise invalid_token("foreign", f"its issuer {registered.iss!r:.200} is not trusted")
         if settings.audience not in values_of(claims, "aud"):
@@ -110,10 +122,14 @@ class ClaimMapper:
                 f"{settings.audience!r}",
             )
 
-        # Written so that NaN and infinity, which Python's JSON parser accepts, fail the checks.
-        if not now < registered.exp + LEEWAY < float("inf"):
+        # Python's JSON parser accepts infinity and NaN, which mustn't make a token valid forever.
+        # Every comparison with NaN is false, so we test for what a valid token must satisfy.
+        accepted_until = registered.exp + LEEWAY
+        is_unexpired = now < accepted_until < inf
+        if not is_unexpired:
             raise invalid_token("expired", "it has expired")
-        if not (registered.nbf <= now + LEEWAY and registered.iat <= now + LEEWAY):
+        has_started = registered.nbf <= now + LEEWAY and registered.iat <= now + LEEWAY
+        if not has_started:
             raise invalid_token(
                 "premature", "it is not yet valid; check for clock skew between hosts"
             )
@@ -126,7 +142,6 @@ class ClaimMapper:
                 "misdirected", "it is sender-constrained, but only bearer tokens are supported"
             )
         self._require_complete(claims)
-        return registered.exp
 
     def _require_complete(self, claims: Mapping[str, Any]) -> None:
         """Reject a token from which the provider has left out a claim that determines its scopes.
@@ -144,6 +159,13 @@ class ClaimMapper:
                     f"the provider omitted the claim {claim!r} because it is too large; configure "
                     "the provider to include only the relevant values",
                 )
+
+
+def _registered_claims(claims: dict[str, Any]) -> _RegisteredClaims:
+    try:
+        return msgspec.convert(claims, _RegisteredClaims)
+    except DECODE_ERRORS as error:
+        raise invalid_token("forged", f"its claims are malformed: {error}") from error
 
 
 def _is_access_token(header: Mapping[str, Any], claims: Mapping[str, Any]) -> bool:

@@ -95,29 +95,36 @@ def _discover(issuer: str) -> ProviderKeys:
 
 def _get_json(url: str, kind: type, deadline: float) -> Any:
     """Download a JSON document and decode it as `kind`, or raise `DiscoveryError`."""
-    # HTTPS_PROXY is honored, but a proxy must never see a request that TLS doesn't protect.
-    # `None` selects the proxies from the environment, and an empty mapping selects none.
-    proxies = ProxyHandler(None if url.startswith("https:") else {})
+    if url.startswith("https:"):
+        proxies = ProxyHandler()  # This honors HTTPS_PROXY.
+    else:
+        proxies = ProxyHandler({})  # A proxy must never see a request that TLS doesn't protect.
     # Some CDNs reject urllib's default user agent.
     headers = {"Accept": "application/json", "User-Agent": "microos"}
 
     try:
         opener = build_opener(proxies, _NoRedirectHandler)
         with opener.open(Request(url, headers=headers), timeout=TIMEOUT) as response:
-            # The timeout applies to each read, so a response that trickles in would never hit it.
-            data = b""
-            while chunk := response.read1(64 * limits.KIB):
-                data += chunk
-                if len(data) > limits.OIDC_DOCUMENT_BYTES:
-                    raise ValueError(f"the response exceeds {limits.OIDC_DOCUMENT_BYTES} bytes")
-                if time.monotonic() > deadline:
-                    raise TimeoutError("timed out")
+            data = _read_body(response, deadline)
         return msgspec.json.decode(data, type=kind)
     except HTTPError as error:
         error.close()  # It doubles as the response, and holds the connection.
         raise DiscoveryError(f"{url}: HTTP status {error.code}") from error
     except Exception as error:  # No response, however malformed, may stop the node.
         raise DiscoveryError(f"{url}: {getattr(error, 'reason', error)!s:.200}") from error
+
+
+def _read_body(response: Any, deadline: float) -> bytes:
+    """Read a response's body, unless it is too large or takes until after the deadline."""
+    data = b""
+    while chunk := response.read1(64 * limits.KIB):
+        data += chunk
+        if len(data) > limits.OIDC_DOCUMENT_BYTES:
+            raise ValueError(f"the response exceeds {limits.OIDC_DOCUMENT_BYTES} bytes")
+        # The socket's timeout applies to each read, so a response that trickles in never hits it.
+        if time.monotonic() > deadline:
+            raise TimeoutError("timed out")
+    return data
 
 
 def _import_keys(documents: list[dict[str, Any]]) -> tuple[Any, ...]:

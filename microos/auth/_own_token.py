@@ -35,6 +35,9 @@ RETRY_DELAY = 5.0
 REPLACEMENT_WAIT = 2.0
 """Seconds that a denied call waits for a new token."""
 
+RECENT_TOKENS_MAX = 8
+"""The number of tokens to remember. Each renewal adds two: a token and its bound copy."""
+
 
 class ServiceToken:
     """Obtains and renews the service account's token, which is stored in `Authorizer.own`."""
@@ -55,8 +58,8 @@ class ServiceToken:
 
         self._is_valid = trio.Event()
         """Set while the token is valid. An invalidation replaces it with a new event."""
-        self._issued: deque[str] = deque(maxlen=8)
-        """The latest tokens and their copies, which requests that are in flight may still carry."""
+        self._recent_tokens: deque[str] = deque(maxlen=RECENT_TOKENS_MAX)
+        """Our latest tokens, by which `renewed` recognizes a rejected one as our own."""
         self.has_tried = trio.Event()
         """Set after the first attempt to obtain the token."""
         self._must_renew = trio.Event()
@@ -87,7 +90,7 @@ class ServiceToken:
         self._access.call_token = call_token
         self._access.own = identity
         self._access.token_error = ""
-        self._issued += (identity.token, call_token)
+        self._recent_tokens += (identity.token, call_token)
         if self._kernel.local.is_untrusted:
             # What this client may read depends on its token.
             with suppress(MicroosError):
@@ -191,7 +194,7 @@ class ServiceToken:
 
     async def renewed(self, rejected: str, deadline: float) -> str:
         """Return a bound token to replace a rejected one, or an empty string on timeout."""
-        if not acts_for_itself() or rejected not in ("", *self._issued):
+        if not acts_for_itself() or rejected not in ("", *self._recent_tokens):
             return ""  # Users and admin operations must never gain the service's privileges.
         with self._clock.timeout_at(min(deadline, self._clock.now() + REPLACEMENT_WAIT)):
             if self._is_current(rejected):

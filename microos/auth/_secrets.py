@@ -101,33 +101,38 @@ class SecretChecker:
     async def authenticate(self, credentials: AccountCredentials) -> StoredAccount:
         """Return the account if the secret is correct. See `Accounts.authenticate`."""
         name = normalize_name(credentials.name)
-        secret = credentials.secret or ""
+        address, machine = _source_of(credentials)
+        browser = _browser_of(credentials)
 
         # Failed attempts are limited per client, which is normally an address. A browser that has
         # logged in before is a client of its own, so others at its address can't lock it out.
-        client, machine = _source_of(credentials)
-        device = f"browser {sha256(credentials.device.encode()).hexdigest()[:32]}"
-        if credentials.device and self._guesses.is_familiar(name, device):
-            client = device
+        is_familiar_browser = browser is not None and self._guesses.is_familiar(name, browser)
+        client = browser if is_familiar_browser else address
 
+        account = await self._matching_account(name, credentials, client, machine)
+        if account is None:
+            self._log_wrong_secret(name, client)
+            raise UnauthorizedError("incorrect account name or secret", reason="invalid_client")
+        if browser is not None:
+            self._guesses.record_success(name, browser)  # It is familiar from now on.
+        return account
+
+    async def _matching_account(
+        self, name: str, credentials: AccountCredentials, client: str | None, machine: str
+    ) -> StoredAccount | None:
+        """Try the secret with `_attempt`, and return the account if it is correct."""
+        secret = credentials.secret or ""
         account = self._find_account(name, credentials.is_user)
-        matches = await self._verify(name, secret, account, client, machine)
+        matches = await self._attempt(name, secret, account, client, machine)
         if not matches:
             await self._log.catch_up()  # The secret may just have been set on another node.
 
-        # If the account changed while we were verifying or catching up, the result is outdated.
         latest = self._find_account(name, credentials.is_user)
-        if latest is not None and latest is not account:
-            account = latest
-            matches = await self._verify(name, secret, account, client, machine)
-
-        if account is None or not matches:
-            self._log_wrong_secret(name, client)
-            raise UnauthorizedError("incorrect account name or secret", reason="invalid_client")
-        # Remember the browser, so that it has attempts of its own next time.
-        if credentials.device:
-            self._guesses.record_success(name, device)
-        return account
+        if latest is None or latest is account:
+            return account if matches else None
+        # The account was changed while we were hashing or catching up, so `matches` is outdated.
+        matches_latest = await self._attempt(name, secret, latest, client, machine)
+        return latest if matches_latest else None
 
     def _find_account(self, name: str, is_user: bool | None) -> StoredAccount | None:
         """Return an account, unless it doesn't exist or is of the wrong kind."""
@@ -166,19 +171,24 @@ class SecretChecker:
             return name
         return (await self.authenticate(credentials)).name
 
-    async def _verify(
+    async def _attempt(
         self,
         name: str,
         secret: str,
         account: StoredAccount | None,
-        address: str | None,
+        client: str | None,
         machine: str,
     ) -> bool:
-        """Return whether a secret is correct. Failures take equally long, whatever the cause.
+        """Return whether a secret is correct, and count a failure against the limits on guesses.
+
+        Failures take equally long, whatever the cause.
 
         Args:
-            address: The client to charge for a failure.
+            client: The address or browser to charge for a failure, or None if it is unknown.
             machine: The untrusted machine that the attempt came through, or an empty string.
+
+        Raises:
+            OverloadedError: If the client must wait before its next attempt.
         """
         # A missing or disabled account gets an empty hash, which no secret matches. If we returned
         # early instead, the quick response would reveal which accounts exist.
@@ -188,28 +198,34 @@ class SecretChecker:
         if passwords.matches_generated(secret, stored_hash):
             return True
 
-        self._check_limits(name, address, machine)
+        self._check_limits(name, client, machine)
         async with self._hashes:
             # Check again, because other guesses may have failed while we waited for our turn.
-            self._check_limits(name, address, machine)
-            matches = await self._run_in_thread(passwords.verify_secret, secret, stored_hash)
-            if matches:
-                self._guesses.record_success(name, address)
-            else:
-                self._guesses.record_failure(name, address, self._clock.now())
-                if machine:
-                    self._machine_guesses.record_failure(name, machine, self._clock.now())
-            return matches
+            self._check_limits(name, client, machine)
+            if await self._run_in_thread(passwords.verify_secret, secret, stored_hash):
+                self._guesses.record_success(name, client)
+                return True
+            self._guesses.record_failure(name, client, self._clock.now())
+            if machine:
+                self._machine_guesses.record_failure(name, machine, self._clock.now())
+            return False
 
-    def _check_limits(self, name: str, address: str | None, machine: str) -> None:
-        self._guesses.check(name, address, self._clock.now())
-        if machine and not self._guesses.is_familiar(name, address):
+    def _check_limits(self, name: str, client: str | None, machine: str) -> None:
+        self._guesses.check(name, client, self._clock.now())
+        if machine and not self._guesses.is_familiar(name, client):
             self._machine_guesses.check(name, machine, self._clock.now())
 
     async def _run_in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
         """Run a function in a worker thread."""
         result: T = await self._kernel.runtime.work(partial(function, *arguments))
         return result
+
+
+def _browser_of(credentials: AccountCredentials) -> str | None:
+    """Return the name by which the limits know the user's browser, or None if it has no cookie."""
+    if credentials.device == "":
+        return None
+    return f"browser {sha256(credentials.device.encode()).hexdigest()[:32]}"
 
 
 def _source_of(credentials: AccountCredentials) -> tuple[str | None, str]:

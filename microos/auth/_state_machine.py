@@ -156,7 +156,7 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         """Replace the whole state with a snapshot or a projection. This defines the attributes."""
         self.revision = state.revision
         """The Raft log position of the last command."""
-        self.invalidated = state.invalidated
+        self.last_invalidation = state.invalidated
         """The position of the last command that changed the accounts, keys or revocations."""
 
         self.mode = state.mode
@@ -258,7 +258,7 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
     def _delete_account(self, command: DeleteAccount) -> AuthResult:
         name = self._account(command.name).name
         del self.accounts[name]
-        self.invalidated = self.revision
+        self.last_invalidation = self.revision
         self._end_logins_of(name)
         self._log(command, "delete account", name)
         return AuthCommandApplied()
@@ -268,7 +268,7 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         self.accounts[account.name] = msgspec.structs.replace(
             account, version=version, valid_from=valid_from
         )
-        self.invalidated = self.revision
+        self.last_invalidation = self.revision
         if ends_tokens:
             self._end_logins_of(account.name)
 
@@ -285,12 +285,13 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         """Make a new signing key the current one, and schedule the expiry of its predecessor."""
         if command.invalidates:
             self.keys.clear()
-        current_id = next(reversed(self.keys), "")
-        # `command.after` is the key that its sender meant to replace. If another one is current,
-        # a second node has rotated the key in the meantime, and one rotation is enough.
-        has_lost_race = current_id != "" and current_id != command.after
-        if has_lost_race or command.key.id in self.keys:
+        current_id = next(reversed(self.keys), None)
+        if current_id is not None and current_id != command.after:
+            # The sender meant to replace an earlier key. Another node has rotated that key in the
+            # meantime, and one rotation is enough.
             return AuthCommandApplied()
+        if command.key.id in self.keys:
+            return AuthCommandApplied()  # The key has already been added.
 
         # Nobody accepts the tokens of these keys any more, so remove them to make room.
         for id in command.untrusted:
@@ -302,15 +303,11 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
                 reason="count",
             )
 
-        # If the replaced key is still there, keep it until the last token that it signed expires.
-        if current_id in self.keys:
-            self.keys[current_id] = msgspec.structs.replace(
-                self.keys[current_id],
-                replaced=max(1, now),  # 0 would mark the key as current.
-                expires=command.audit_context.time + REVOCATION_RETENTION * 1000,
-            )
+        # The current key may have been among the untrusted ones.
+        if current_id is not None and current_id in self.keys:
+            self.keys[current_id] = _retired(self.keys[current_id], now, command.audit_context.time)
         self.keys[command.key.id] = msgspec.structs.replace(command.key, replaced=0, expires=0)
-        self.invalidated = self.revision
+        self.last_invalidation = self.revision
         details = "all earlier keys invalidated" if command.invalidates else ""
         self._log(command, "replace signing key", command.key.id, details)
         return AuthCommandApplied()
@@ -358,11 +355,11 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         self._log(command, "log in", code.account, f"with {code.client}")
         return AuthCommandApplied()
 
-    def _redeemable_code(self, command: ExchangeCode, now: int) -> AuthorizationCode:
-        """Return the code that a client wants to exchange, or raise `UnauthorizedError`.
+    def _redeem_code(self, command: ExchangeCode, now: int) -> AuthorizationCode:
+        """Mark an authorization code as used and return it, or raise `UnauthorizedError`.
 
-        A rejection can change the state: it discards a spoiled code, and if the code has been used
-        before, it revokes the resulting login.
+        A rejection can change the state too: it discards a spoiled code, and if the code has been
+        used before, it revokes the resulting login.
         """
         code = self.codes.get(command.digest)
         if code is None or code.client != command.client:
@@ -376,7 +373,7 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
 
         # A code that has already started a login must have leaked.
         if code.login:
-            if code.login in self.logins:
+            if code.login in self.logins:  # Don't audit the end of a login that is already over.
                 self._log(command, "end login", code.account, "authorization code reuse detected")
             self._revoke(code.login, code.account, now)
             raise _invalid_grant(
@@ -390,17 +387,17 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
             raise _invalid_grant(
                 "the redirect URL or the PKCE verifier does not match the authorization request"
             )
-        return code
-
-    def _exchange(self, command: ExchangeCode, now: int) -> AuthResult:
-        """Redeem an authorization code, and start a login with its first refresh token."""
-        code = self._redeemable_code(command, now)
         # Login IDs are random, so a collision is unlikely.
         if command.login in self.logins or command.login in self.revoked:
             raise _invalid_grant("the login session ID is already in use")
 
         # Keep the used code, so that its reuse can be detected.
         self.codes[command.digest] = msgspec.structs.replace(code, login=command.login)
+        return code
+
+    def _exchange(self, command: ExchangeCode, now: int) -> AuthResult:
+        """Redeem an authorization code, and start a login with its first refresh token."""
+        code = self._redeem_code(command, now)
         self._require_active(code.account, code.client)
 
         # Evict a login rather than reject this one, so that a full table locks nobody out.
@@ -445,30 +442,41 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
             del self.logins[login.id]
             raise _invalid_grant("the refresh token has expired")
 
-        # The client must present the login's current token. If it missed our last response, it may
-        # briefly retry with the previous one. Any other token is used up, so it must have leaked.
-        is_retry = command.refresh == login.previous and now < login.previous_ends
-        if command.refresh != login.refresh and not is_retry:
-            self._revoke(login.id, login.account, now)
-            self._log(command, "end login", login.account, "refresh token reuse detected")
-            raise _invalid_grant(
-                "the refresh token has already been used, so the login session has been revoked"
-            )
-        self._require_active(login.account, login.client)
+        if command.refresh == login.previous and now < login.previous_ends:
+            # The client has missed our last response, and retries with the previous token. A retry
+            # can't itself be retried, so its deadline is in the past.
+            return self._rotate_refresh_token(login, command, now, retry_deadline=0)
+        if command.refresh == login.refresh:
+            retry_deadline = now + RETRY_WINDOW * SECOND
+            return self._rotate_refresh_token(login, command, now, retry_deadline)
 
-        # The old token may be presented once more, but a retry can't itself be retried.
-        previous_ends = 0 if is_retry else now + RETRY_WINDOW * SECOND
-        del self.logins[login.id]  # Reinserting the login keeps the table ordered by expiry.
-        login = msgspec.structs.replace(
+        # Any other token is used up, so it must have leaked.
+        self._revoke(login.id, login.account, now)
+        self._log(command, "end login", login.account, "refresh token reuse detected")
+        raise _invalid_grant(
+            "the refresh token has already been used, so the login session has been revoked"
+        )
+
+    def _rotate_refresh_token(
+        self, login: StoredLogin, command: RefreshLogin, now: int, retry_deadline: int
+    ) -> LoginGranted:
+        """Give a login its next refresh token, provided that its accounts are still active.
+
+        Args:
+            retry_deadline: The log time until which the presented token is accepted once more.
+        """
+        self._require_active(login.account, login.client)
+        rotated = msgspec.structs.replace(
             login,
             refresh=command.next,
             ends=now + LOGIN_TTL * SECOND,
-            refreshed=unix_time_ms,
+            refreshed=command.audit_context.time,
             previous=command.refresh,
-            previous_ends=previous_ends,
+            previous_ends=retry_deadline,
         )
-        self.logins[login.id] = login
-        return LoginGranted(login)
+        del self.logins[login.id]  # Reinserting the login keeps the table ordered by expiry.
+        self.logins[login.id] = rotated
+        return LoginGranted(rotated)
 
     def _require_active(self, *names: str) -> None:
         for name in names:
@@ -485,7 +493,7 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         """
         self.logins.pop(id, None)
         self.revoked.pop(id, None)  # Keep the revocations ordered by expiry.
-        self.invalidated = self.revision
+        self.last_invalidation = self.revision
         if len(self.revoked) < limits.REVOKED_MAX:
             self.revoked[id] = now + REVOCATION_RETENTION * SECOND
         elif name in self.accounts:
@@ -578,20 +586,19 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
 
     def projection(self, access: Authorizer) -> _AuthState:
         """Return what the current actor may see, which never includes hashes or private keys."""
-        replace = msgspec.structs.replace
         state = _AuthState(
-            # Unlike the actual revision, this doesn't change with every login.
-            revision=self.invalidated,
-            invalidated=self.invalidated,
+            # The actual revision changes with every login, which would change the projection too.
+            revision=self.last_invalidation,
+            invalidated=self.last_invalidation,
             mode=self.mode,
             accounts=tuple(map(_without_hash, self._visible_accounts(access))),
-            keys=tuple(replace(key, encrypted_key=b"") for key in self.trusted_keys().values()),
+            keys=tuple(map(_public_half, self.trusted_keys().values())),
             rules=tuple(self.rules.values()),
         )
 
         if not access.has_scope("audit", ADMIN_READ):
             return state
-        return replace(
+        return msgspec.structs.replace(
             state,
             audit=self.audit.tail(PROJECTION_AUDIT_RECORDS),
             login_audit=self.login_audit.tail(PROJECTION_AUDIT_RECORDS),
@@ -627,7 +634,7 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
             audit=self.audit.snapshot(),
             login_audit=self.login_audit.snapshot(),
             rejections={action: trail.snapshot() for action, trail in self.rejections.items()},
-            invalidated=self.invalidated,
+            invalidated=self.last_invalidation,
         )
 
     def check(self) -> None:
@@ -651,6 +658,19 @@ def _require_well_formed(account: StoredAccount) -> None:
     # A hash sets its own cost, so a made-up one could exhaust the member that verifies a login.
     if account.secret and not is_own_hash(account.secret):
         raise RejectedError(f"the secret of the account {account.name!r} has an unsupported hash")
+
+
+def _retired(key: SigningKey, log_time: int, unix_time_ms: int) -> SigningKey:
+    """Return a key marked as replaced. It stays valid until the last of its tokens has expired."""
+    return msgspec.structs.replace(
+        key,
+        replaced=max(1, log_time),  # 0 would mark the key as current.
+        expires=unix_time_ms + REVOCATION_RETENTION * 1000,
+    )
+
+
+def _public_half(key: SigningKey) -> SigningKey:
+    return msgspec.structs.replace(key, encrypted_key=b"")
 
 
 def _without_hash(account: StoredAccount) -> StoredAccount:

@@ -26,7 +26,6 @@ from __future__ import annotations
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from functools import partial
 from hashlib import sha256
 from math import inf
 from typing import Any
@@ -76,6 +75,21 @@ class _TokenClaims(msgspec.Struct, frozen=True):
     meta: dict[str, str] = {}
     cluster: str = ""
     cnf: _Confirmation = _Confirmation()
+
+
+class _SignedToken(msgspec.Struct, frozen=True):
+    """The contents of a token whose signature has been verified."""
+
+    key_id: str
+    claims: _TokenClaims
+
+
+class _MemberResponse(msgspec.Struct, frozen=True):
+    """What a member has told an untrusted client about a token."""
+
+    status: TokenStatus
+    last_invalidation: int
+    """The client's `AuthStateMachine.last_invalidation` when it asked. A new one outdates this."""
 
 
 class UnknownKeyError(UnauthorizedError):
@@ -190,7 +204,7 @@ class TokenCodec:
     """Signs and verifies tokens, and caches the results of verification.
 
     Args:
-        issuer: A function that returns this cluster's issuer name.
+        issuer_name: A function that returns this cluster's issuer name.
         services: This process's services, which are the audiences that it accepts.
         wall: A function that returns the current Unix time.
         has_accounts: False on an untrusted client, which relies on `confirm` instead.
@@ -199,26 +213,26 @@ class TokenCodec:
     def __init__(
         self,
         state_machine: AuthStateMachine,
-        issuer: Callable[[], str],
+        issuer_name: Callable[[], str],
         services: Collection[str],
         wall: Callable[[], float],
         *,
         has_accounts: bool = True,
     ) -> None:
         self._state_machine = state_machine
-        self._issuer = issuer
+        self._issuer_name = issuer_name
         self._services = services
         self._wall = wall
         self._has_accounts = has_accounts
 
-        self._signed: dict[str, tuple[str, _TokenClaims]] = {}
-        """The key IDs and claims of tokens with a verified signature, oldest first."""
+        self._signed: dict[str, _SignedToken] = {}
+        """The tokens whose signature has been verified, oldest first."""
         self._identities: dict[str, Identity] = {}
         """The identities of the verified tokens that are currently valid."""
-        self._public: dict[str, Any] = {}
+        self._public_keys: dict[str, Any] = {}
         """The public keys that have been imported to verify signatures, keyed by key ID."""
-        self._confirmed: dict[str, tuple[int, TokenStatus]] = {}
-        """Members' responses about tokens, each valid for one `AuthStateMachine.invalidated`."""
+        self._confirmed: dict[str, _MemberResponse] = {}
+        """On an untrusted client, the latest response about each token."""
 
         self._private_key_id = ""
         self._private_key: Any = None
@@ -230,8 +244,8 @@ class TokenCodec:
         Signatures need to be verified again only if a signing key has been removed.
         """
         self._identities.clear()
-        if not self._public.keys() <= self._state_machine.trusted_keys().keys():
-            self._public.clear()
+        if not self._public_keys.keys() <= self._state_machine.trusted_keys().keys():
+            self._public_keys.clear()
             self._signed.clear()
             self._confirmed.clear()
 
@@ -239,10 +253,10 @@ class TokenCodec:
         """Discard the members' responses, because a new history counts invalidations anew."""
         self._confirmed.clear()
 
-    def confirm(self, token: str, invalidated: int, status: TokenStatus) -> None:
+    def confirm(self, token: str, last_invalidation: int, status: TokenStatus) -> None:
         """Remember a member's response about a token, until the next invalidation."""
         if token in self._signed:
-            self._confirmed[token] = (invalidated, status)
+            self._confirmed[token] = _MemberResponse(status, last_invalidation)
 
     def sign(
         self,
@@ -262,18 +276,19 @@ class TokenCodec:
 
         Args:
             id: The token's unique ID, by which it can be revoked.
+            client: The OAuth client's account, which is `account` itself unless a user logged in.
             login: The ID of the login that the token belongs to, if any.
             audience: The services that accept the token. If empty, the whole cluster does.
             issuer: The `iss` claim. If empty, the cluster's issuer name is used.
         """
         now = int(self._wall())
-        cluster = self._issuer()
+        cluster_issuer = self._issuer_name()
         claims: dict[str, Any] = {
-            "iss": issuer or cluster,
+            "iss": issuer or cluster_issuer,
             "sub": account.name,
             "client_id": client,
             "scope": " ".join(scopes),
-            "aud": list(audience) or cluster,
+            "aud": list(audience) or cluster_issuer,
             "iat": now,
             "exp": now + int(min(ttl, ACCESS_TOKEN_TTL_MAX)),
             "jti": id,
@@ -281,8 +296,8 @@ class TokenCodec:
         }
 
         # Nodes recognize their own tokens by this claim if `iss` is a server URL instead.
-        if claims["iss"] != cluster:
-            claims["cluster"] = cluster
+        if claims["iss"] != cluster_issuer:
+            claims["cluster"] = cluster_issuer
         if login:
             claims["sid"] = login
         if account.metadata:
@@ -298,18 +313,14 @@ class TokenCodec:
         key: SigningKey,
         keyring: Keyring,
     ) -> str:
-        """Return a copy of a verified token that only the node `holder` can use."""
-        if identity.name.startswith(EXTERNAL_PREFIX):
-            # The provider's claims have a format of their own, so translate them into ours.
-            claims = {
-                "iss": self._issuer(),
-                "sub": identity.name,
-                "client_id": identity.client,
-                "scope": " ".join(sorted(identity.scopes)),
-                "iat": int(self._wall()),
-                "jti": digest(identity.token)[:12].hex(),
-                "meta": identity.metadata,
-            }
+        """Return a copy of a verified token that only the node `holder` can use.
+
+        Args:
+            is_service: Whether the token is that of the holder's own service account.
+        """
+        is_from_provider = identity.name.startswith(EXTERNAL_PREFIX)
+        if is_from_provider:
+            claims = self._translate_claims(identity)
         else:
             claims = claims_of(identity.token)
 
@@ -318,6 +329,18 @@ class TokenCodec:
         claims["aud"] = BOUND_AUDIENCE
         claims["cnf"] = _Confirmation(node=holder, service=is_service)
         return self._sign(claims, key, keyring)
+
+    def _translate_claims(self, identity: Identity) -> dict[str, Any]:
+        """Return the claims of an external provider's token in our own format."""
+        return {
+            "iss": self._issuer_name(),
+            "sub": identity.name,
+            "client_id": identity.client,
+            "scope": " ".join(sorted(identity.scopes)),
+            "iat": int(self._wall()),
+            "jti": digest(identity.token)[:12].hex(),
+            "meta": identity.metadata,
+        }
 
     def _sign(self, claims: dict[str, Any], key: SigningKey, keyring: Keyring) -> str:
         if self._private_key_id != key.id:
@@ -367,20 +390,24 @@ class TokenCodec:
         if signed is None:
             signed = self._verify_signature(token)
             self._remember_signature(token, signed)
-        key_id, claims = signed
+        claims = signed.claims
 
-        issuer = self._issuer()
-        key_expiry = _expiry_of(self._signing_key(key_id, token))
+        issuer = self._issuer_name()
+        key = self._signing_key(signed.key_id, token)  # This raises if the key has been removed.
         # A token has a `cluster` claim only if its `iss` is something else, such as a URL.
         origin = claims.cluster or claims.iss
         if origin != issuer:
             raise _foreign_token(origin)
 
+        key_expiry = _expiry_of(key)
         _check_validity_period(claims, key_expiry, self._wall())
 
-        # Either method raises if the token has been revoked, and otherwise returns all of the
-        # scopes that its account holds.
-        held = self._held_scopes(claims) if self._has_accounts else self._confirmed_scopes(token)
+        # Looking up the scopes that the account holds also raises if the token has been revoked.
+        if self._has_accounts:
+            held = self._held_scopes(claims)
+        else:
+            held = self._confirmed_scopes(token)
+
         return Identity(
             claims.sub,
             frozenset(claims.scope.split()),
@@ -396,7 +423,7 @@ class TokenCodec:
             is_service=claims.cnf.service,
         )
 
-    def _remember_signature(self, token: str, signed: tuple[str, _TokenClaims]) -> None:
+    def _remember_signature(self, token: str, signed: _SignedToken) -> None:
         # The other caches only hold tokens that are in `_signed`, so this bounds them too.
         if len(self._signed) >= limits.DECISIONS_MAX:
             oldest = next(iter(self._signed))
@@ -405,20 +432,21 @@ class TokenCodec:
             self._confirmed.pop(oldest, None)
         self._signed[token] = signed
 
-    def _verify_signature(self, token: str) -> tuple[str, _TokenClaims]:
+    def _verify_signature(self, token: str) -> _SignedToken:
         """Verify a token's signature, and return its key's ID and its claims."""
         if len(token) > limits.TOKEN_BYTES:
             raise invalid_token(
                 "forged", f"it exceeds the maximum size of {limits.TOKEN_BYTES} bytes"
             )
 
+        # joserfc calls this with the token's parts, and lets its `UnknownKeyError` through.
+        def find_key(unverified: Any) -> Any:
+            # Nothing in the header is used but the key's ID.
+            return self._public_key(unverified.headers().get("kid"), token)
+
         joserfc = jose()
         try:
-            decoded = joserfc.jwt.decode(
-                token, partial(self._public_key, token), algorithms=[ALGORITHM]
-            )
-        except UnauthorizedError:  # `_public_key` has raised it.
-            raise
+            decoded = joserfc.jwt.decode(token, find_key, algorithms=[ALGORITHM])
         except (joserfc.errors.JoseError, ValueError, TypeError, RecursionError) as error:
             reason = "it was not signed by this cluster, or has been tampered with"
             raise self._unverifiable(token, reason, UnauthorizedError) from error
@@ -426,14 +454,15 @@ class TokenCodec:
         if decoded.header.get("typ") != TYPE:
             raise invalid_token("forged", "it is not an access token")
         try:
-            return decoded.header["kid"], msgspec.convert(decoded.claims, _TokenClaims)
+            claims = msgspec.convert(decoded.claims, _TokenClaims)
         except DECODE_ERRORS as error:
             raise invalid_token("forged", f"its claims are malformed: {error}") from error
+        return _SignedToken(decoded.header["kid"], claims)
 
-    def _public_key(self, token: str, unverified: Any) -> Any:
-        """Return the key to verify a token with. Nothing in its header is used but the key's ID."""
-        key = self._signing_key(unverified.headers().get("kid"), token)
-        if key.id not in self._public:
+    def _public_key(self, key_id: object, token: str) -> Any:
+        """Return the key to verify a token with, as a joserfc object."""
+        key = self._signing_key(key_id, token)
+        if key.id not in self._public_keys:
             # Checking once is enough, because `changed` discards keys that lose their trust.
             if not self._state_machine.is_trusted(key):
                 raise invalid_token(
@@ -442,8 +471,8 @@ class TokenCodec:
                     "request a new token",
                     UnknownKeyError,
                 )
-            self._public[key.id] = jose().jwk.ECKey.import_key(_jwk(key.public))
-        return self._public[key.id]
+            self._public_keys[key.id] = jose().jwk.ECKey.import_key(_jwk(key.public))
+        return self._public_keys[key.id]
 
     def _signing_key(self, key_id: object, token: str) -> SigningKey:
         if isinstance(key_id, str) and key_id in self._state_machine.keys:
@@ -455,7 +484,7 @@ class TokenCodec:
         self, token: str, reason: str, kind: type[UnauthorizedError]
     ) -> UnauthorizedError:
         """Build the error for a token that is forged, unless it claims another issuer."""
-        issuer = self._issuer()
+        issuer = self._issuer_name()
         origin = issuer  # Unless the token is readable and says otherwise.
         with suppress(LookupError, AttributeError, ValueError, *DECODE_ERRORS):
             claims = claims_of(token)
@@ -466,9 +495,10 @@ class TokenCodec:
 
     def _confirmed_scopes(self, token: str) -> frozenset[str]:
         """Like `_held_scopes`, but according to a member."""
-        invalidated, status = self._confirmed.get(token, (None, None))
-        if status is None or invalidated != self._state_machine.invalidated:
+        response = self._confirmed.get(token)
+        if response is None or response.last_invalidation != self._state_machine.last_invalidation:
             raise UnconfirmedTokenError
+        status = response.status
         if status.revocation:
             raise UnauthorizedError(status.revocation, reason="unauthenticated", problem="revoked")
         return frozenset(status.held)

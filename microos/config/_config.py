@@ -468,8 +468,10 @@ class Config(Handle):
             return is_in_period and self._cluster.may_read(namespace, record.target)
 
         trail = self._state_machine.audit
-        # The trail is stored oldest first, which is the opposite of our default order.
-        records = iter(trail) if reverse else reversed(trail)
+        if reverse:
+            records = iter(trail)  # Oldest first, as they are stored.
+        else:
+            records = reversed(trail)  # Newest first.
         return tuple(islice(filter(matches, records), offset, offset + limit))
 
     # Local layers.

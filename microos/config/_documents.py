@@ -32,6 +32,7 @@ from microos.config._layers import (
 from microos.config._messages import ConfigCommand, DeleteDocument, PatchDocument, PutDocument
 from microos.config._paths import document_name, parse_path
 from microos.config._secrets import (
+    SecretReader,
     SecretsMode,
     contains_mask,
     decrypt_secrets,
@@ -132,20 +133,24 @@ class ClusterDocuments:
             value = merge(value, msgspec.msgpack.decode(document))
 
         if has_secrets:
-            # An untrusted client has no keys, so it looks up the plaintexts that it already knows.
-            plaintexts = None
-            if self._kernel.local.is_untrusted:
-                plaintexts = self.state_machine.plaintexts
-                if proposed:
-                    plaintexts = {**plaintexts, **proposed}
-            reader = secret_reader(secrets, self._kernel.keyring, namespace, plaintexts)
-            # This follows the path like the loop below, and decrypts or masks the secrets.
-            return resolve(value, path, reader)
+            # `resolve` follows the path too, and decrypts or masks the secrets that it finds.
+            return resolve(value, path, self._secret_reader(secrets, namespace, proposed))
 
         # The path's first segment names the document.
         for field in path.split(".")[1:]:
             value = value.get(field) if isinstance(value, dict) else None
         return value
+
+    def _secret_reader(
+        self, secrets: SecretsMode, namespace: str, proposed: Mapping[bytes, bytes]
+    ) -> SecretReader:
+        keyring = self._kernel.keyring
+        if not self._kernel.local.is_untrusted:
+            return secret_reader(secrets, keyring, namespace)
+        # An untrusted client has no keys, so it looks up the plaintexts that members have sent it.
+        stored = self.state_machine.plaintexts
+        plaintexts = {**stored, **proposed} if proposed else stored
+        return secret_reader(secrets, keyring, namespace, plaintexts)
 
     async def write(
         self,
@@ -202,15 +207,9 @@ class ClusterDocuments:
         """
         name, *fields = parse_path(path)
         if data is not None:
-            self.protect_secrets(path, data, namespace, is_secret=secret)
-            if secret and self._kernel.local.is_untrusted:
-                # This client has no keys, so a member encrypts the value. Validate it here, because
-                # a rejection would be retried on other members until the deadline.
-                decode_plain(data)
-                request = _EncryptRequest(namespace, path, data)
-                data = await self._encryption.query(request, deadline)
-            elif secret:
-                data = self._encrypt(path, namespace, data)
+            self.require_secrets_intact(path, data, namespace, is_secret=secret)
+            if secret:
+                data = await self._encrypt(path, namespace, data, deadline)
 
         if not isinstance(if_version, int | None):
             raise TypeError(f"if_version must be an int as returned by `set`, got {if_version!r}")
@@ -268,8 +267,13 @@ class ClusterDocuments:
         exists = value is not None or (isinstance(parent, dict) and field in parent)
         return encode_in_order(value) if exists else None
 
-    def protect_secrets(self, path: str, data: bytes, namespace: str, *, is_secret: bool) -> None:
+    def require_secrets_intact(
+        self, path: str, data: bytes, namespace: str, *, is_secret: bool
+    ) -> None:
         """Reject a change that would store a secret as plaintext, or corrupt it.
+
+        Args:
+            is_secret: Whether the new value is going to be encrypted as a whole.
 
         Raises:
             RejectedError: If `path` points into a secret, if the new value has plaintext where a
@@ -291,17 +295,22 @@ class ClusterDocuments:
 
         parent_path, _, _ = path.rpartition(".")
         if fields and is_encrypted(stored_at(parent_path)):
-            is_safe = False  # A secret can only be replaced as a whole.
-        else:
-            is_safe = is_secret or preserves_secrets(stored_at(path), msgspec.msgpack.decode(data))
-        if not is_safe:
-            raise RejectedError(
-                f"the new value of config {path!r} would overwrite all or part of a secret with "
-                "plaintext; update the non-secret fields individually, replace the entire secret "
-                "using secret=True (`--secret`), or delete the secret first"
-            )
+            raise _overwrites_secret(path)  # A secret can only be replaced as a whole.
+        if is_secret:
+            return  # The new value will contain no plaintext.
+        if not preserves_secrets(stored_at(path), msgspec.msgpack.decode(data)):
+            raise _overwrites_secret(path)
 
-    def _encrypt(self, path: str, namespace: str, data: bytes) -> bytes:
+    async def _encrypt(self, path: str, namespace: str, data: bytes, deadline: float) -> bytes:
+        """Encrypt a value. An untrusted client has no keys, so it asks a member to do that."""
+        if not self._kernel.local.is_untrusted:
+            return self._encrypt_here(path, namespace, data)
+        # Validate the value first, because a member's rejection would be retried on other members
+        # until the deadline.
+        decode_plain(data)
+        return await self._encryption.query(_EncryptRequest(namespace, path, data), deadline)
+
+    def _encrypt_here(self, path: str, namespace: str, data: bytes) -> bytes:
         keyring = self._kernel.keyring
         if keyring is None:
             raise RejectedError(
@@ -318,7 +327,7 @@ class ClusterDocuments:
             decode_plain(request.data)  # Readers rely on a secret being well-formed.
 
         async def encrypt(request: _EncryptRequest) -> bytes:
-            return self._encrypt(request.path, request.namespace, request.data)
+            return self._encrypt_here(request.path, request.namespace, request.data)
 
         return MemberQuery(
             self._kernel,
@@ -331,21 +340,9 @@ class ClusterDocuments:
 
     def _check_client_write(self, command: ConfigCommand) -> None:
         """Reject an untrusted client's change if it would mislead the audit trail or readers."""
-        access = self._access
-        resource = f"config.write/{command.name}"
         if command.name != document_name(command.name):
             raise RejectedError(f"invalid document name {command.name!r}: dots are not allowed")
-
-        # The author is `NODE` or `ACCOUNT@NODE`, and both parts must be the client's own.
-        node_name = command.author.rpartition("@")[2]
-        access.require_own_name(resource, node_name)
-        if command.author not in (node_name, _author(node_name)):
-            access.reject(resource, f"it is attributed to another account, {command.author!r}")
-
-        # The command's timestamp becomes the time of its audit record.
-        skew = abs(to_unix_time(command.hlc) - self._clock.wall())
-        if skew > CLOCK_SKEW_MAX:
-            access.reject(resource, f"the client's clock is off by {skew:.0f} s; synchronize it")
+        self._check_author_and_time(command)
 
         if isinstance(command, PutDocument):
             path = command.name
@@ -358,19 +355,35 @@ class ClusterDocuments:
         decode_plain(data)  # This raises if the value is malformed.
         # The client makes this check too, but with write-only access, it can't see the secrets that
         # it would overwrite.
-        self.protect_secrets(path, data, command.namespace, is_secret=False)
+        self.require_secrets_intact(path, data, command.namespace, is_secret=False)
+
+    def _check_author_and_time(self, command: ConfigCommand) -> None:
+        """Reject an untrusted client's change if its audit record would be false."""
+        access = self._access
+        resource = f"config.write/{command.name}"
+
+        # The author is `NODE` or `ACCOUNT@NODE`, and both parts must be the client's own.
+        node_name = command.author.rpartition("@")[2]
+        access.require_own_name(resource, node_name)
+        if command.author not in (node_name, _author(node_name)):
+            access.reject(resource, f"it is attributed to another account, {command.author!r}")
+
+        # The command's timestamp becomes the time of its audit record.
+        skew = abs(to_unix_time(command.hlc) - self._clock.wall())
+        if skew > CLOCK_SKEW_MAX:
+            access.reject(resource, f"the client's clock is off by {skew:.0f} s; synchronize it")
 
     async def _reencrypt(self) -> None:
         """Re-encrypt the secrets that were encrypted with an earlier cluster secret."""
         keyring = self._kernel.keyring
         entropy = self._kernel.runtime.entropy
-        assert keyring is not None
+        assert keyring is not None  # Re-encryption runs only on nodes that have the keys.
 
         for item in self.state_machine.documents():
             if not may_contain_secrets(item.document):
                 continue
             old = msgspec.msgpack.decode(item.document)
-            new = reencrypt_secrets(old, keyring, entropy, *item.key)
+            new = reencrypt_secrets(old, keyring, entropy, item.namespace, item.name)
             if new == old:
                 continue  # Each secret is either up to date or impossible to decrypt.
 
@@ -397,6 +410,14 @@ class ClusterDocuments:
         return HandoverBacklog(
             remaining=count, description=f"{count} documents", has_recipient=False
         )
+
+
+def _overwrites_secret(path: str) -> RejectedError:
+    return RejectedError(
+        f"the new value of config {path!r} would overwrite all or part of a secret with "
+        "plaintext; update the non-secret fields individually, replace the entire secret "
+        "using secret=True (`--secret`), or delete the secret first"
+    )
 
 
 def _author(node_name: str) -> str:

@@ -48,18 +48,23 @@ class ConfigEdits:
         command = await self._cluster.build_command(
             path, data, DEFAULT, if_version, reason="", secret=secret, deadline=deadline
         )
+        # Read both before the next checkpoint, so that they differ only by this write.
         current = self._state_machine.get(DEFAULT, command.name)
         proposed = self._state_machine.preview(command)
-        assert proposed is not None
+        assert proposed is not None  # Only a delete results in no document.
 
         # Half of the time is left for validating the current document as well.
         errors, unresponsive = await self._values.check(command.name, proposed, timeout / 2)
         if not errors:
             return (), unresponsive
 
+        if current is None:
+            baseline = encode_value(path, {})  # A new document is compared with an empty one.
+        else:
+            baseline = current.document
+        old_errors, _ = await self._values.check(command.name, baseline, timeout / 2)
+
         # The write is to blame for new errors, and for old ones in the field that it sets.
-        current_document = current.document if current else encode_value(path, {})
-        old_errors, _ = await self._values.check(command.name, current_document, timeout / 2)
         caused = [error for error in errors if error not in old_errors or _overlaps(error, path)]
         return tuple(caused), unresponsive
 

@@ -166,18 +166,7 @@ def encode_documents(source: Any) -> dict[str, bytes]:
         ValueError: If `source` is not a map of valid documents.
     """
     try:
-        # Reduce whatever the source contains, such as dates or numeric keys, to plain data.
-        plain = msgspec.to_builtins(source, builtin_types=(bytes,), str_keys=True)
-        if not isinstance(plain, dict):
-            raise ValueError(f"expected a mapping of config documents, got {type(source).__name__}")
-        for name, value in plain.items():
-            if not name or "." in name:
-                raise ValueError(
-                    f"invalid document name {name!r}: dots are not allowed; use nested mappings "
-                    "instead"
-                )
-            if not is_plain(value):
-                raise ValueError(f"document {name!r} is nested too deeply")
+        plain = _plain_documents(source)
         documents = {name: encode_in_order(value) for name, value in plain.items()}
     except (TypeError, OverflowError, RecursionError) as error:
         raise ValueError(f"unsupported value: {error}") from error
@@ -189,6 +178,22 @@ def encode_documents(source: Any) -> dict[str, bytes]:
                 f"{limits.DOCUMENT_MAX} bytes"
             )
     return documents
+
+
+def _plain_documents(source: Any) -> dict[str, Any]:
+    """Reduce a map of documents to plain data, and check their names and their depth."""
+    # The source may contain other types, such as dates or numeric keys.
+    plain = msgspec.to_builtins(source, builtin_types=(bytes,), str_keys=True)
+    if not isinstance(plain, dict):
+        raise ValueError(f"expected a mapping of config documents, got {type(source).__name__}")
+    for name, value in plain.items():
+        if not name or "." in name:
+            raise ValueError(
+                f"invalid document name {name!r}: dots are not allowed; use nested mappings instead"
+            )
+        if not is_plain(value):
+            raise ValueError(f"document {name!r} is nested too deeply")
+    return plain
 
 
 def nest_by_path(values: Iterable[tuple[str, Any]]) -> dict[str, Any]:

@@ -54,14 +54,19 @@ class ConfigResolver:
         self._kernel = kernel
         self._access = kernel.access
         self._clock = kernel.runtime.clock
-        self._suffixes = ("", *dict.fromkeys(f"@{scope}" for scope in (*services, node_name)))
-        """What to append to a name to find the documents that apply here, lowest layer first."""
+
+        scopes = dict.fromkeys([*services, node_name])  # The node may be named after a service.
+        self._suffixes = ("", *(f"@{scope}" for scope in scopes))
+        """What to append to a name to find the documents that apply here, lowest layer first.
+
+        For example, `("", "@billing")` selects `orders` and then `orders@billing`.
+        """
         self.cluster = ClusterDocuments(kernel, node_name, self._on_event)
         self._state_machine = self.cluster.state_machine
 
         self._watches = WatchRegistry()
         self._in_projection: dict[StoredDocument, None] = {}
-        """On an untrusted client, the documents in the previous projection."""
+        """On an untrusted client, the documents in the previous projection, as an ordered set."""
         # A change of policy may end a watcher's permission to read its document.
         self._access.on_change(self._watches.check)
         kernel.telemetry.add_queues(self._queues)
@@ -75,7 +80,7 @@ class ConfigResolver:
 
         settings = kernel.settings.config
         if settings.files or settings.url:
-            self._add_readers(settings)
+            self._add_files_and_url(settings)
         if settings.values:
             self._above.append(self.environment())
 
@@ -198,7 +203,8 @@ class ConfigResolver:
 
     # Files and URLs.
 
-    def _add_readers(self, settings: ConfigSettings) -> None:
+    def _add_files_and_url(self, settings: ConfigSettings) -> None:
+        """Add a layer below the cluster's for each file and for the URL, and have them polled."""
         # This module loads an HTTP client, which takes more than 1 MB.
         from microos.config._sources import FileReader, UrlReader, describe_error
 
@@ -220,7 +226,7 @@ class ConfigResolver:
 
     async def _poll(self, source: LocalSource, reader: SourceReader, interval: float) -> None:
         """Poll a source until cancelled."""
-        from microos.config._sources import describe_error, read  # See `_add_readers`.
+        from microos.config._sources import describe_error, read  # See `_add_files_and_url`.
 
         limiter = trio.CapacityLimiter(1)
         while True:

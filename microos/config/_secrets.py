@@ -49,7 +49,7 @@ def _context(namespace: str, location: Sequence[str]) -> tuple[str, ...]:
     return ("config secret", namespace, name.partition("@")[0], *fields)
 
 
-def _decrypt(secret: Any, keyring: Keyring, context: Sequence[str]) -> bytes:
+def _encoded_plaintext(secret: Any, keyring: Keyring, context: Sequence[str]) -> bytes:
     # The history and the documents that await re-encryption still use exposed keys. Forging such a
     # ciphertext gains nothing, because anyone who may store it may also store any other value.
     return keyring.decrypt_value(secret[FIELD], context, allow_exposed=True)
@@ -65,7 +65,7 @@ def reencrypt_secrets(
             return secret
         context = _context(namespace, location)
         try:
-            data = _decrypt(secret, keyring, context)
+            data = _encoded_plaintext(secret, keyring, context)
         except DecryptionError:
             return secret  # The key was retired too early, or the ciphertext has been moved.
         return {FIELD: keyring.encrypt_value(data, entropy(12), context)}
@@ -82,7 +82,8 @@ def decrypt_secrets(
 
         def collect(secret: Any, location: Sequence[str]) -> None:
             with suppress(DecryptionError):  # The client reports the error if it reads the secret.
-                plaintexts[secret[FIELD]] = _decrypt(secret, keyring, _context(namespace, location))
+                context = _context(namespace, location)
+                plaintexts[secret[FIELD]] = _encoded_plaintext(secret, keyring, context)
 
         map_secrets(msgspec.msgpack.decode(document), [name], collect)
     return plaintexts
@@ -130,7 +131,7 @@ def _decrypt_secret(
         )
 
     try:
-        return msgspec.msgpack.decode(_decrypt(secret, keyring, _context(namespace, location)))
+        data = _encoded_plaintext(secret, keyring, _context(namespace, location))
     except DecryptionError as error:
         # "forged" means that we have the key, but the ciphertext is not authentic for this path.
         if error.reason == "forged":
@@ -143,6 +144,7 @@ def _decrypt_secret(
             "this node; add the previous secret to the MICROOS_SECRET environment variable "
             "or set the value again"
         ) from error
+    return msgspec.msgpack.decode(data)
 
 
 def may_contain_secrets(document: bytes) -> bool:

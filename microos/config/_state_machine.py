@@ -52,6 +52,8 @@ _Key = tuple[str, str]
 """A document's namespace and name."""
 
 _NEVER_WRITTEN = StoredDocument("", "", b"", Version(0), Revision(0))
+"""Stands in for the latest version of a document that has none, not even a tombstone."""
+
 _decode_value: Decoder[Any] = Decoder(Any)
 
 
@@ -77,15 +79,19 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         # `ClusterDocuments` replaces these two hooks, because they need the node's keys and clock.
         self.check_client_write: Callable[[ConfigCommand], None] = do_nothing
         """Makes the checks on an untrusted client's command that need more than this state."""
-        self.decrypt_secrets: Callable[[str, str, bytes], dict[bytes, bytes]] = lambda *_: {}
+        self.decrypt_secrets: Callable[[str, str, bytes], dict[bytes, bytes]] = _decrypt_nothing
         """Given a namespace, a name and a document, returns its plaintexts by ciphertext."""
 
         self.is_withheld = False
         """On an untrusted client, whether the documents await the renewal of its token."""
         self.plaintexts: dict[bytes, bytes] = {}
-        """On an untrusted client, the plaintexts from the last two projections."""
+        """On an untrusted client, the plaintexts of the secrets, by ciphertext.
+
+        They come from the last two projections, because another thread may still be reading a
+        document from the one that has just been replaced.
+        """
         self._latest_plaintexts: dict[bytes, bytes] = {}
-        """Those from the last projection alone."""
+        """The plaintexts from the last projection alone."""
 
         self._documents: dict[_Key, StoredDocument] = {}
         self._deleted: dict[_Key, StoredDocument] = {}
@@ -95,8 +101,8 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
 
         self._earlier: dict[Revision, StoredDocument] = {}
         """Earlier versions of all documents, in the order in which they were replaced."""
-        self._earlier_of: dict[_Key, deque[Revision]] = {}
-        """The revisions in `_earlier` for each document, oldest first."""
+        self._earlier_revisions: dict[_Key, deque[Revision]] = {}
+        """An index of `_earlier`: the revisions that it holds of each document, oldest first."""
         self._earlier_bytes = 0
         self.audit = AuditTrail(limits.AUDIT_RECORDS_MAX)
 
@@ -106,16 +112,14 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         """Apply a command, in time proportional to the size of the document."""
         _validate(command)
         key = (command.namespace, command.name)
-        # `current` is None if the document doesn't exist. `before` still has a version number then,
-        # because it is the document's tombstone, or version 0 if there is none.
-        current = self.get(*key)
-        before = self._latest(key)
-        _check_version(command, current, before.version)
+        current = self.get(*key)  # None if the document doesn't exist.
+        predecessor = self._latest(key)  # `current`, or else a tombstone or `_NEVER_WRITTEN`.
+        _check_version(command, current, predecessor.version)
 
         old_document = None if current is None else current.document
         new_document = _document_after(command, current)
         if isinstance(command, DeleteDocument) and new_document == old_document:
-            return DocumentWritten(before.version, before.revision)  # Nothing to delete.
+            return DocumentWritten(predecessor.version, predecessor.revision)  # Nothing to delete.
         self._check_capacity(command.name, current, new_document)
 
         # Nothing can fail from here on, so a rejected command leaves no trace.
@@ -123,15 +127,15 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
             namespace=command.namespace,
             name=command.name,
             document=new_document or b"",  # An empty document is a tombstone.
-            version=Version(before.version + 1),  # It continues from a tombstone too.
+            version=Version(predecessor.version + 1),  # It continues from a tombstone too.
             revision=Revision(pack_position(stamp.epoch, stamp.index)),
             author=command.author,
             hlc=command.hlc,
             reason=command.reason,
         )
         self._store(item)
-        if before.version:
-            self._add_to_history(before)
+        if predecessor is not _NEVER_WRITTEN:
+            self._add_to_history(predecessor)
         self.audit.append(_audit_record(item))
         events.append(DocumentChanged(*key, item.version, item.revision, new_document, item.author))
         return DocumentWritten(item.version, item.revision)
@@ -153,8 +157,8 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
                 forgotten = next(iter(self._deleted))
                 self._forget(forgotten)
                 # If the document is recreated, its version numbers will restart at 1.
-                while forgotten in self._earlier_of:
-                    self._drop_earlier(self._earlier_of[forgotten][0])
+                while forgotten in self._earlier_revisions:
+                    self._drop_earlier(self._earlier_revisions[forgotten][0])
             return
         self._documents[key] = item
         self._bytes += len(item.document)
@@ -163,7 +167,7 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         """Add a version to the history, and evict the oldest ones that exceed the limits."""
         self._earlier[item.revision] = item
         self._earlier_bytes += len(item.document)
-        revisions = self._earlier_of.setdefault(item.key, deque())
+        revisions = self._earlier_revisions.setdefault(item.key, deque())
         revisions.append(item.revision)
         if len(revisions) >= limits.HISTORY_VERSIONS:
             self._drop_earlier(revisions[0])
@@ -178,9 +182,9 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         key = item.key
         self._earlier_bytes -= len(item.document)
         # Versions are evicted oldest first, so this is also the oldest version of its document.
-        self._earlier_of[key].popleft()
-        if not self._earlier_of[key]:
-            del self._earlier_of[key]
+        self._earlier_revisions[key].popleft()
+        if not self._earlier_revisions[key]:
+            del self._earlier_revisions[key]
 
     def _check_capacity(
         self, name: str, current: StoredDocument | None, document: bytes | None
@@ -235,7 +239,7 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
     def history(self, namespace: str, name: str) -> tuple[StoredDocument, ...]:
         """Return a document's retained versions, oldest first."""
         key = (namespace, name)
-        earlier = (self._earlier[revision] for revision in self._earlier_of.get(key, ()))
+        earlier = (self._earlier[revision] for revision in self._earlier_revisions.get(key, ()))
         latest = self._latest(key)
         return (*earlier, latest) if latest.version else tuple(earlier)
 
@@ -270,20 +274,19 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
             return access.may_see("config.read", document_resource(namespace, name))
 
         documents = []
+        plaintexts: dict[bytes, bytes] = {}  # The client has no keys, so we decrypt its secrets.
         for item in self._latest_versions():
             if may_see(*item.key):
                 documents.append(item)
-            elif is_built_in(*item.key):
-                # Every node needs the contents, but not who changed them or why.
-                documents.append(msgspec.structs.replace(item, author="", reason=""))
-        earlier = [item for item in self._earlier.values() if may_see(*item.key)]
-
-        # The client has no keys, so decrypt its secrets here. Check the policy again, because
-        # `documents` includes built-in ones that it has no permission for.
-        plaintexts: dict[bytes, bytes] = {}
-        for item in (*documents, *earlier):
-            if may_see(*item.key):
                 plaintexts |= self.decrypt_secrets(*item.key, item.document)
+            elif is_built_in(*item.key):
+                # Every node needs the contents, but not their secrets, or who changed them and why.
+                documents.append(msgspec.structs.replace(item, author="", reason=""))
+
+        earlier = [item for item in self._earlier.values() if may_see(*item.key)]
+        for item in earlier:
+            plaintexts |= self.decrypt_secrets(*item.key, item.document)
+
         return _ConfigState(
             documents=tuple(documents),
             audit=self._visible_audit(may_see),
@@ -318,28 +321,28 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         if state.is_withheld:
             return  # Keep serving the previous documents until the token has been renewed.
 
-        # Other threads keep reading meanwhile, so fill the tables before they become visible.
-        loaded = ConfigStateMachine()
-        loaded.audit = AuditTrail(limits.AUDIT_RECORDS_MAX, state.audit)
+        # Other threads keep reading meanwhile, so fill the tables in a scratch copy first.
+        scratch = ConfigStateMachine()
+        scratch.audit = AuditTrail(limits.AUDIT_RECORDS_MAX, state.audit)
         for item in state.documents:
-            loaded._store(item)
+            scratch._store(item)
         for item in state.earlier:
-            loaded._add_to_history(item)
+            scratch._add_to_history(item)
 
         # A thread that has just fetched a document from the previous projection still needs its
         # secrets.
-        previous = self._latest_plaintexts
-        self._latest_plaintexts = dict(state.plaintexts)
-        self.plaintexts = previous | self._latest_plaintexts
+        new_plaintexts = dict(state.plaintexts)
+        self.plaintexts = self._latest_plaintexts | new_plaintexts
+        self._latest_plaintexts = new_plaintexts
 
         # The documents become visible last, so that their plaintexts are already in place.
-        self._documents = loaded._documents
-        self._deleted = loaded._deleted
-        self._earlier = loaded._earlier
-        self._earlier_of = loaded._earlier_of
-        self._bytes = loaded._bytes
-        self._earlier_bytes = loaded._earlier_bytes
-        self.audit = loaded.audit
+        self._documents = scratch._documents
+        self._deleted = scratch._deleted
+        self._earlier = scratch._earlier
+        self._earlier_revisions = scratch._earlier_revisions
+        self._bytes = scratch._bytes
+        self._earlier_bytes = scratch._earlier_bytes
+        self.audit = scratch.audit
 
     def check(self) -> None:
         """Assert all invariants, in time proportional to the size of the state."""
@@ -355,11 +358,15 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         assert self._earlier_bytes == sum(len(e.document) for e in self._earlier.values())
         assert self._earlier_bytes <= limits.HISTORY_BYTES_MAX
         indexed: list[Revision] = []
-        for revisions in self._earlier_of.values():
+        for revisions in self._earlier_revisions.values():
             assert len(revisions) < limits.HISTORY_VERSIONS
             indexed += revisions
         assert sorted(indexed) == sorted(self._earlier)
         self.audit.check()
+
+
+def _decrypt_nothing(namespace: str, name: str, document: bytes) -> dict[bytes, bytes]:
+    return {}
 
 
 def _audit_record(item: StoredDocument) -> AuditRecord:
@@ -379,15 +386,15 @@ def _audit_record(item: StoredDocument) -> AuditRecord:
 
 def _validate(command: ConfigCommand) -> None:
     """Reject a command that is invalid regardless of the state."""
-    # A put replaces the whole document, whereas a patch must name a field in it.
-    path = () if isinstance(command, PutDocument) else command.path
-    lacks_field = isinstance(command, PatchDocument) and not path
-    if not command.name or not all(path) or lacks_field:
+    fields = () if isinstance(command, PutDocument) else command.path
+    segments = (command.name, *fields)
+    is_patch_without_field = isinstance(command, PatchDocument) and not fields
+    if "" in segments or is_patch_without_field:
         raise RejectedError(
             "config: path must start with a document name and must not contain empty segments"
         )
 
-    if len(".".join((command.name, *path))) > limits.CONFIG_PATH_LENGTH:
+    if len(".".join(segments)) > limits.CONFIG_PATH_LENGTH:
         raise LimitError(
             f"config: path exceeds the maximum length of {limits.CONFIG_PATH_LENGTH} characters"
         )
@@ -436,25 +443,35 @@ def _set_field(current: StoredDocument | None, path: tuple[str, ...], value: Any
     if root is None:  # The document is missing, or is null.
         root = {}
 
-    # Walk down the path, creating any missing maps. A tagged value, such as a datetime, is stored
-    # as a map but has no fields to set.
+    # Walk down to the map that holds the field, creating any that are missing. The fields on the
+    # way are marked as set, so that they no longer count as defaults of their models.
+    name, *outer_fields, last_field = path
     parent = root
-    for depth, field in enumerate(path[1:], 1):
-        if not isinstance(parent, dict) or is_tag(parent):
-            parent_path = ".".join(path[:depth])
-            raise RejectedError(
-                f"config {parent_path!r} is {_describe_type(parent)}, so {'.'.join(path)!r} "
-                f"cannot be set; set {parent_path!r} to a map first"
-            )
-        mark_as_set(parent, field)  # It no longer counts as a default of its model.
-        if depth == len(path) - 1:
-            parent[field] = value
-        elif parent.get(field) is None:
+    parent_path = name
+    for field in outer_fields:
+        _require_map(parent, parent_path, path)
+        mark_as_set(parent, field)
+        if parent.get(field) is None:
             parent[field] = {}
         parent = parent[field]
+        parent_path += f".{field}"
+
+    _require_map(parent, parent_path, path)
+    mark_as_set(parent, last_field)
+    parent[last_field] = value
 
     # The value was valid by itself, but may be nested too deeply at this path.
     return _canonical(encode_in_order(root))
+
+
+def _require_map(parent: Any, parent_path: str, path: tuple[str, ...]) -> None:
+    """Reject a change to `path` unless `parent`, a value on the way to it, can have fields."""
+    # A tagged value, such as a datetime, is stored as a map but has no fields to set.
+    if not isinstance(parent, dict) or is_tag(parent):
+        raise RejectedError(
+            f"config {parent_path!r} is {_describe_type(parent)}, so {'.'.join(path)!r} "
+            f"cannot be set; set {parent_path!r} to a map first"
+        )
 
 
 def _describe_type(value: object) -> str:

@@ -356,7 +356,7 @@ class DeclaredValues:
     async def check(self, name: str, data: bytes, timeout: float) -> _Verdict:
         """Ask every node to validate an encoded document. See `Config.check`."""
         kernel = self._kernel
-        self._resolver.cluster.protect_secrets(name, data, DEFAULT, is_secret=False)
+        self._resolver.cluster.require_secrets_intact(name, data, DEFAULT, is_secret=False)
         if not kernel.local.is_untrusted:
             return await self._ask_all((name, data, timeout))
         timeout = min(timeout, CHECK_TIMEOUT_MAX)

@@ -317,27 +317,30 @@ def open_backend(url: str, threads: int) -> DatabaseBackend:
         ValueError: If the URL is invalid, or no backend supports its scheme.
         ImportError: If the backend's driver isn't installed.
     """
+    scheme_with_driver, separator, _ = url.partition("://")
+    # Without a separator, all we have is the URL itself, which mustn't appear in an error message.
+    scheme = scheme_with_driver.partition("+")[0] if separator else ""
+    backend_class = _import_backend(scheme)
+    backend: DatabaseBackend = backend_class(url, threads)
+    return backend
+
+
+def _import_backend(scheme: str) -> Any:
+    """Import the backend class for a URL scheme. Its driver is an optional dependency."""
     # This module takes more than 1 MB, and only nodes that serve a database need it.
     from importlib.metadata import entry_points
 
-    scheme, separator, _ = url.partition("://")
-    name = scheme.partition("+")[0] if separator else ""
+    if scheme in BUILTIN_BACKENDS:
+        module, _, class_name = BUILTIN_BACKENDS[scheme].partition(":")
+        return getattr(import_module(module), class_name)
 
-    backend_class: Any
-    if name in BUILTIN_BACKENDS:
-        # Import a backend only on demand, because its driver is an optional dependency.
-        module, _, class_name = BUILTIN_BACKENDS[name].partition(":")
-        backend_class = getattr(import_module(module), class_name)
-    else:
-        plugins = {entry.name: entry for entry in entry_points(group=ENTRY_POINT_GROUP)}
-        if name not in plugins:
-            # Omit the URL from the error message, because it may contain a password.
-            supported = ", ".join(sorted({*BUILTIN_BACKENDS, *plugins}))
-            raise ValueError(
-                f"unsupported database URL scheme {name or 'none'!r} (supported schemes: "
-                f"{supported}); expected a URL such as sqlite:///shop.db"
-            )
-        backend_class = plugins[name].load()
+    plugins = {entry.name: entry for entry in entry_points(group=ENTRY_POINT_GROUP)}
+    if scheme in plugins:
+        return plugins[scheme].load()
 
-    backend: DatabaseBackend = backend_class(url, threads)
-    return backend
+    # Omit the URL from the error message, because it may contain a password.
+    supported = ", ".join(sorted({*BUILTIN_BACKENDS, *plugins}))
+    raise ValueError(
+        f"unsupported database URL scheme {scheme or 'none'!r} (supported schemes: "
+        f"{supported}); expected a URL such as sqlite:///shop.db"
+    )

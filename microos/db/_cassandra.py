@@ -70,6 +70,9 @@ PURGE_BATCH_SIZE = 1000
 INDEX_TIMEOUT = 5.0
 """Seconds to wait for an index to become available after its creation or a server restart."""
 
+INDEX_POLL_INTERVAL = 0.05
+"""Seconds between attempts to use that index."""
+
 STATEMENT_CACHE_SIZE = 1000
 """The number of prepared statements to cache."""
 
@@ -132,8 +135,10 @@ class CassandraBackend:
                 "invalid Cassandra URL: the path must specify the keyspace, as in /NAME"
             )
         self._client: _CassandraSession | None = None
+        """The session for new calls to borrow, or None if the next call must connect."""
         self._is_closed = False
-        self._connecting = threading.Lock()
+        self._client_lock = threading.Lock()
+        """Guards changes to `_client`, `_is_closed` and the `users` of every session."""
         # Serialize writes per row, because contending lightweight transactions can time out.
         self._writing = [threading.Lock() for _ in range(8 * threads)]
 
@@ -271,7 +276,7 @@ class CassandraBackend:
     def _execute_conditional(self, statement: str, id: str, values: Sequence[Any]) -> bool:
         """Execute a lightweight transaction, and return whether it was applied."""
         with self._writing[hash(id) % len(self._writing)]:
-            return bool(self._execute(statement, values, retry=False).was_applied)
+            return bool(self._execute(statement, values, driver_may_retry=False).was_applied)
 
     def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
         """See `DatabaseBackend`."""
@@ -288,22 +293,13 @@ class CassandraBackend:
         Rows are compared by their sort value and then by their ID. Without a sort field, every row
         has the same sort value, the empty string.
         """
-        conditions = query.conditions
-        cursor = None
-        if query.after is not None:
-            last_value, last_id = query.after
-            if query.order:
-                cursor = (index_value(last_value), last_id)
-                # Filtering on the sort field skips most rows from earlier pages.
-                comparison = "lte" if query.reverse else "gte"
-                conditions += (FieldCondition(query.order, comparison, last_value),)
-            else:
-                cursor = ("", last_id)
+        cursor = _cursor_key(query)
+        scan = RowQuery(query.now, _conditions_from_cursor(query), query.order)
         follows = operator.lt if query.reverse else operator.gt
 
         # This is a generator so that only one page of rows is in memory at a time.
         def keyed_rows() -> Iterator[tuple[tuple[Any, str], StoredRow]]:
-            for row, value in self._rows(table, RowQuery(query.now, conditions, query.order)):
+            for row, value in self._rows(table, scan):
                 sort_value = value if query.order else ""
                 if sort_value is None:
                     continue  # A sorted search omits the rows whose sort field is null.
@@ -335,11 +331,10 @@ class CassandraBackend:
             after: The ID of the row to resume after.
         """
         clauses, client_side = _split_conditions(query)
-        # Each result consists of the token, the `StoredRow`, the fields that the client-side
-        # conditions need, and the sort field.
-        # Without a sort field, `_id` fills its place, so that all results have the same shape.
-        fields = [*(condition.field for condition in client_side), query.order or "_id"]
-        select = f'SELECT token("_id"), {_quoted((*COLUMNS, *fields))} FROM {self._path(table)}'
+        filter_fields = [condition.field for condition in client_side]
+        sort_field = query.order or "_id"  # Any column will do to give all results the same shape.
+        columns = _quoted((*COLUMNS, *filter_fields, sort_field))
+        select = f'SELECT token("_id"), {columns} FROM {self._path(table)}'
         # If Cassandra evaluates all of the conditions, `limit` rows are enough to fill the page.
         fetch_size = query.limit if query.limit and not client_side else FETCH_SIZE
 
@@ -349,16 +344,16 @@ class CassandraBackend:
             # Each clause's rows arrive in token order. Merging them preserves it, which is what
             # allows the next page to resume after a row.
             in_token_order = heapq.merge(*results, key=operator.itemgetter(0))
-            for scanned, (_token, *columns, sort_value) in enumerate(in_token_order):
+            for scanned, result in enumerate(in_token_order):
                 if scanned == SCAN_ROWS_MAX:
                     raise RejectedError(
                         f"table {table!r}: no Cassandra index supports this search, so it would "
                         f"scan more than {SCAN_ROWS_MAX} records; add an equality condition or "
                         "omit `order_by`"
                     )
-                field_values = columns[len(COLUMNS) :]
-                if all(map(_satisfies, client_side, field_values)):
-                    yield StoredRow(*columns[: len(COLUMNS)]), sort_value
+                _token, id, version, created, expires, data, *filter_values, sort_value = result
+                if all(map(_satisfies, client_side, filter_values)):
+                    yield StoredRow(id, version, created, expires, data), sort_value
 
     def _scan(
         self, select: str, clause: _WhereClause, after: str | None, fetch_size: int
@@ -394,15 +389,18 @@ class CassandraBackend:
         values: Sequence[Any] = (),
         fetch_size: int | None = None,
         *,
-        retry: bool = True,
+        driver_may_retry: bool = True,
     ) -> Any:
         """Execute a statement and return the driver's result set.
 
+        This method tries again after two errors that have had no effect: if an old session finds no
+        server, and if an index isn't available yet.
+
         Args:
             fetch_size: The number of rows per page, or None to disable paging.
-            retry: Whether the driver may retry on another server after an error.
+            driver_may_retry: Whether the driver may resend the statement after an error.
         """
-        deadline = time.monotonic() + INDEX_TIMEOUT
+        index_deadline = time.monotonic() + INDEX_TIMEOUT
         # An existing session may have given up on servers that have since recovered, so it is worth
         # one attempt with a new session. `_connected` discards the old one.
         may_reconnect = self._client is not None
@@ -415,20 +413,20 @@ class CassandraBackend:
                         return client.session.execute(statement)
                     bound = client.prepare(statement).bind(values)
                     bound.fetch_size = fetch_size
-                    if not retry:
+                    if not driver_may_retry:
                         bound.retry_policy = FallthroughRetryPolicy()
                     return client.session.execute(bound)
             except NoHostAvailable:
                 if not may_reconnect:
                     raise
-                # Retrying is safe, because reads are idempotent and a write can't have been sent
-                # yet.
+                # This is safe, because reads are idempotent and a write can't have been sent yet.
                 may_reconnect = False
             except driver.ReadFailure as error:
                 # An index is briefly unavailable after its creation or a server restart.
-                if "INDEX_NOT_AVAILABLE" not in str(error) or time.monotonic() > deadline:
+                lacks_index = "INDEX_NOT_AVAILABLE" in str(error)
+                if not lacks_index or time.monotonic() > index_deadline:
                     raise
-                time.sleep(0.05)
+                time.sleep(INDEX_POLL_INTERVAL)
 
     @contextmanager
     def _connected(self) -> Iterator[_CassandraSession]:
@@ -437,7 +435,7 @@ class CassandraBackend:
         Other threads may still be using a session when it is discarded, so its last user shuts it
         down.
         """
-        with self._connecting:
+        with self._client_lock:
             if self._client is None:
                 self._client = self._connect()
             client = self._client
@@ -447,16 +445,17 @@ class CassandraBackend:
             yield client
         except NoHostAvailable:
             # Discard the session to reconnect immediately, bypassing the driver's backoff.
-            with self._connecting:
+            with self._client_lock:
                 if self._client is client:
                     self._client = None
             raise
         finally:
-            with self._connecting:
+            with self._client_lock:
                 client.users -= 1
                 # An abandoned thread, such as a health check, may have connected after `close`.
                 # Nothing else would ever shut that session down, so its last user discards it.
-                if self._is_closed and self._client is client and not client.users:
+                is_last_user = self._client is client and not client.users
+                if self._is_closed and is_last_user:
                     self._client = None
             self._close_if_unused(client)
 
@@ -486,7 +485,7 @@ class CassandraBackend:
 
     def close(self) -> None:
         """See `DatabaseBackend`."""
-        with self._connecting:
+        with self._client_lock:
             client = self._client
             self._client = None
             self._is_closed = True
@@ -512,34 +511,54 @@ def _quoted(columns: Iterable[str]) -> str:
     return ", ".join(f'"{name}"' for name in columns)
 
 
+def _cursor_key(query: RowQuery) -> tuple[Any, str] | None:
+    """Return the sort value and ID of the previous page's last row, or None on the first page."""
+    if query.after is None:
+        return None
+    last_value, last_id = query.after
+    sort_value = index_value(last_value) if query.order else ""
+    return sort_value, last_id
+
+
+def _conditions_from_cursor(query: RowQuery) -> tuple[FieldCondition, ...]:
+    """Return a query's conditions, plus one that skips most rows of earlier pages if possible."""
+    if query.after is None or not query.order:
+        return query.conditions
+    last_value, _ = query.after
+    # Rows that tie with the last one may belong to this page, so the comparison includes them.
+    comparison = "lte" if query.reverse else "gte"
+    return (*query.conditions, FieldCondition(query.order, comparison, last_value))
+
+
 def _split_conditions(query: RowQuery) -> tuple[list[_WhereClause], list[FieldCondition]]:
     """Split a query into CQL WHERE clauses and the conditions to evaluate on the client side.
 
-    The result of the query is the union of the rows that the clauses select. There is one clause
-    for each value of the first `in` condition, or a single clause if there is no such condition.
+    The result of the query is the union of the rows that the clauses select. No index can evaluate
+    `in`, so one such condition is expanded into a clause for each of its values. Any others are
+    left to the client, because expanding them too would multiply the clauses.
     """
     terms = ['"_expires" > ?']
     values = [query.now]
     client_side: list[FieldCondition] = []
-    first_in: FieldCondition | None = None
+    to_expand: FieldCondition | None = None
     for condition in query.conditions:
-        if condition.operator == "in" and first_in is None:
-            first_in = condition
+        if condition.operator == "in" and to_expand is None:
+            to_expand = condition
         elif _is_supported_by_index(condition):
             terms.append(f'"{condition.field}" {OPERATORS[condition.operator]} ?')
             values.append(index_value(condition.value))
         else:
             client_side.append(condition)
 
-    text = " AND ".join(terms)
-    if first_in is None:
-        return [_WhereClause(text, values)], client_side
-
-    # The index can't evaluate `in`, so it becomes one equality query for each value.
-    text += f' AND "{first_in.field}" = ?'
-    # A repeated value would select its rows twice.
-    distinct = dict.fromkeys(map(index_value, first_in.value))
-    return [_WhereClause(text, [*values, value]) for value in distinct], client_side
+    if to_expand is None:
+        clauses = [_WhereClause(" AND ".join(terms), values)]
+    else:
+        terms.append(f'"{to_expand.field}" = ?')
+        text = " AND ".join(terms)
+        # A repeated value would select its rows twice.
+        distinct = dict.fromkeys(map(index_value, to_expand.value))
+        clauses = [_WhereClause(text, [*values, value]) for value in distinct]
+    return clauses, client_side
 
 
 def _is_supported_by_index(condition: FieldCondition) -> bool:

@@ -48,9 +48,10 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
         closing(open_backend(url_text(source), threads=1)) as old,
         closing(open_backend(url_text(target), threads=1)) as new,
     ):
-        # SQL backends normally treat a read-only server as down.
+        # The source may have been made read-only for the copy, and the SQL backends treat such a
+        # server as down unless we tell them otherwise.
         if hasattr(old, "needs_primary"):
-            old.needs_primary = False  # The source may have been made read-only for the copy.
+            old.needs_primary = False
 
         counts = {}
         for name, kinds in _tables_to_copy(old, new).items():
@@ -58,16 +59,21 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
             counts[name] = _copy_rows(old, new, name, IndexedFields(name, kinds))
 
         # Assign the ID last, so that the cluster rejects an incomplete copy.
-        # `identify` returns the existing ID, and stores the proposed one only if there is none.
-        source_id = old.identify(os.urandom(16).hex())
-        target_id = new.identify(source_id)
-        if target_id != source_id:
-            raise ConflictError(
-                "the records were copied, but the target database already had an ID of its own; "
-                "run `microos db deregister NAME` before you serve it",
-                reason="exists",
-            )
+        _copy_id(old, new)
         return counts
+
+
+def _copy_id(old: DatabaseBackend, new: DatabaseBackend) -> None:
+    """Give the target the source's ID. A source that has never been served gets a random one."""
+    # `identify` returns the existing ID, and stores the proposed one only if there is none.
+    source_id = old.identify(os.urandom(16).hex())
+    target_id = new.identify(source_id)
+    if target_id != source_id:
+        raise ConflictError(
+            "the records were copied, but the target database already had an ID of its own; "
+            "run `microos db deregister NAME` before you serve it",
+            reason="exists",
+        )
 
 
 def _tables_to_copy(old: DatabaseBackend, new: DatabaseBackend) -> dict[str, FieldKinds]:

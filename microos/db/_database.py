@@ -54,6 +54,9 @@ R = TypeVar("R")
 ATTEMPTS = 100
 """The maximum number of attempts for a write that keeps conflicting with concurrent writes."""
 
+ABSENT = 0
+"""The version that a write requires if the record must not exist."""
+
 PURGE_BUDGET = 1_000_000
 """The time budget of one `purge` call, in microseconds. The next call purges the remainder."""
 
@@ -143,7 +146,7 @@ class Database:
         Raises:
             RejectedError: If a field isn't indexed, or a value has the wrong type for its field.
         """
-        table = self._table(schema)
+        fields = self._table(schema)
         if not 0 < search.limit <= limits.DB_PAGE_MAX:
             raise LimitError(
                 f"table {schema.name!r}: search limit must be between 1 and {limits.DB_PAGE_MAX}, "
@@ -151,8 +154,8 @@ class Database:
             )
         order = search.order_by
         if order:
-            table.kind(order)  # This raises if the field isn't indexed.
-        conditions = table.conditions(search.where)
+            fields.kind(order)  # This raises if the field isn't indexed.
+        conditions = fields.conditions(search.where)
         if conditions is None:
             return SearchResponse(rows=(), next="")  # The conditions can never match.
 
@@ -168,12 +171,13 @@ class Database:
         )
         matches = self.backend.search(schema.name, query)
         page = _within_page_size(matches[: search.limit])
-        if len(page) == len(matches):
-            return SearchResponse(page, next="")
 
-        # Rows remain, so return a cursor that resumes after the last one on this page.
+        # The page lacks that extra row, and any rows that would have made it too large.
+        has_next_page = len(matches) > len(page)
+        if not has_next_page:
+            return SearchResponse(page, next="")
         last = page[-1]
-        sort_value = table.values(last.data)[order] if order else None
+        sort_value = fields.values(last.data)[order] if order else None
         return SearchResponse(page, next=_encode_cursor(order, sort_value, last.id))
 
     def select(self, schema: TableDefinition, query: RowQuery) -> Sequence[StoredRow]:
@@ -205,7 +209,8 @@ class Database:
 
         Args:
             data: The value as JSON.
-            version: The version that the record must have, or 0 if it must not exist.
+            mode: `create` if the record must be new, `update` if it must exist, or else `put`.
+            version: The required version, `ABSENT` if the record must not exist, or None for any.
             ttl: Seconds until the record expires.
             events: Events to publish if and only if the record is written (`db/_outbox.py`).
 
@@ -214,15 +219,16 @@ class Database:
             RejectedError: If a value has the wrong type for its field.
         """
         request = WriteRequest(schema, id, data, mode, version, ttl, events)
-        values = self._indexed_values(request)
+        indexed_values = self._prepare_write(request)
 
         # In `create` mode the record is unlikely to exist, so skip the initial read.
         stored = None if mode == "create" else self.backend.read(schema.name, id)
         for _ in range(ATTEMPTS):
-            # This raises if the condition doesn't hold. The record's own row is the first write.
-            writes = self._plan(request, values, stored)
-            if self._commit(partial(self.backend.write, writes)):
-                return writes[0].row.version
+            writes = self._check_and_plan(request, indexed_values, stored)
+            was_applied = self._commit(partial(self.backend.write, writes))
+            if was_applied:
+                record_write = writes[0]  # The others are for the outbox.
+                return record_write.row.version
             # The row isn't as we assumed, so check the condition again with its current state.
             stored = self.backend.read(schema.name, id)
         raise self._overloaded(schema, id)
@@ -279,8 +285,9 @@ class Database:
             if key in planned:
                 continue
             with suppress(MicroosError):  # `write` will raise it again.
-                values = self._indexed_values(request)
-                planned[key] = _PlannedWrite(position, self._plan(request, values, stored.get(key)))
+                values = self._prepare_write(request)
+                writes = self._check_and_plan(request, values, stored.get(key))
+                planned[key] = _PlannedWrite(position, writes)
         return list(planned.values())
 
     def _commit_all(self, planned: Sequence[_PlannedWrite]) -> dict[int, int | Exception]:
@@ -330,8 +337,8 @@ class Database:
         kind = self.backend.classify_error(error)
         return kind in (UnavailableError, UncertainError, UnauthorizedError)
 
-    def _indexed_values(self, request: WriteRequest) -> Mapping[str, FieldValue]:
-        """Validate a write, and create the tables that it needs."""
+    def _prepare_write(self, request: WriteRequest) -> Mapping[str, FieldValue]:
+        """Validate a write, create the tables that it needs, and return its indexed values."""
         values = self._table(request.schema).values(request.data)
         if request.events:
             self._table(outbox.SCHEMA)
@@ -343,27 +350,32 @@ class Database:
                 )
         return values
 
-    def _plan(
+    def _check_and_plan(
         self, request: WriteRequest, values: Mapping[str, FieldValue], stored: StoredRow | None
     ) -> list[RowWrite]:
-        """Check a write's condition, and return its row followed by its outbox rows."""
-        schema, id, data, mode, if_version, ttl, events = request
+        """Check a write's condition, and return its row followed by its outbox rows.
+
+        Args:
+            values: The values of the record's indexed fields.
+            stored: The row that the backend is assumed to have, even if it has expired.
+        """
         now = self.now()
-        current = _unless_expired(stored, now)
-        self._check(schema, id, current, mode, if_version)
+        live = _unless_expired(stored, now)
+        self._require_state(request.schema, request.id, live, request.mode, request.version)
 
         # An expired row is absent as far as the caller is concerned, but until it has been purged,
         # the backend must replace it rather than insert a new one.
-        stored_version = 0 if stored is None else stored.version
+        stored_version = ABSENT if stored is None else stored.version
         # A version is the time of the write, except that it must increase even if the clock hasn't.
         new_version = max(now, stored_version + 1)
-        created = new_version if current is None else current.created
-        expires = NEVER if ttl is None else int(min(now + ttl * 1e6, NEVER))
+        created = new_version if live is None else live.created
+        expires = NEVER if request.ttl is None else int(min(now + request.ttl * 1e6, NEVER))
 
-        row = StoredRow(id, new_version, created, expires, data)
+        table = request.schema.name
+        row = StoredRow(request.id, new_version, created, expires, request.data)
         return [
-            RowWrite(schema.name, row, values, version=stored_version),
-            *outbox.writes(schema.name, row, events),
+            RowWrite(table, row, values, version=stored_version),
+            *outbox.writes(table, row, request.events),
         ]
 
     def delete(self, schema: TableDefinition, id: str, version: int | None) -> None:
@@ -376,7 +388,8 @@ class Database:
         for _ in range(ATTEMPTS):
             stored = self.backend.read(schema.name, id)
             if version is not None:
-                self._check(schema, id, _unless_expired(stored, self.now()), "put", version)
+                live = _unless_expired(stored, self.now())
+                self._require_state(schema, id, live, "put", version)
             if stored is None:
                 return
             if self._commit(partial(self.backend.delete, schema.name, id, stored.version)):
@@ -403,7 +416,7 @@ class Database:
                 if actual.get(name) != cached.kinds:
                     del self._tables[name]
 
-    def _check(
+    def _require_state(
         self,
         schema: TableDefinition,
         id: str,
@@ -414,20 +427,23 @@ class Database:
         """Raise `ConflictError` unless a record is in the state that a write requires.
 
         Args:
-            version: The required version: 0 if the record must not exist, or None for any.
+            current: The record, or None if it doesn't exist or has expired.
+            version: The required version, `ABSENT` if the record must not exist, or None for any.
         """
         where = f"table {schema.name!r}, record {id!r}"
         if current is None:
-            must_exist = mode == "update" or version not in (None, 0)
-            if must_exist:
+            expects_a_version = version is not None and version != ABSENT
+            if mode == "update" or expects_a_version:
                 raise ConflictError(f"{where}: record not found", reason="absent")
-        elif mode == "create":
+            return
+
+        if mode == "create":
             raise ConflictError(
                 f"{where}: the record already exists; use `put` to replace it",
                 reason="exists",
                 version=current.version,
             )
-        elif version is not None and version != current.version:
+        if version is not None and version != current.version:
             raise ConflictError(
                 f"{where}: the record has changed (expected version {version}, got "
                 f"{current.version}); reload the record and retry",
@@ -480,16 +496,7 @@ class Database:
             return IndexedFields(schema.name, stored)
 
         # Fields are only ever added. Other versions of the application may use the rest.
-        added: dict[str, FieldKind] = {}
-        for name, kind in schema.fields.items():
-            if name not in stored:
-                added[name] = kind
-            elif stored[name] != kind:
-                raise RejectedError(
-                    f"table {schema.name!r}: the field {name!r} is stored as {stored[name]}, but "
-                    f"the application declares it as {kind}; rename the field"
-                )
-
+        added = _new_fields(schema.name, schema.fields, stored)
         if not exists:
             _check_case("table", [schema.name], tables)
         _check_case(f"table {schema.name!r}: the field", added, stored)
@@ -502,6 +509,20 @@ class Database:
         if added or not exists:
             self.backend.prepare(schema.name, added)
         return IndexedFields(schema.name, {**stored, **added})
+
+
+def _new_fields(table: str, declared: FieldKinds, stored: FieldKinds) -> dict[str, FieldKind]:
+    """Return the declared fields that a table lacks, or raise if it has one of another kind."""
+    added: dict[str, FieldKind] = {}
+    for name, kind in declared.items():
+        if name not in stored:
+            added[name] = kind
+        elif stored[name] != kind:
+            raise RejectedError(
+                f"table {table!r}: the field {name!r} is stored as {stored[name]}, but "
+                f"the application declares it as {kind}; rename the field"
+            )
+    return added
 
 
 def _unless_expired(row: StoredRow | None, now: int) -> StoredRow | None:

@@ -124,12 +124,12 @@ class Databases(Handle):
         self._routing = routing
         self._config = config
         self._events = events
-        self._writer = writer
-        self._name = name
-        self._offer = offer
+        self._event_writer = writer
+        self._node_name = name
+        self._offer_service = offer
         self._leader_tasks = leader_tasks
 
-        self._served: set[str] = set()
+        self._reserved_names: set[str] = set()
         """The names of the databases that this node serves, or is about to."""
         self._outboxes: dict[str, Outbox] = {}
         """The outboxes whose relay has been started, by `ApplicationOutbox.name`."""
@@ -171,12 +171,11 @@ class Databases(Handle):
         is_admin_operation = actor.get() is not None
         identity = nullcontext() if is_admin_operation else acting_as(None)
         discovery_deadline = self._clock.now() + DISCOVERY_TIMEOUT
-        # `call_on` takes its arguments by position. The last three are `key`, `only` and `streams`.
-        call = (self._routing.call_on, endpoint, arguments, timeout, None, None, None)
-        needs_loop = self._routing.has_middleware
+        # `call_on` takes all of its arguments by position, including those that we have no use for.
+        routing_key = selector = streams = None
+        call = (self._routing.call_on, endpoint, arguments, timeout, routing_key, selector, streams)
+        needs_loop = self._routing.has_middleware  # Middleware may use tasks or timeouts.
 
-        # The loop waits briefly for an unknown database to be announced. Any other outcome ends it,
-        # and the outer handlers reword the errors.
         try:
             with identity:
                 while True:
@@ -186,26 +185,25 @@ class Databases(Handle):
                     except NoMemberError as error:
                         # Gossip about a database that has just been served may be on its way.
                         is_unknown = error.reason == "unknown_service"
-                        if not is_unknown or self._clock.now() >= discovery_deadline:
+                        is_worth_waiting = is_unknown and self._clock.now() < discovery_deadline
+                        if not is_worth_waiting:
                             raise
                     await in_node(self._pause())
         except NoMemberError as error:
-            names = ", ".join(sorted({served.database for served in self.all()})) or "none"
-            raise NoMemberError(
-                f"no node serves the database {database!r} (known databases: {names}); call "
-                f"node.db.serve({database!r}, URL), or start a node with `microos-node --db "
-                f"{database}=URL`",
-                reason=error.reason,
-            ) from error
+            raise self._not_served(database, error) from error
         except UncertainError as error:
-            if not endpoint.idempotent:
-                raise
-            # A read has no effect, so its outcome is never in doubt.
-            raise UnavailableError(
-                f"database {database!r}: the {function} request got no response; check the "
-                "database and the nodes that serve it, or allow more time",
-                reason="deadline" if error.reason == "deadline" else "connection_lost",
-            ) from error
+            if endpoint.idempotent:  # A read has no effect, so its outcome is never in doubt.
+                raise _no_response(database, function, error) from error
+            raise
+
+    def _not_served(self, database: str, cause: NoMemberError) -> NoMemberError:
+        names = ", ".join(sorted({served.database for served in self.all()})) or "none"
+        return NoMemberError(
+            f"no node serves the database {database!r} (known databases: {names}); call "
+            f"node.db.serve({database!r}, URL), or start a node with `microos-node --db "
+            f"{database}=URL`",
+            reason=cause.reason,
+        )
 
     async def _pause(self) -> None:
         await self._clock.sleep_until(self._clock.now() + DISCOVERY_TIMEOUT / 20)
@@ -248,43 +246,43 @@ class Databases(Handle):
         if threads == 0:
             raise ValueError(f"database {name!r}: threads must be at least 1, got 0")
         _check_name(name)
-        if name in self._served:
+        if name in self._reserved_names:
             raise ValueError(
                 f"this node already serves the database {name!r}; use a different name"
             )
         self._kernel.members.require_allowed(f"db.{name}")
 
         # Reserve the name before the first checkpoint, so that a concurrent call is rejected.
-        self._served.add(name)
-        served = ServedDatabase(
+        self._reserved_names.add(name)
+        database = ServedDatabase(
             self._kernel,
             self._discovery,
             self._config,
             name=name,
-            node=self._name,
+            node=self._node_name,
             url=url,
             threads=threads,
         )
-        service = build_database_service(served, self._writer)
+        service = build_database_service(database, self._event_writer)
 
         try:
-            await served.start()
+            await database.start()
         except (MicroosError, ValueError, ImportError):
             # The attempt to connect has ended, so we can close the connections right here.
-            self._served.remove(name)
-            await served.close()
+            self._reserved_names.remove(name)
+            await database.close()
             raise
         except BaseException:
-            self._served.remove(name)
+            self._reserved_names.remove(name)
             # A thread may still be connecting, and a cancelled caller shouldn't wait for it.
-            self._kernel.tasks.spawn(served.discard)
+            self._kernel.tasks.spawn(database.discard)
             raise
 
         # Announce the database last, so that no request arrives before its endpoints exist.
-        self._kernel.shutdown.on_leave(served.close)
-        self._kernel.telemetry.add_queues(served.queues)
-        self._offer(service)
-        served.announce()
+        self._kernel.shutdown.on_leave(database.close)
+        self._kernel.telemetry.add_queues(database.queues)
+        self._offer_service(service)
+        database.announce()
 
     async def outbox(self, sqlalchemy_engine: Any, table: Any) -> Outbox:
         """Return an outbox for your own SQLAlchemy transactions, and start relaying its events.
@@ -308,17 +306,13 @@ class Databases(Handle):
             ImportError: If the driver isn't installed. The message names the extra to install.
         """
         kernel = self._kernel
-        # Importing SQLAlchemy and a driver takes a while, so keep it off the event loop.
-        module = await kernel.runtime.work(partial(import_module, "microos.db._outbox_table"))
-        store = await kernel.runtime.work(
-            partial(module.ApplicationOutbox, kernel, sqlalchemy_engine, table)
-        )
+        store = await self._create_outbox_store(sqlalchemy_engine, table)
 
         # The relay is elected with a lock, under this node's own identity. Check now that the node
         # may take it, so that the caller learns of a denial.
-        task = store.leader_task(self._writer)
+        relay = store.leader_task(self._event_writer)
         with acting_as(None):
-            kernel.access.require("lock.write", task.election)
+            kernel.access.require("lock.write", relay.election)
         try:
             await store.verify()
         except BaseException:
@@ -326,14 +320,26 @@ class Databases(Handle):
             kernel.tasks.spawn(store.close)
             raise
 
-        if store.name in self._outboxes:  # An earlier call has already started this table's relay.
+        if store.name in self._outboxes:
+            # An earlier call has started this table's relay, with connections of its own.
             kernel.tasks.spawn(store.close)
-        else:
-            self._outboxes[store.name] = Outbox(self._events, table, kernel.runtime.entropy)
-            kernel.shutdown.on_leave(store.close)
-            kernel.engines.add(f"outbox {table.fullname}", store.url, store.ping)
-            self._leader_tasks.add([(task, task.function)])
-        return self._outboxes[store.name]
+            return self._outboxes[store.name]
+
+        outbox = Outbox(self._events, table, kernel.runtime.entropy)
+        self._outboxes[store.name] = outbox
+        kernel.shutdown.on_leave(store.close)
+        kernel.engines.add(f"outbox {table.fullname}", store.url, store.ping)
+        self._leader_tasks.add([(relay, relay.function)])  # It runs once this node is elected.
+        return outbox
+
+    async def _create_outbox_store(self, sqlalchemy_engine: Any, table: Any) -> Any:
+        """Return the `ApplicationOutbox` through which the relay reads an application's table."""
+        # Importing SQLAlchemy and a driver takes a while, so keep it off the event loop.
+        in_thread = self._kernel.runtime.work
+        module = await in_thread(partial(import_module, "microos.db._outbox_table"))
+        return await in_thread(
+            partial(module.ApplicationOutbox, self._kernel, sqlalchemy_engine, table)
+        )
 
     @any_thread
     def all(self) -> tuple[ServedBy, ...]:
@@ -396,6 +402,14 @@ class Databases(Handle):
             return {other: assignment for other, assignment in current.items() if other != name}
 
         await assignments(self._config).update(unassign, timeout=timeout)
+
+
+def _no_response(database: str, function: str, cause: UncertainError) -> UnavailableError:
+    return UnavailableError(
+        f"database {database!r}: the {function} request got no response; check the "
+        "database and the nodes that serve it, or allow more time",
+        reason="deadline" if cause.reason == "deadline" else "connection_lost",
+    )
 
 
 def _check_name(name: str) -> None:

@@ -285,8 +285,8 @@ def test_an_untrusted_client_asks_a_member_only_about_authentic_tokens() -> None
         client.inspect(with_own_key(issuer))
     with pytest.raises(UnconfirmedTokenError):
         client.inspect(token)
-    client.confirm(token, issuer.state_machine.invalidated, TokenStatus())
+    client.confirm(token, issuer.state_machine.last_invalidation, TokenStatus())
     assert client.inspect(token).name == "ann"
-    issuer.state_machine.invalidated += 1
+    issuer.state_machine.last_invalidation += 1
     with pytest.raises(UnconfirmedTokenError):
         client.inspect(token)
