@@ -91,18 +91,9 @@ class Kernel:
 
         # Who may connect, and what they may do.
         self.denials = DenialLog(self.runtime, self.telemetry)
-        self.registered: RegisteredKeys | None = None
+        keys = self._load_cluster_keys()
+        self.registered = self._load_registered_keys(keys)
         """The admitted machines, if the cluster uses join tokens."""
-        keys = None  # Only a trusted node in such a cluster has the cluster's own keys.
-        if local.credentials:
-            # Only a cluster with join tokens needs this code, which loads `cryptography`.
-            from microos._cluster.admission.keys import ClusterKeys, RegisteredKeys
-
-            if local.is_untrusted:
-                self.registered = RegisteredKeys(local.credentials)
-            else:
-                keys = ClusterKeys(local, local.credentials, self.denials)
-                self.registered = keys
         self.keyring = keys.secrets if keys is not None else local.shared_keyring
         """The keyring that encrypts stored values, or None if this node has no secret."""
         self.access = self._create_authorizer()
@@ -175,6 +166,25 @@ class Kernel:
                 self._join_as_untrusted_client(parts, self.registered)
             else:
                 self._serve_untrusted_clients()
+
+    def _load_cluster_keys(self) -> ClusterKeys | None:
+        """Return the cluster's own keys, if it uses join tokens and this node is trusted."""
+        local = self.local
+        if local.credentials is None or local.is_untrusted:
+            return None
+        # Only a cluster with join tokens needs this code, which loads `cryptography`.
+        from microos._cluster.admission.keys import ClusterKeys
+
+        return ClusterKeys(local, local.credentials, self.denials)
+
+    def _load_registered_keys(self, cluster_keys: ClusterKeys | None) -> RegisteredKeys | None:
+        if self.local.credentials is None:
+            return None  # The cluster doesn't use join tokens.
+        if cluster_keys is not None:
+            return cluster_keys  # They include the registered keys.
+        from microos._cluster.admission.keys import RegisteredKeys  # See `_load_cluster_keys`.
+
+        return RegisteredKeys(self.local.credentials)
 
     def _create_authorizer(self) -> Authorizer:
         local = self.local
@@ -303,12 +313,12 @@ class Kernel:
         def name_of(node_id: NodeId) -> str:
             return names.get(node_id, node_id)
 
-        # These placeholders apply until this node has joined a cluster.
-        status = RaftStatus(role="", term=0, commit_index=0, applied_index=0, last_index=0)
-        session_count = 0
         if log.group is not None:
             status = log.group.status()
             session_count = len(log.group.state_machines.sessions())
+        else:  # This node hasn't joined a cluster yet.
+            status = RaftStatus(role="", term=0, commit_index=0, applied_index=0, last_index=0)
+            session_count = 0
 
         return NodeStatistics(
             node=self.node_id,

@@ -105,6 +105,16 @@ class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
         return self.recovered_log is not None and not self.files.quarantined
 
 
+class _Identity(msgspec.Struct, frozen=True, kw_only=True):
+    """How a node presents itself to the others."""
+
+    node_id: NodeId
+    name: str
+    service: str
+    role: str
+    """The start of a generated name."""
+
+
 async def open_local_node(
     runtime: Runtime,
     settings: Settings,
@@ -136,54 +146,40 @@ async def open_local_node(
     # Nobody dials a client that has no services.
     needs_port = bool(service) or not settings.client
     listener, udp, address = await bind(runtime, settings, needs_port=needs_port)
-    listeners = [listener]
 
-    # Admission uses the saved ID and the default name, even if this process ends up with others.
-    saved_id = files.identity.node_id
-    saved_suffix = f"-{saved_id[:8]}"
-    role = role or _default_role(settings, service)
-    default_name = settings.name or _unique_name(role, runtime.host_name, saved_suffix)
-
-    # Admission registers the node's address, so it can only happen once the port is bound.
+    # Admission registers the node's address, so it can only happen once the port is bound. It uses
+    # the saved ID and the default name, even if this process ends up with others.
+    saved = _saved_identity(runtime, settings, files.identity.node_id, service, role)
     open_key_store = key_store or (lambda: nullcontext(runtime.disk))
-    client_machine = None
     try:
         async with open_key_store() as disk:
             credentials = await obtain_credentials(
                 msgspec.structs.replace(runtime, disk=disk),
                 settings,
-                saved_id,
-                default_name,
+                saved.node_id,
+                saved.name,
                 address,
                 is_member=bool(files.identity.cluster),
                 is_ephemeral=key_store is None and settings.data_dir is None,
             )
-        if credentials is not None and settings.client:
-            client_machine = credentials.own_entry()
+        # A client that has joined with a token is untrusted, and acts for its machine.
+        machine = credentials.own_entry() if credentials is not None and settings.client else None
         control_listener = None if listen_locally is None else listen_locally(address)
     except BaseException:
         # There is no kernel yet that would close the sockets.
         listener.close()
         udp.close()
         raise
-    if control_listener is not None:
-        listeners.append(control_listener)
+    listeners = [listener] if control_listener is None else [listener, control_listener]
 
-    if client_machine is None:
-        node_id = saved_id
-        suffix = saved_suffix
-    else:
-        # This is an untrusted client. Peers find its machine's key through its node ID.
-        node_id = untrusted_node_id(runtime.entropy(8).hex(), client_machine.node_id)
-        suffix = client_name_suffix(node_id)
+    if machine is not None:
+        identity = _untrusted_identity(runtime, settings, saved, machine)
         remembered = None  # It doesn't gossip, so it has no use for a saved member list.
-        service = service or _default_service(client_machine)
-
-    if settings.client or settings.raft.observer:
-        # Several processes may share the settings, so even a configured name gets a suffix.
-        name = _unique_name(settings.name or service or role, runtime.host_name, suffix)
+    elif settings.client or settings.raft.observer:
+        name = _follower_name(runtime, settings, service or saved.role, _id_suffix(saved.node_id))
+        identity = msgspec.structs.replace(saved, name=name)
     else:
-        name = default_name
+        identity = saved
 
     # Setting the lowest bit rules out 0, which stands for an unknown boot.
     boot = BootId(int.from_bytes(runtime.entropy(8), "big") | 1)
@@ -196,10 +192,10 @@ async def open_local_node(
     return LocalNode(
         runtime=runtime,
         settings=settings,
-        service=service,
-        node_id=node_id,
+        service=identity.service,
+        node_id=identity.node_id,
         boot=boot,
-        name=name,
+        name=identity.name,
         address=address,
         files=files,
         recovered_log=recovered_log,
@@ -212,6 +208,37 @@ async def open_local_node(
         listeners=listeners,
         udp=udp,
     )
+
+
+def _saved_identity(
+    runtime: Runtime, settings: Settings, node_id: NodeId, service: str, role: str
+) -> _Identity:
+    """Return the identity that goes with the node ID in the data directory."""
+    role = role or _default_role(settings, service)
+    name = settings.name or _unique_name(role, runtime.host_name, _id_suffix(node_id))
+    return _Identity(node_id=node_id, name=name, service=service, role=role)
+
+
+def _untrusted_identity(
+    runtime: Runtime, settings: Settings, saved: _Identity, machine: RegisteredMember
+) -> _Identity:
+    """Return a new identity for an untrusted client. Peers find its machine's key by its ID."""
+    node_id = untrusted_node_id(runtime.entropy(8).hex(), machine.node_id)
+    service = saved.service or _default_service(machine)
+    name = _follower_name(runtime, settings, service or saved.role, client_name_suffix(node_id))
+    return _Identity(node_id=node_id, name=name, service=service, role=saved.role)
+
+
+def _follower_name(runtime: Runtime, settings: Settings, role: str, suffix: str) -> str:
+    """Return the name of a client or observer.
+
+    Several of them may share the settings, so even a configured name gets the suffix.
+    """
+    return _unique_name(settings.name or role, runtime.host_name, suffix)
+
+
+def _id_suffix(node_id: NodeId) -> str:
+    return f"-{node_id[:8]}"
 
 
 async def _has_saved_keys(runtime: Runtime) -> bool:

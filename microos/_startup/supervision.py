@@ -12,7 +12,6 @@ import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from math import inf
 from typing import Any
 
 import trio
@@ -77,7 +76,6 @@ async def _watch(kernel: Kernel, replace: Callable[[], object]) -> None:
             nursery.cancel_scope.cancel()
     except* trio.Cancelled:
         # Without a shutdown, only an exception in another of the node's tasks cancels this one.
-        is_shutting_down = kernel.members.shutdown_started_at != inf
-        if not is_shutting_down:
+        if not kernel.members.is_shutting_down:
             replace_because("one of the node's tasks has raised an exception")
         raise

@@ -14,6 +14,9 @@ from microos._base import limits
 from microos._base.codec import Decoder
 from microos._base.types import Index, NodeId, Term
 
+NO_SESSION = 0
+"""The `LogCommand.session` of a command that belongs to no session."""
+
 
 class EntryKind(IntEnum):
     """The kind of payload that a log entry carries."""

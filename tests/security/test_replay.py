@@ -61,13 +61,13 @@ def test_restarted_node_ignores_replayed_datagrams() -> None:
         await cluster.machines[0].opened.wait()
         membership = cluster[0]._kernel.members.gossip
         accepted: list[Datagram] = []
-        original = membership._packet
+        original = membership._handle_authenticated
 
         def keep(packet: Datagram, source: Address) -> None:
             accepted.append(packet)
             original(packet, source)
 
-        membership._packet = keep  # type: ignore[method-assign]
+        membership._handle_authenticated = keep  # type: ignore[method-assign]
         udp = await cluster.outside_host().udp(Address("10.0.9.9", 7))
         for _ in range(10):
             for data in old:

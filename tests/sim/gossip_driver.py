@@ -108,7 +108,7 @@ class SimGossipDriver(GossipDriver):
         if kind == LINK:
             self.receive(body, sender, other.boot, other.address)
         else:
-            self._datagram(body, other.address)
+            self._receive_datagram(body, other.address)
             self.turn()
 
     def end(self, *, silent: bool) -> None:

@@ -327,7 +327,7 @@ class HeapConsensus(RaftDriver):
         super().turn()
         if compaction is not None:
             self.member.compacted(compaction)
-        if self._announcements:
+        if self._urgent_announcements:
             self._clock.call_at(self._clock.now() + ANNOUNCE_AFTER, self.announce)
         if self.storage.unwritten and not self._is_writing:
             self._is_writing = True

@@ -204,14 +204,17 @@ class ReplicatedLog:
 
         # `at_leader` bypasses this node's disk, so it means nothing to clients and observers. They
         # have no local Raft log, and may be unable to reach the leader directly.
-        at_leader = at_leader and self.is_local
-        arguments = sessions, state_machine, command, session, deadline, at_leader
-        if at_leader or self._state_machines.is_on_every_node(state_machine):
+        if at_leader and self.is_local:
+            # Only the node's thread can send a command directly to the leader.
+            return await in_node(
+                _send(None, sessions, state_machine, command, session, deadline, at_leader=True)
+            )
+        if self._state_machines.is_on_every_node(state_machine):
             # The node's thread has to apply such a command before its caller may continue, so a
             # data path would only add a detour.
-            return await in_node(_send(None, *arguments))
-        # This calls `_send` with the data path as its first argument.
-        return await self._paths.run(_send, *arguments)
+            return await in_node(_send(None, sessions, state_machine, command, session, deadline))
+        # This calls `_send` with the caller's data path as its first argument.
+        return await self._paths.run(_send, sessions, state_machine, command, session, deadline)
 
     async def session(
         self, ttl: float, *, timeout: float, is_detached: bool = False
@@ -507,8 +510,10 @@ async def _send(
     command: bytes,
     session: NodeSession,
     deadline: float,
-    at_leader: bool,
+    *,
+    at_leader: bool = False,
 ) -> bytes:
+    """Submit a command from a data path, or from the node's thread if `path` is None."""
     sender = sessions.sender_on(path)
     return await sender.submit(state_machine, command, session, deadline, at_leader=at_leader)
 

@@ -141,15 +141,17 @@ class QuorumCheck:
         started = self._clock.now()
         is_confirmed = False
 
-        async def confirm() -> None:
+        async def confirm_by_barrier() -> None:
             nonlocal is_confirmed
-            with suppress(MicroosError):
+            try:
                 await self._log.barrier(timeout=self._timeout)
-                is_confirmed = True
-                nursery.cancel_scope.cancel()  # There is no need to wait for the pings.
+            except MicroosError:
+                return  # The pings may still succeed.
+            is_confirmed = True
+            nursery.cancel_scope.cancel()  # There is no need to wait for the pings.
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(confirm)
+            nursery.start_soon(confirm_by_barrier)
             pongs = await self.ping(voters(configuration))
             # A node that hasn't joined yet knows no voters. A tolerance of 0 is a bare majority.
             if configuration.voters and failure_tolerance(configuration, pongs) >= 0:

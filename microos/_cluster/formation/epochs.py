@@ -32,7 +32,7 @@ from microos.errors import (
     UncertainError,
 )
 from microos.raft.configuration import voters as all_voters
-from microos.raft.entry import InitialCluster, SnapshotMark
+from microos.raft.entry import Configuration, InitialCluster, SnapshotMark
 
 if TYPE_CHECKING:
     from microos._cluster.consensus.member.group import MemberGroup
@@ -106,25 +106,26 @@ class EpochMonitor:
                 is_voter = node_id in all_voters(group.state_machines.configuration)
                 if not (is_leaderless or is_voter):
                     continue
-
-                # Gossip alone is no reason to abandon a log, so have a majority confirm it.
-                theirs = await self._ask_for_epoch(node_id)
-                if theirs is None or theirs.id != ours.id:
-                    continue
-                if ours.epoch < theirs.epoch <= ours.epoch + SKIPPED_EPOCHS_MAX:
+                epoch = await self._ask_for_later_epoch(node_id, ours)
+                if epoch is not None:
                     # Join without a list of initial voters, because the only one is the node that
                     # started the new epoch.
-                    self._end(partial(self._files.join, InitialCluster(theirs.id, theirs.epoch)))
+                    self._end(partial(self._files.join, InitialCluster(ours.id, epoch)))
                     return
 
-    async def _ask_for_epoch(self, node_id: NodeId) -> InitialCluster | None:
-        """Return a member's cluster and epoch, or None if it can't have them confirmed."""
+    async def _ask_for_later_epoch(self, node_id: NodeId, ours: InitialCluster) -> int | None:
+        """Return a member's epoch if a majority confirms it and this node may join it, or None."""
         deadline = self._clock.now() + CONFIRM_TIMEOUT
         try:
             reply = await self._parts.transport.calls.attempt(node_id, CONFIRM, b"", deadline)
-            return _decode_cluster(reply.body)
+            theirs = _decode_cluster(reply.body)
         except MicroosError:
-            return None
+            return None  # Gossip alone is no reason to abandon a log.
+        if theirs.id != ours.id or theirs.epoch <= ours.epoch:
+            return None  # The response contradicts the member's announcement.
+        if theirs.epoch > ours.epoch + SKIPPED_EPOCHS_MAX:
+            return None  # A faulty member could otherwise exhaust the epoch numbers.
+        return theirs.epoch
 
     async def _confirm(self, call: IncomingCall) -> bytes:
         """Return the cluster ID and epoch after confirming them with a majority.
@@ -157,11 +158,12 @@ class EpochMonitor:
                 "a member instead"
             )
 
-        # Clients and observers can serve the copy too, unless it includes members-only state.
         deadline = self._clock.now() + timeout
-        group: MemberGroup | ClientGroup = await self._log.wait_joined(deadline)
+        group: MemberGroup | ClientGroup
         if any(number in self._parts.state_machines.members_only for number in numbers):
             group = await self._log.wait_member(deadline)
+        else:
+            group = await self._log.wait_joined(deadline)  # A client or an observer will do.
         if not stale:
             await group.barrier(deadline)
 
@@ -207,17 +209,8 @@ class EpochMonitor:
         group = await self._log.wait_member(deadline)
         await group.barrier(deadline)
         state_machines = group.state_machines
-
         # The other members only leave a healthy epoch if a voter announces the next (`follow`).
-        node_id = self._parts.local.node_id
-        voters = all_voters(state_machines.configuration)
-        if node_id not in voters:
-            names = names_of(self._parts.members.all())
-            voter_names = ", ".join(names.get(voter_id, voter_id) for voter_id in voters)
-            raise RejectedError(
-                f"node {names[node_id]!r} is not a voter, and only a voter can replace the cluster "
-                f"state; use one of these nodes: {voter_names}"
-            )
+        self._require_voter(state_machines.configuration)
 
         # There must be no `await` from here until `_end`, or the old epoch's group could apply
         # further entries to the replaced state.
@@ -240,3 +233,14 @@ class EpochMonitor:
             raise UncertainError(
                 f"the cluster state was replaced, but this node is {error}"
             ) from error
+
+    def _require_voter(self, configuration: Configuration) -> None:
+        node_id = self._parts.local.node_id
+        voters = all_voters(configuration)
+        if node_id not in voters:
+            names = names_of(self._parts.members.all())
+            voter_names = ", ".join(names.get(voter_id, voter_id) for voter_id in voters)
+            raise RejectedError(
+                f"node {names[node_id]!r} is not a voter, and only a voter can replace the cluster "
+                f"state; use one of these nodes: {voter_names}"
+            )

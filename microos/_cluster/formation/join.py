@@ -100,10 +100,11 @@ class ClusterFinder:
         settings = self._settings
         seeds = ", ".join(settings.seeds)
 
-        # Some settings never let this node take part in a bootstrap.
+        # An observer never bootstraps a cluster, so without seeds it can only join a sibling.
         if not seeds and settings.raft.observer:
             return "waiting for the worker that owns the shared data directory"
-        if settings.bootstrap == "join" or self.seeds.needs_expected_count:
+        can_only_join = settings.bootstrap == "join" or self.seeds.needs_expected_count
+        if can_only_join:
             return f"waiting to join an existing cluster through the seeds {seeds}"
 
         if self.bootstrapper is not None and settings.bootstrap_expect:
@@ -135,9 +136,7 @@ class ClusterFinder:
             on_disk: Called when the disk fills up, and when it has free space again.
         """
         # A client resolves seeds too, but never bootstraps and needn't load the protocol.
-        from microos._cluster.formation.bootstrap import Bootstrapper, read_state
-        from microos.raft.bootstrap import Bootstrap, single_node_cluster
-        from microos.raft.seed_census import SeedCensus
+        from microos.raft.bootstrap import single_node_cluster
 
         # Without other seeds, there is nobody to agree with.
         if self._settings.bootstrap == "solo" or not self._settings.seeds:
@@ -148,25 +147,7 @@ class ClusterFinder:
 
         # A node that may only join runs the bootstrapper too. Its seed list is then empty, so it
         # just waits until `_members_changed` finds a cluster.
-        seeds = self._seed_list()
-        self.bootstrapper = Bootstrapper(
-            runtime=self._runtime,
-            core=Bootstrap(
-                self._node,
-                seeds,
-                await read_state(self._runtime.disk),
-                settings=self._settings.raft,
-                random=self._runtime.random("founding"),
-                cluster_id=self._runtime.entropy(16),
-                now=self._runtime.clock.now(),
-            ),
-            census=SeedCensus(seeds),
-            survey=self._survey,
-            eligible=self._eligible,
-            send=self._send,
-            on_diagnostic=partial(self._on_diagnostic, on_disk),
-        )
-
+        self.bootstrapper = await self._create_bootstrapper(on_disk)
         self._transport.receivers[Channel.BOOTSTRAP] = self._receive
         self._members_changed()  # A member may have announced its cluster already.
         try:
@@ -174,6 +155,35 @@ class ClusterFinder:
         finally:
             self.bootstrapper = None
             del self._transport.receivers[Channel.BOOTSTRAP]
+
+    async def _create_bootstrapper(
+        self, on_disk: Callable[[DiskFull | DiskWritable], None]
+    ) -> Bootstrapper:
+        """Return a bootstrapper that keeps the promises that this node made before a restart."""
+        from microos._cluster.formation.bootstrap import Bootstrapper, read_state  # See `run`.
+        from microos.raft.bootstrap import Bootstrap
+        from microos.raft.seed_census import SeedCensus
+
+        seeds = self._seed_list()
+        promises = await read_state(self._runtime.disk)
+        core = Bootstrap(
+            self._node,
+            seeds,
+            promises,
+            settings=self._settings.raft,
+            random=self._runtime.random("founding"),
+            cluster_id=self._runtime.entropy(16),
+            now=self._runtime.clock.now(),
+        )
+        return Bootstrapper(
+            runtime=self._runtime,
+            core=core,
+            census=SeedCensus(seeds),
+            survey=self._survey,
+            eligible=self._eligible,
+            send=self._send,
+            on_diagnostic=partial(self._on_diagnostic, on_disk),
+        )
 
     def _is_only_seed(self) -> bool:
         """Return whether the settings ask this node to bootstrap a cluster on its own."""

@@ -82,25 +82,7 @@ async def recover(
         )
 
     state, skipped = replay_all(log, state_machines)
-
-    # The log only knows node IDs, so take the names from the saved member list.
-    remembered = await files.remembered()
-    members = remembered.members if remembered is not None else ()
-    names = {member.node_id: member.name for member in members}
-    names[files.identity.node_id] = "this node"
-    others = [member for member in members if member.state is not MemberState.LEFT]
-    last_index = log.log.last_index
-    report = RecoveryReport(
-        cluster=files.identity.cluster.hex(),
-        epoch=log.epoch,
-        term=log.log.last_term,
-        index=last_index,
-        voters=tuple(names.get(node_id, node_id) for node_id in voters(state.configuration)),
-        others=tuple((member.node_id, member.name) for member in others),
-        unconfirmed=max(0, last_index - log.hard_state.commit),
-        skipped=skipped,
-    )
-
+    report = await _create_report(files, log, state, skipped)
     if not confirmed:
         await log.wal.close()
         return report
@@ -110,6 +92,28 @@ async def recover(
     new_log = await files.begin_epoch(log.epoch + 1, state)
     await new_log.wal.close()  # The node opens it again when it is next started.
     return report
+
+
+async def _create_report(
+    files: NodeFiles, log: OpenLog, state: CompositeStateMachine, skipped: tuple[SkippedEntry, ...]
+) -> RecoveryReport:
+    # The log only knows node IDs, so take the names from the saved member list.
+    remembered = await files.remembered()
+    members = remembered.members if remembered is not None else ()
+    names = {member.node_id: member.name for member in members}
+    names[files.identity.node_id] = "this node"
+    others = [member for member in members if member.state is not MemberState.LEFT]
+    last_index = log.log.last_index
+    return RecoveryReport(
+        cluster=files.identity.cluster.hex(),
+        epoch=log.epoch,
+        term=log.log.last_term,
+        index=last_index,
+        voters=tuple(names.get(node_id, node_id) for node_id in voters(state.configuration)),
+        others=tuple((member.node_id, member.name) for member in others),
+        unconfirmed=max(0, last_index - log.hard_state.commit),
+        skipped=skipped,
+    )
 
 
 def replay_all(

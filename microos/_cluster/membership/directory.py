@@ -36,21 +36,25 @@ class MemberDirectory:
         self._local = local
         self._clock = local.runtime.clock
         self._keys = keys
+        """The admitted machines, if the cluster uses join tokens."""
 
         self._callbacks: list[Callable[[], None]] = []
         self._notified_at = -inf
+        """When the `on_change` callbacks last ran."""
         self._is_notification_due = False
         """Whether a throttled notification has been scheduled."""
 
         self.gossip = gossip
         self.address_book = gossip.address_book
         self.health = HealthAnnouncer(gossip, self._clock)
+        """Announces this node's health."""
         self.adverts = RingMembership(
             local.settings.ring,
             gossip,
             durable=local.settings.data_dir is not None,
             is_revoked=self._is_revoked,
         )
+        """What each member, including this node, announces about its ring and Raft roles."""
         self.former = local.remembered.members if local.remembered is not None else ()
         """The member list saved by this node's previous run."""
 
@@ -60,6 +64,11 @@ class MemberDirectory:
         """Whether this node has passed the draining stage and must not rejoin the cluster."""
 
         gossip.on_change(self.changed)
+
+    @property
+    def is_shutting_down(self) -> bool:
+        """Whether this node's shutdown has begun."""
+        return self.shutdown_started_at < inf
 
     def all(self) -> tuple[GossipMember, ...]:
         """Return an immutable snapshot of all known members, including this node."""

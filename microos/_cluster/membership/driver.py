@@ -100,21 +100,23 @@ class GossipDriver:
         self._on_change: list[Callable[[], None]] = []
         self._on_echo: list[Callable[[bytes, Address], None]] = []
 
-        self._counter = 0
+        self._datagram_counter = 0
         """The number of the last datagram sent, by which receivers detect replays."""
         self._next_credential_read = -inf
         """The earliest time at which a datagram may cause the user credential to be reread."""
 
         self.members: tuple[GossipMember, ...] = self.core.members()
         """An immutable snapshot of every known member, as of the last turn."""
-        self._gossiped: tuple[GossipMember, ...] | None = self.members
-        """The core's snapshot from which `members` was built, or None if it must be rebuilt."""
+        self._gossiped = self.members
+        """The part of `members` that came from the core."""
         self._reported: dict[NodeId, GossipMember] = {}
         """The members that this node learns about by other means than gossip (`report`)."""
-        self._next_change = -inf
-        """The earliest time for the next throttled change notification."""
-        self._is_change_due = False
-        """Whether a throttled notification has been scheduled."""
+        self._has_reported_change = False
+        """Whether `_reported` has changed since `members` was built."""
+        self._throttled_until = -inf
+        """In a large cluster, the earliest time at which the next change may be published."""
+        self._is_publish_scheduled = False
+        """Whether a change is waiting for `_throttled_until`."""
 
         self._unsaved_file: MemberFile | None = None
         """The latest member file that has yet to be written."""
@@ -156,12 +158,12 @@ class GossipDriver:
         while True:
             for data, source in await udp.receive():
                 try:
-                    self._datagram(data, source)
+                    self._receive_datagram(data, source)
                 except Exception as error:
                     self.on_error("gossip", error)
             self.turn()
 
-    def _datagram(self, data: bytes, source: Address) -> None:
+    def _receive_datagram(self, data: bytes, source: Address) -> None:
         """Authenticate a datagram, and handle it unless it may be a replay."""
         try:
             packet = unpack_datagram(data, self.label, self.keyring)
@@ -179,7 +181,7 @@ class GossipDriver:
 
         if self.keyring is None and self.user_credential is None:
             # Only simulated nodes have neither. Without authentication, replays can't be detected.
-            self._packet(packet, source)
+            self._handle_authenticated(packet, source)
             return
 
         # The guard holds a new sender's packets back until it has responded to a challenge, so one
@@ -191,7 +193,7 @@ class GossipDriver:
             # The guard has a reply of its own to send, such as a challenge.
             self.send_datagram(verdict.contact, source, is_contact=True)
         for accepted, accepted_from in verdict.accepted:
-            self._packet(accepted, accepted_from)
+            self._handle_authenticated(accepted, accepted_from)
 
     def _verify_user(
         self, credential: UserCredential, packet: Datagram, source: Address
@@ -211,7 +213,7 @@ class GossipDriver:
                 return packet
         raise DecryptionError("the sender belongs to another user", reason="other_user")
 
-    def _packet(self, packet: Datagram, source: Address) -> None:
+    def _handle_authenticated(self, packet: Datagram, source: Address) -> None:
         """Handle a packet that has passed authentication."""
         if packet.payload.startswith(ECHO_PREFIX):
             for callback in self._on_echo:
@@ -228,12 +230,17 @@ class GossipDriver:
 
     def send_datagram(self, payload: bytes, to: Address, *, is_contact: bool = False) -> None:
         assert self.udp is not None
-        self._counter += 1
+        self._datagram_counter += 1
         if self.user_credential is not None:
-            plain = Datagram(self.boot, self._counter, payload, is_contact)
+            plain = Datagram(self.boot, self._datagram_counter, payload, is_contact)
             payload = self.user_credential.prove("datagram", self.udp.address, to, plain) + payload
         packet = pack_datagram(
-            self.label, self.boot, self._counter, payload, self.keyring, is_contact=is_contact
+            self.label,
+            self.boot,
+            self._datagram_counter,
+            payload,
+            self.keyring,
+            is_contact=is_contact,
         )
         self.udp.send(packet, to)
 
@@ -272,20 +279,21 @@ class GossipDriver:
         changes: list[object] = []
         for member in members:
             old = previous.get(member.node_id)
+            # `since` is when the state began on this node's clock, so the reported one is replaced.
             if old is None or old.state is not member.state:
-                # `since` is a time on this node's clock, so the reported value is meaningless.
                 self._reported[member.node_id] = replace(member, since=self._clock.now())
                 changes += _transitions(old, member)
+                continue
+            updated = replace(member, since=old.since)
+            if updated == old:
+                self._reported[member.node_id] = old  # An unchanged member keeps its object.
             else:
-                # The state is the same, so it keeps its start time. An unchanged member also keeps
-                # its object.
-                current = replace(member, since=old.since)
-                self._reported[member.node_id] = old if old == current else current
+                self._reported[member.node_id] = updated
         changes += [MemberReaped(node_id) for node_id in previous if node_id not in self._reported]
 
         # Publish first, so that whoever handles an event finds the change in `members`.
         if self._reported != previous:
-            self._gossiped = None
+            self._has_reported_change = True
             self.turn()  # This rebuilds `members`.
         for change in changes:
             self.on_diagnostic(change)
@@ -305,7 +313,7 @@ class GossipDriver:
             self._has_unsaved_file.set()
 
         # Publish before sending and reporting, which rely on the new members and their addresses.
-        self._publish()
+        self._publish_if_changed()
         for address, payload in effects.datagrams:
             self.send_datagram(payload, address)
         for node_id, message in effects.streams:
@@ -317,34 +325,42 @@ class GossipDriver:
         for diagnostic in effects.diagnostics:
             self.on_diagnostic(diagnostic)
 
-    def _publish(self) -> None:
+    def _publish_if_changed(self) -> None:
         """Publish any membership change, subject to throttling."""
-        if self._is_change_due:
-            return  # `_publish_later` is already scheduled.
-        members = self.core.members()
-        if members is self._gossiped:
-            return  # The core returns the same tuple until something changes.
+        if self._is_publish_scheduled:
+            return
+        gossiped = self.core.members()  # This is the same tuple until something changes.
+        if gossiped is self._gossiped and not self._has_reported_change:
+            return
+
+        if len(gossiped) <= MANY_MEMBERS:
+            self._publish(gossiped)
+            return
 
         # In a large cluster, each notification is expensive, so changes have to share one.
-        if len(members) > MANY_MEMBERS:
-            now = self._clock.now()
-            if now < self._next_change:
-                self._is_change_due = True
-                self._clock.call_at(self._next_change, self._publish_later)
-                return
-            self._next_change = now + CHANGE_INTERVAL
+        now = self._clock.now()
+        if now >= self._throttled_until:
+            self._throttled_until = now + CHANGE_INTERVAL
+            self._publish(gossiped)
+        else:
+            self._is_publish_scheduled = True
+            self._clock.call_at(self._throttled_until, self._publish_later)
 
-        # Merge in the members that don't gossip, and publish the result.
-        self._gossiped = members
+    def _publish(self, gossiped: tuple[GossipMember, ...]) -> None:
+        """Rebuild `members` from the core's members and the reported ones, and notify."""
+        self._gossiped = gossiped
+        self._has_reported_change = False
         if self._reported:
-            members = tuple(sorted((*members, *self._reported.values()), key=attrgetter("node_id")))
-        self.members = members
-        self.address_book.replace(members)
+            merged = (*gossiped, *self._reported.values())
+            self.members = tuple(sorted(merged, key=attrgetter("node_id")))
+        else:
+            self.members = gossiped
+        self.address_book.replace(self.members)
         for callback in self._on_change:
             callback()
 
     def _publish_later(self) -> None:
-        self._is_change_due = False
+        self._is_publish_scheduled = False
         self.turn()
 
     async def _dial(self, dial: DialRequest) -> None:

@@ -51,21 +51,16 @@ class StateOrigin:
             return False
         self._notice = notice
 
-        is_same_cluster = notice.cluster == self.cluster
-        is_later_epoch = is_same_cluster and notice.epoch > state_machines.epoch
-        if is_later_epoch:
-            reason = "the cluster was recovered, or restored from a backup"
-        elif is_same_cluster:
-            reason = "the voters have lost committed entries, as when a volume snapshot is restored"
-        else:
+        if notice.cluster != self.cluster:
             reason = "the members have formed a new cluster"
-
-        # A new `history` makes the features discard what they have derived from the old state. A
-        # later epoch doesn't count as one, because it reuses no session IDs or revisions, and it
-        # must leave the in-memory store intact.
-        if not is_later_epoch:
-            self._registry.history += 1
-            self._registry.forked_at = pack_position(notice.epoch, notice.forked_at)
+            self._count_new_history(notice)
+        elif notice.epoch > state_machines.epoch:
+            # A later epoch doesn't count as a new history, because it reuses no session IDs or
+            # revisions, and it must leave the in-memory store intact.
+            reason = "the cluster was recovered, or restored from a backup"
+        else:
+            reason = "the voters have lost committed entries, as when a volume snapshot is restored"
+            self._count_new_history(notice)
 
         log_event(
             self._telemetry.emit,
@@ -75,6 +70,11 @@ class StateOrigin:
             applied=state_machines.applied,
         )
         return True
+
+    def _count_new_history(self, notice: FeedHistoryReplaced) -> None:
+        """Invalidate what the features have derived from the old state. `loaded` tells them."""
+        self._registry.history += 1
+        self._registry.forked_at = pack_position(notice.epoch, notice.forked_at)
 
     def loaded(self, cluster: bytes) -> None:
         """Record that a snapshot was loaded, and tell the features if it began a new history."""

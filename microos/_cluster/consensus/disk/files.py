@@ -130,38 +130,42 @@ class NodeFiles:
 
     async def recover(self) -> OpenLog | None:
         """Open the Raft log, quarantining it if corrupt. Return None if there's no cluster yet."""
-        identity = self.identity
-        if not identity.cluster:
+        if not self.identity.cluster:
             return None
+        cluster = await self._load_cluster()
+        try:
+            return await self._open_log(cluster)
+        except CorruptionError as error:
+            await self._quarantine_and_change_id(error)
+            return await self._open_log(cluster)
 
-        # The identity names the cluster, but only the cluster file knows its initial voters.
+    async def _load_cluster(self) -> InitialCluster:
+        """Return the cluster that the identity names, with its initial voters if they are known."""
+        identity = self.identity
         data = await read_small(self._disk, CLUSTER_FILE)
-        cluster = InitialCluster(id=identity.cluster, epoch=identity.epoch)
         if data is not None:
             saved = _decode_cluster(data)
             # The epochs only differ if `join` was interrupted before it saved the identity.
             if saved.epoch == identity.epoch:
-                cluster = saved
+                return saved
+        return InitialCluster(id=identity.cluster, epoch=identity.epoch)
 
-        try:
-            return await self._open_log(cluster)
-        except CorruptionError as error:
-            quarantine_number = await quarantine(self._disk)
-            # The old ID may have cast votes and acknowledged entries that are now lost, so the
-            # group must never hear from it again.
-            self.identity = _new_identity(
-                self._runtime, identity.label, identity.cluster, identity.epoch
-            )
-            await save_identity(self._disk, self.identity)
-            self.quarantined = str(error)
-            log_event(
-                self._runtime.observe,
-                "error",
-                "node.quarantined",
-                number=quarantine_number,
-                reason=str(error),
-            )
-            return await self._open_log(cluster)
+    async def _quarantine_and_change_id(self, error: CorruptionError) -> None:
+        """Set a corrupt log aside, so that this node rejoins its cluster as a new member."""
+        quarantine_number = await quarantine(self._disk)
+        # The old ID may have cast votes and acknowledged entries that are now lost, so the group
+        # must never hear from it again.
+        old = self.identity
+        self.identity = _new_identity(self._runtime, old.label, old.cluster, old.epoch)
+        await save_identity(self._disk, self.identity)
+        self.quarantined = str(error)
+        log_event(
+            self._runtime.observe,
+            "error",
+            "node.quarantined",
+            number=quarantine_number,
+            reason=str(error),
+        )
 
     async def join(self, cluster: InitialCluster) -> OpenLog:
         """Record that this node now belongs to `cluster`, and open its log."""
@@ -215,27 +219,26 @@ class NodeFiles:
             await archive_older_epoch(self._disk, self.identity)
         wal, loaded = await WriteAheadLog.open(self._disk, self.identity)
 
-        mark = loaded.mark
-        hard_state = loaded.hard_state
-        snapshot: tuple[bytes, ...] = ()
-        if mark is not None:
-            snapshot = await read_snapshot(self._disk, mark)
-        elif self.identity.node_id in cluster.voters:
-            # This log is new. All initial voters start from the same snapshot, without a leader.
-            mark, snapshot = await self._first_state(cluster)
-            hard_state = HardState(term=Term(1), vote=NodeId(""), commit=mark.index)
-            await self._begin(wal, hard_state, mark, snapshot)
-            if is_later_epoch:
-                # The log now has its own copy of the state that `begin_epoch` saved.
-                with wrap_os_errors(FIRST_STATE):
-                    await self._disk.remove(FIRST_STATE)
-        return OpenLog(
-            epoch=cluster.epoch,
-            wal=wal,
-            log=RaftLog(loaded.entries, mark),
-            hard_state=hard_state,
-            snapshot=snapshot,
-        )
+        if loaded.mark is not None:
+            # The log has been in use, and continues from its snapshot.
+            snapshot = await read_snapshot(self._disk, loaded.mark)
+            log = RaftLog(loaded.entries, loaded.mark)
+            return OpenLog(cluster.epoch, wal, log, loaded.hard_state, snapshot)
+
+        if self.identity.node_id not in cluster.voters:
+            # This node joins a running group, and gets its first snapshot from there.
+            log = RaftLog(loaded.entries, None)
+            return OpenLog(cluster.epoch, wal, log, loaded.hard_state, snapshot=())
+
+        # The group is new. All initial voters start from the same snapshot, without a leader.
+        mark, snapshot = await self._first_state(cluster)
+        hard_state = HardState(term=Term(1), vote=NodeId(""), commit=mark.index)
+        await self._begin(wal, hard_state, mark, snapshot)
+        if is_later_epoch:
+            # The log now has its own copy of the state that `begin_epoch` saved.
+            with wrap_os_errors(FIRST_STATE):
+                await self._disk.remove(FIRST_STATE)
+        return OpenLog(cluster.epoch, wal, RaftLog(loaded.entries, mark), hard_state, snapshot)
 
     async def _begin(
         self, wal: WriteAheadLog, hard_state: HardState, mark: SnapshotMark, state: Sequence[bytes]

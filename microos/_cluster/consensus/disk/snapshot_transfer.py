@@ -248,23 +248,27 @@ class SnapshotTransfers:
         )
 
     def _receive_piece(self, piece: SnapshotPiece, sender: NodeId) -> None:
-        """Append a piece if it is the next one, and tell the sender how much has arrived."""
-
-        def acknowledge(size: int) -> None:
-            self._send(sender, Channel.SNAPSHOT, encode(SnapshotAck(piece.transfer, size)))
-
+        """Pass a piece to its transfer, and tell the sender how much has arrived."""
         incoming = self._incoming
-        if not incoming or incoming.offer.transfer != piece.transfer or incoming.sender != sender:
-            # The transfer is unknown. If it is already under way, this node has restarted or
-            # changed leaders since the offer, so the sender has to start over.
-            if piece.offset != 0:
-                acknowledge(FAILED)
-            return
+        if incoming and incoming.offer.transfer == piece.transfer and incoming.sender == sender:
+            size = self._add_piece(incoming, piece)
+        elif piece.offset == 0:
+            return  # The offer was lost or ignored. The sender gives up after `RESEND_AFTER`.
+        else:
+            # The transfer is under way, but this node doesn't know it, for example because it has
+            # restarted or changed leaders since the offer. The sender has to start over.
+            size = FAILED
+        self._send(sender, Channel.SNAPSHOT, encode(SnapshotAck(piece.transfer, size)))
 
+    def _add_piece(self, incoming: _IncomingTransfer, piece: SnapshotPiece) -> int:
+        """Append a piece if it is the next one, and deliver the snapshot if that completes it.
+
+        Returns:
+            The size for the `SnapshotAck`.
+        """
         if piece.offset != len(incoming.data):
             # A piece or an acknowledgement was lost with its connection, so say where to resume.
-            acknowledge(len(incoming.data))
-            return
+            return len(incoming.data)
 
         if len(incoming.data) + len(piece.data) > incoming.offer.size:
             self._incoming = None
@@ -274,12 +278,11 @@ class SnapshotTransfers:
 
         incoming.data += piece.data
         if len(incoming.data) < incoming.offer.size:
-            acknowledge(len(incoming.data))
-            return
+            return len(incoming.data)
 
         self._incoming = None
         is_valid = self._deliver_if_valid(incoming)
-        acknowledge(incoming.offer.size if is_valid else FAILED)
+        return incoming.offer.size if is_valid else FAILED
 
     def _deliver_if_valid(self, incoming: _IncomingTransfer) -> bool:
         """Verify a complete snapshot and pass it on. Return False if it is corrupt."""

@@ -21,7 +21,7 @@ from microos.errors import StorageError
 from microos.raft.composite import CompositeStateMachine
 from microos.raft.core import Raft
 from microos.raft.entry import SnapshotMark
-from microos.raft.log import entry_size
+from microos.raft.log import RaftLog, entry_size
 from microos.settings import RaftSettings
 
 SNAPSHOT_BACKOFF = 5.0
@@ -54,9 +54,9 @@ class RaftSnapshots:
 
         self._mark = raft.log.mark
         """The position of the newest snapshot on disk."""
-        self._restoring: dict[SnapshotMark, tuple[bytes, ...]] = {}
+        self._received: dict[SnapshotMark, tuple[bytes, ...]] = {}
         """Snapshots received from the leader that haven't been written to disk yet."""
-        self._snapshotting = False
+        self._is_taking_snapshot = False
         self._unreleased_bytes = 0
         """Bytes of log that have been compacted since free memory was last returned to the OS."""
 
@@ -66,11 +66,9 @@ class RaftSnapshots:
 
         self.compaction: SnapshotMark | None = None
         """The position of a newly written snapshot, up to which the next turn compacts the log."""
-        self.readers: dict[object, Callable[[], Index]] = {}
+        self.needed_by_streams: dict[object, Callable[[], Index]] = {}
         """For each state stream, a function that returns the next entry that it needs."""
-        first_uncovered = Index(self._mark.index + 1 if self._mark else 1)
-        uncovered_entries = raft.log.slice(first_uncovered, state_machines.applied)
-        self.bytes_since_mark = sum(map(entry_size, uncovered_entries))
+        self.bytes_since_mark = _applied_bytes_since_mark(raft.log, state_machines.applied)
         """The total size of the applied entries that the newest snapshot doesn't cover."""
 
     def attach(self, nursery: trio.Nursery, schedule_turn: Callable[[], None]) -> None:
@@ -80,7 +78,7 @@ class RaftSnapshots:
 
     def take_if_due(self, *, is_disk_full: bool) -> None:
         """Start a snapshot if the log has reached its size threshold, or to free up a full disk."""
-        if self._snapshotting:
+        if self._is_taking_snapshot:
             return
         covered = self._mark.index if self._mark else 0
         new_entries = self._state_machines.applied - covered
@@ -89,7 +87,7 @@ class RaftSnapshots:
             or self.bytes_since_mark >= self._settings.snapshot_after_bytes
             or (new_entries > 0 and is_disk_full)
         ):
-            self._snapshotting = True
+            self._is_taking_snapshot = True
             self._nursery.start_soon(self._snapshot)
 
     async def _snapshot(self) -> None:
@@ -107,7 +105,7 @@ class RaftSnapshots:
                     )
                     is_reported = True
             await self._clock.sleep_until(self._clock.now() + SNAPSHOT_BACKOFF)
-        self._snapshotting = False
+        self._is_taking_snapshot = False
 
     async def _write_snapshot(self) -> None:
         """Write a snapshot of the current state, then discard the log entries that it covers."""
@@ -129,21 +127,24 @@ class RaftSnapshots:
             await self._save_files()
         await write_snapshot(self._runtime.disk, mark, state)
         await self._wal.compact(mark)
-
-        self._unreleased_bytes += covered_bytes
-        if self._unreleased_bytes > RELEASE_MEMORY_ABOVE:
-            self._unreleased_bytes = 0
-            release_free_memory()
+        self._release_memory_if_due(covered_bytes)
         await drop_older(self._runtime.disk, mark)
 
         # Entries that were applied during the writes count toward the next snapshot. The result
         # would be negative if `add_received` has reset the count meanwhile.
         self.bytes_since_mark = max(0, self.bytes_since_mark - covered_bytes)
-        # A newer snapshot may have arrived from the leader in the meantime.
-        if self._mark is None or self._mark.index < mark.index:
-            self._mark = mark
-            self.compaction = mark
-            self._schedule_turn()
+        if self._mark is not None and self._mark.index >= mark.index:
+            return  # A snapshot from the leader has overtaken this one.
+        self._mark = mark
+        self.compaction = mark
+        self._schedule_turn()
+
+    def _release_memory_if_due(self, compacted_bytes: int) -> None:
+        """Count compacted bytes, and return free memory to the OS once there are enough of them."""
+        self._unreleased_bytes += compacted_bytes
+        if self._unreleased_bytes > RELEASE_MEMORY_ABOVE:
+            self._unreleased_bytes = 0
+            release_free_memory()
 
     def compact(self) -> None:
         """Let the core drop the entries that the newest snapshot covers and no stream needs."""
@@ -152,7 +153,7 @@ class RaftSnapshots:
         assert mark is not None
         log = self._raft.log
         first = log.first_within(mark.index, self._settings.trailing_bytes)
-        needed = [next_index() for next_index in self.readers.values()]
+        needed = [next_index() for next_index in self.needed_by_streams.values()]
         lagging = [index for index in needed if index < first]
         if lagging:
             # A stream that is too far behind gets a snapshot instead of pinning the log.
@@ -162,13 +163,19 @@ class RaftSnapshots:
 
     def add_received(self, mark: SnapshotMark, chunks: tuple[bytes, ...]) -> None:
         """Buffer a snapshot from the leader until the batch that refers to it is written."""
-        self._restoring[mark] = chunks
+        self._received[mark] = chunks
         self.bytes_since_mark = 0
 
     async def write_received(self, mark: SnapshotMark) -> None:
         """Write a received snapshot to its file, which must exist before the log refers to it."""
-        if mark in self._restoring:  # A previous attempt may already have written the file.
-            await write_snapshot(self._runtime.disk, mark, self._restoring[mark])
-            if sum(map(len, self._restoring.pop(mark))) > RELEASE_MEMORY_ABOVE:
+        if mark in self._received:  # A previous attempt may already have written the file.
+            await write_snapshot(self._runtime.disk, mark, self._received[mark])
+            if sum(map(len, self._received.pop(mark))) > RELEASE_MEMORY_ABOVE:
                 release_free_memory()
         self._mark = mark
+
+
+def _applied_bytes_since_mark(log: RaftLog, applied: Index) -> int:
+    """Return the total size of the entries after the log's snapshot, up to `applied`."""
+    covered = log.mark.index if log.mark else 0
+    return sum(map(entry_size, log.slice(Index(covered + 1), applied)))

@@ -149,7 +149,7 @@ class RaftStorage:
             self._writing = []
             # The batches go back in front of those that were queued during the write.
             self.unwritten = batches + self.unwritten
-            await self._pause_after(error)
+            await self._report_and_back_off(error)
             return ()
 
         self._failures = 0
@@ -157,10 +157,11 @@ class RaftStorage:
         self._writing = []
         return batches
 
-    async def _pause_after(self, error: StorageError) -> None:
+    async def _report_and_back_off(self, error: StorageError) -> None:
+        """Update `status` after a failed write, and return once it is time to retry."""
         if error.reason == "full":
             self.set_status("full", str(error))
-            self.snapshot_if_due()
+            self.snapshot_if_due()  # Compacting the log may free up space.
         else:
             self._failures += 1
             if self._failures == 1:

@@ -72,7 +72,7 @@ class ClientProjections:
         return any(index > position and self._urgent.get(number) for number, index in changes)
 
     def changes(self, state_machines: CompositeStateMachine, client: Actor) -> list[bytes]:
-        """Return the chunks that bring the client up to date.
+        """Return the chunks that bring the client up to date, and remember them as sent.
 
         Cost: O(size of the state machines that have changed).
         """
@@ -81,10 +81,14 @@ class ClientProjections:
         for state_machine in self._state_machines:
             number = state_machine.number
 
-            # Computing a projection is expensive, so skip it if nothing that it depends on has
-            # changed since the last call.
-            version = (state_machines.changed_at.get(number), state_machine.projection_version)
-            inputs = (version, access.policy, access.mode, client)
+            # Computing a projection is expensive, so skip it if none of its inputs has changed.
+            inputs = (
+                state_machines.changed_at.get(number),
+                state_machine.projection_version,
+                access.policy,
+                access.mode,
+                client,
+            )
             if self._inputs.get(number) == inputs:
                 continue
             self._inputs[number] = inputs
@@ -92,15 +96,14 @@ class ClientProjections:
 
             with on_behalf_of(client):
                 projection = encode(state_machine.projection(access))
-            digest = sha256(projection).digest()
-            if digest == self._digests.get(number):
-                continue  # Nothing has changed in the part that this client may read.
 
-            # Send only the blocks that the client lacks, and remember what it will then have.
-            delta, blocks = projection_delta(projection, self._blocks.get(number, {}))
-            self._blocks[number] = blocks
-            self._digests[number] = digest
-            deltas[number] = encode(delta)
+            # The change may be confined to a part that this client can't read.
+            digest = sha256(projection).digest()
+            if digest != self._digests.get(number):
+                delta, blocks = projection_delta(projection, self._blocks.get(number, {}))
+                deltas[number] = encode(delta)
+                self._blocks[number] = blocks
+                self._digests[number] = digest
         return state_machines.projection_chunks(NodeId(client.client), deltas)
 
 

@@ -25,7 +25,7 @@ leases, so a member must have a majority's confirmation before it says so.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from functools import partial
 from math import inf
@@ -38,6 +38,7 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.scopes import CancelScopes
 from microos._base.types import Index, NodeId, SessionId, is_untrusted, registered_id
+from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.peer import DeferredResponder
 from microos._cluster.calls.streams import ItemSender
@@ -75,6 +76,7 @@ from microos.errors import (
 )
 from microos.raft.composite import SYSTEM, CompositeStateMachine
 from microos.raft.entry import (
+    NO_SESSION,
     EntryKind,
     InitialCluster,
     LogCommand,
@@ -110,6 +112,9 @@ LEADER_STREAMS = 8
 takes time away from replication.
 """
 
+NO_POSITION = Index(0)
+"""The position of a stream that has to start with a snapshot."""
+
 
 class _StreamProgress(msgspec.Struct):
     """How much of the log one follower has received."""
@@ -123,6 +128,10 @@ class _StreamProgress(msgspec.Struct):
     wanted: Index = Index(0)
     """The last index that must be sent without waiting for the next batch."""
     batch_delay: trio.CancelScope = msgspec.field(default_factory=trio.CancelScope)
+
+    def next_needed(self) -> Index:
+        """Return the first entry that the stream has yet to send."""
+        return Index(max(self.position, self.snapshot) + 1)
 
 
 class _LogScan(msgspec.Struct):
@@ -164,11 +173,13 @@ class StateStreamer:
         self._progress: dict[NodeId, _StreamProgress] = {}
         """The progress of each follower's newest stream."""
         self._scan = _LogScan()
-        self._snapshot: Callable[[], _SharedSnapshot | None] = lambda: None
-        """A weak reference to the latest snapshot, which lives while a stream is sending it."""
+        self._latest_snapshot: ref[_SharedSnapshot] | None = None
+        """This is a weak reference, so that the snapshot only lives while a stream sends it."""
 
+        self._serve_endpoints(parts.transport.calls)
+
+    def _serve_endpoints(self, calls: CallDriver) -> None:
         # The endpoints for trusted followers.
-        calls = parts.transport.calls
         calls.serve(FEED, self._feed, while_draining=True)
         calls.serve_inline(COMMIT, self._commit)
         calls.serve(IS_REPLACED, self._is_replaced)
@@ -223,18 +234,24 @@ class StateStreamer:
 
         # The commands' effects are visible to the follower once it has applied this index.
         awaited_index = self._last_client_entry(group)
-        entries: tuple[RaftEntry, ...] = ()
         stream = self._progress.get(follower)
         wants_entries = applied > 0
-        if wants_entries and stream is not None and applied < awaited_index:
-            is_in_memory = applied + 1 >= group.consensus.raft.log.first_index
-            is_on_its_way = stream.position > applied  # Don't repeat what the stream has sent.
-            if is_in_memory and not is_on_its_way:
-                entries = self._entries_after(group, applied)
-                stream.piggybacked = entries[-1].index
+        if (
+            wants_entries
+            and applied < awaited_index  # The follower lacks entries,
+            and stream is not None
+            and stream.position <= applied  # which its stream hasn't sent yet,
+            and applied + 1 >= group.consensus.raft.log.first_index  # and which are in memory.
+        ):
+            entries = self._entries_after(group, applied)
+            stream.piggybacked = entries[-1].index
+            needs_stream = stream.piggybacked < awaited_index  # They may not all fit.
+        else:
+            entries = ()
+            needs_stream = True
 
-        if not entries or entries[-1].index < awaited_index:
-            self._flush(group, follower)  # The follower has to wait for the stream.
+        if needs_stream:
+            self._flush(group, follower)
         responder(encode(CommitResponse(awaited_index, outcome, entries)))
 
     async def _commit_untrusted(self, call: IncomingCall) -> bytes:
@@ -244,30 +261,31 @@ class StateStreamer:
             raise RejectedError("an untrusted client must send each command in its own request")
         command = decode_command(data)
         session = SessionId(command.session)
-        is_in_session = session != 0  # A command that opens a session has none yet.
 
         # `on_behalf_of(None)` marks the steps that this member takes with its own authority,
         # whereas the rest of this handler acts as the client.
         with on_behalf_of(None):
             group = await self._log.wait_member(call.deadline)
-            if is_in_session and session not in group.state_machines.sessions():
+            is_unknown = session != NO_SESSION and session not in group.state_machines.sessions()
+            if is_unknown:
                 # It may have just been opened through another member, so catch up and look again.
                 await group.barrier(call.deadline)
+                is_unknown = session not in group.state_machines.sessions()
 
-        if is_in_session and session not in group.state_machines.sessions():
+        if is_unknown:
             # Don't propose the command, because another node could open a session with this ID
             # before it is applied. For an unknown session, `cached_result` reports it as expired.
-            rejection = group.state_machines.cached_result(session, command.sequence)
-            return encode(CommitResponse(self._flush(group, call.caller), [rejection or b""]))
+            result = group.state_machines.cached_result(session, command.sequence) or b""
+        else:
+            # The guard vets commands for the system state machine, and all others vet their own.
+            group.guard.check_untrusted(command, call.caller)
+            if command.state_machine != SYSTEM:
+                self._authorize(command)
+            with on_behalf_of(None):
+                result = await group.submit_for_another(data, call)
 
-        # The guard vets commands for the system state machine, and all others vet their own.
-        group.guard.check_untrusted(command, call.caller)
-        if command.state_machine != SYSTEM:
-            self._authorize(command)
-
-        with on_behalf_of(None):
-            result = await group.submit_for_another(data, call)
-        return encode(CommitResponse(self._flush(group, call.caller), [result]))
+        awaited_index = self._flush(group, call.caller)
+        return encode(CommitResponse(awaited_index, [result]))
 
     def _authorize(self, command: LogCommand) -> None:
         """Have a command's state machine check that the current actor may submit it."""
@@ -326,24 +344,19 @@ class StateStreamer:
             # The joining node's Raft log must include any entries that it previously acknowledged.
             await group.barrier(self._clock.now() + self._failover_timeout)
 
-        # Resume at the follower's position only if it is in this member's history. `notice` tells
-        # the follower if it isn't. A position that is older than every known leader's tenure can't
-        # be checked at all.
         notice = await self._check_history(group, request)
-        is_checkable = tenure_at(group.state_machines.tenures, request.index) is not None
-        if notice is None and is_checkable and not request.needs_snapshot:
-            position = request.index
-        else:
-            position = Index(0)  # A stream at position 0 starts with a snapshot.
-
         results = call.streams.results
         with self._open_stream(registered_id(call.caller)):
             if notice is not None:
+                # The follower's history has been replaced, so it must start over.
                 await results.send(encode(notice))
+                await self._keep_streaming(group, call, results, NO_POSITION, projections)
             elif request.needs_all:
+                # The leader replicates the rest of the log to a joining node.
                 await self._send_full_snapshot(group, results)
-                return b""  # The leader replicates the rest of the log to a joining node.
-            await self._keep_streaming(group, call, results, position, projections)
+            else:
+                position = _resume_position(group.state_machines, request)
+                await self._keep_streaming(group, call, results, position, projections)
         return b""
 
     async def _send_full_snapshot(self, group: MemberGroup, results: ItemSender) -> None:
@@ -367,25 +380,31 @@ class StateStreamer:
         """
         stream = _StreamProgress(position)
         self._progress[call.caller] = stream
-        readers = group.consensus.storage.snapshots.readers
-        if projections is None:
-            # Keep compaction from discarding the entries that this stream has yet to send.
-            readers[results] = lambda: Index(max(stream.position, stream.snapshot) + 1)
+        try:
+            if projections is None:
+                await self._stream_entries(group, stream, results)
+            else:
+                await self._stream_projections(group, stream, results, call, projections)
+        finally:
+            # The follower may already have opened a newer stream.
+            if self._progress.get(call.caller) is stream:
+                del self._progress[call.caller]
 
+    async def _stream_entries(
+        self, group: MemberGroup, stream: _StreamProgress, results: ItemSender
+    ) -> None:
+        """Send a trusted follower the entries, or a snapshot whenever it is too far behind."""
+        # Keep compaction from discarding the entries that this stream has yet to send.
+        snapshots = group.consensus.storage.snapshots
+        snapshots.needed_by_streams[results] = stream.next_needed
         try:
             while True:
                 leader = await self._wait_leader(group)
-                if projections is None:
-                    messages = self._next(group, stream.position, leader)
-                else:
-                    # Authenticate for each batch, because the client's token may have changed.
-                    client = await self._gateway.authenticate(call)
-                    messages = self._next_projections(group, projections, client, leader)
 
                 # Everything that has been applied so far belongs to this batch. If these messages
                 # don't cover it all, `wanted` makes us skip the pause below and send the rest.
                 stream.wanted = group.state_machines.applied
-                for message, position_after in messages:
+                for message, position_after in self._next(group, stream.position, leader):
                     if isinstance(message, FeedSnapshotChunk):
                         stream.snapshot = message.index
                     await results.send(encode(message))
@@ -393,16 +412,33 @@ class StateStreamer:
 
                 # Pause so that entries accumulate into a batch, and then wait until there is
                 # something to send.
-                if projections is None:
-                    await self._wait_batch(group, stream, leader)
-                else:
-                    await self._wait_projection_batch(group, stream, projections)
+                await self._wait_batch(group, stream, leader)
                 await self._wait_due(group, stream, leader)
         finally:
-            readers.pop(results, None)
-            # The follower may already have opened a newer stream.
-            if self._progress.get(call.caller) is stream:
-                del self._progress[call.caller]
+            snapshots.needed_by_streams.pop(results, None)
+
+    async def _stream_projections(
+        self,
+        group: MemberGroup,
+        stream: _StreamProgress,
+        results: ItemSender,
+        call: IncomingCall,
+        projections: ClientProjections,
+    ) -> None:
+        """Like `_stream_entries`, but send an untrusted client the changes to its projections."""
+        while True:
+            leader = await self._wait_leader(group)
+            # Authenticate for each batch, because the client's token may have changed.
+            client = await self._gateway.authenticate(call)
+
+            stream.wanted = group.state_machines.applied
+            messages = self._next_projections(group, projections, client, leader)
+            for message, position_after in messages:
+                await results.send(encode(message))
+                stream.position = position_after
+
+            await self._wait_projection_batch(group, stream, projections)
+            await self._wait_due(group, stream, leader)
 
     async def _check_history(
         self, group: MemberGroup, follower: FeedRequest
@@ -518,7 +554,7 @@ class StateStreamer:
     ) -> Iterator[tuple[FeedResponse, Index]]:
         """Yield the messages after `position`, each paired with the resulting stream position."""
         log = group.consensus.raft.log
-        if not position or position + 1 < log.first_index:
+        if position == NO_POSITION or position + 1 < log.first_index:
             # The requested entries are no longer in memory, so send a snapshot instead.
             snapshot = self._snapshot_after(position, group.state_machines, log.first_index)
             for chunk in self._chunks(snapshot):
@@ -597,7 +633,7 @@ class StateStreamer:
         self, position: Index, state_machines: CompositeStateMachine, first: Index
     ) -> _SharedSnapshot:
         """Return a snapshot recent enough for the in-memory log to continue from it."""
-        snapshot = self._snapshot()
+        snapshot = None if self._latest_snapshot is None else self._latest_snapshot()
         if (
             snapshot is None
             or snapshot.epoch != state_machines.epoch
@@ -605,5 +641,15 @@ class StateStreamer:
         ):
             chunks = state_machines.snapshot(self._members_only, hides_results=True)
             snapshot = _SharedSnapshot(state_machines, chunks)
-            self._snapshot = ref(snapshot)
+            self._latest_snapshot = ref(snapshot)
         return snapshot
+
+
+def _resume_position(state_machines: CompositeStateMachine, request: FeedRequest) -> Index:
+    """Return where the stream starts for a follower whose history isn't known to be replaced."""
+    if request.needs_snapshot:
+        return NO_POSITION
+    if tenure_at(state_machines.tenures, request.index) is None:
+        # The position is older than every known leader's tenure, so it may be in another history.
+        return NO_POSITION
+    return request.index

@@ -23,7 +23,7 @@ from microos.raft.autopilot import (
     next_action,
 )
 from microos.raft.composite import SYSTEM
-from microos.raft.entry import ConfigurationChange, LogCommand
+from microos.raft.entry import NO_SESSION, ConfigurationChange, LogCommand
 from microos.raft.health import MemberHealth
 from microos.raft.sessions import RaiseClusterVersion
 from microos.settings import RaftSettings
@@ -76,14 +76,20 @@ class AutopilotDriver:
                 self.consensus.change(change)
             case LeadershipTransfer(to):
                 self.consensus.transfer(to)
-            case None if not view.pending and view.own_term_committed:
-                cluster_version = common_cluster_version(view.configuration, view.members)
-                if cluster_version > self.consensus.cluster_version:
-                    body = encode(RaiseClusterVersion(cluster_version))
-                    self.consensus.requests.propose_as_leader(
-                        LogCommand(SYSTEM, session=0, sequence=0, acknowledged=0, body=body)
-                    )
+            case None:
+                self._propose_cluster_version(view)
         return view.pending or change is not None
+
+    def _propose_cluster_version(self, view: AutopilotInput) -> None:
+        """Propose the highest cluster version that all members support, if that is an increase."""
+        if view.pending or not view.own_term_committed:
+            return  # The applied configuration may not be the one that counts.
+        cluster_version = common_cluster_version(view.configuration, view.members)
+        if cluster_version > self.consensus.cluster_version:
+            body = encode(RaiseClusterVersion(cluster_version))
+            self.consensus.requests.propose_as_leader(
+                LogCommand(SYSTEM, session=NO_SESSION, sequence=0, acknowledged=0, body=body)
+            )
 
     def _follower_progress(self, now: float) -> dict[NodeId, ReplicationStatus]:
         """Return the status of each follower that this node has ever heard from."""
@@ -118,7 +124,9 @@ class AutopilotDriver:
         assert leadership is not None
 
         is_transferring = leadership.transferee is not None
-        is_reconfiguring = raft.applied < leadership.pending_change
+        is_reconfiguring = raft.applied < leadership.pending_change  # That is a log index.
+        # While no majority responds, the group has been healthy for zero seconds.
+        healthy_since = now if self._healthy_since is None else self._healthy_since
         return AutopilotInput(
             now=now,
             me=self.node_id,
@@ -128,7 +136,7 @@ class AutopilotDriver:
             commit=raft.commit,
             own_term_committed=raft.own_term_committed,
             pending=is_transferring or is_reconfiguring,
-            healthy_since=now if self._healthy_since is None else self._healthy_since,
+            healthy_since=healthy_since,
             dead_after=self.settings.dead_after,
             desired=self.settings.voters,
             log_replicas=self.settings.log_replicas,

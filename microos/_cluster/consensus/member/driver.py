@@ -132,19 +132,23 @@ class RaftDriver:
         self._on_event = on_event
         self._on_diagnostic = on_diagnostic
 
-        # Outgoing messages.
         self._last_message: Message | None = None
+        """The latest outgoing message, which the next follower is likely to be sent too."""
         self._last_frame = b""
         """The encoding of `_last_message`."""
-        self._announcements: dict[NodeId, AppendRequest] = {}
-        """For each follower, a deferred empty `AppendRequest` that carries the commit index."""
-        self._delayed: dict[NodeId, AppendRequest] = {}
-        """Like `_announcements`, but deferred until `_delayed_until`."""
-        self._delayed_until = inf
-        self._has_woken_callers = False
-        """Whether local callers have just received results and may submit follow-up commands."""
 
-        self._arrived: dict[SnapshotMark, tuple[bytes, ...]] = {}
+        # An announcement is an empty `AppendRequest` that tells a follower the commit index. It is
+        # held back, because the next entries would make it unnecessary.
+        self._urgent_announcements: dict[NodeId, AppendRequest] = {}
+        """The announcements that `announce` sends, unless a local caller submits entries first."""
+        self._delayed_announcements: dict[NodeId, AppendRequest] = {}
+        """The announcements that their followers aren't waiting for."""
+        self._delayed_until = inf
+        """The deadline at which the delayed announcements become urgent."""
+        self._expects_more_commands = False
+        """Whether local callers have just received results, and so may be about to submit more."""
+
+        self._arrived_snapshots: dict[SnapshotMark, tuple[bytes, ...]] = {}
         """Received snapshots to pass to the core in the next turn. It accepts at most one."""
 
         # Scheduling: who runs the next turn, and who is waiting for one.
@@ -152,9 +156,9 @@ class RaftDriver:
         self._is_turn_due = True
         self._is_writing = False
         """Whether one of the two workers is in `write_queued`."""
-        self._is_awake = False
-        """Whether the current task will run the next turn, making a wakeup unnecessary."""
-        self._is_readers_turn = False
+        self._skips_wakeup = False
+        """Whether `_schedule_turn` wakes no worker, because the current task will run the turn."""
+        self._is_turn_left_to_link = False
         """Whether a turn is due for which no worker was woken, because `end_of_frames` runs it."""
         self._idle_workers = trio.lowlevel.ParkingLot()
         self._context: Context | None = None
@@ -172,19 +176,19 @@ class RaftDriver:
     def receive(self, body: bytes, sender: NodeId) -> None:
         """Handle a frame as `RaftInbox.receive` does. The caller must then call `end_of_frames`."""
         was_due = self._is_turn_due
-        self._is_awake = True
+        self._skips_wakeup = True
         try:
             self.inbox.receive(body, sender)
         finally:
-            self._is_awake = False
+            self._skips_wakeup = False
             if self._is_turn_due and not was_due:
-                self._is_readers_turn = True
+                self._is_turn_left_to_link = True
 
     def end_of_frames(self) -> None:
         """Run the turn that a link's frames have made necessary, without a task switch."""
-        if not self._is_readers_turn:
+        if not self._is_turn_left_to_link:
             return
-        self._is_readers_turn = False
+        self._is_turn_left_to_link = False
         if self._context is None or self.storage.is_stopped or self._crash is not None:
             self._idle_workers.unpark()
             return
@@ -214,7 +218,7 @@ class RaftDriver:
             )
             raise
         if self.storage.status == "ok":
-            self._arrived[snapshot.message.mark] = snapshot.chunks
+            self._arrived_snapshots[snapshot.message.mark] = snapshot.chunks
             self.inbox.post(snapshot.message, snapshot.sender)
 
     # Requests.
@@ -307,14 +311,12 @@ class RaftDriver:
             if self._crash is not None:
                 raise self._crash
 
-            # Each iteration does the most urgent job that there is. Announcements, which tell the
-            # followers the commit index, wait for as long as new entries may carry it instead.
+            # Each iteration does the most urgent job that there is.
             if self._is_turn_due:
                 self._take_turn()
                 if self._is_turn_due:  # A large backlog is applied over several iterations.
                     await trio.lowlevel.checkpoint()
-            elif self._announcements and not self._has_woken_callers:
-                # No local caller is about to submit entries that could carry the commit index.
+            elif self._urgent_announcements and not self._expects_more_commands:
                 self.announce()
             elif self.storage.unwritten and not self._is_writing:
                 self._is_writing = True
@@ -323,10 +325,10 @@ class RaftDriver:
                 except StorageError as error:
                     self._end(error)  # The storage itself retries whatever can be retried.
                 self._is_writing = False
-            elif self._announcements:
-                # The callers that were just woken may submit entries that carry the commit index,
-                # which would make the announcements unnecessary.
-                self._has_woken_callers = False
+            elif self._urgent_announcements:
+                # Let the callers submit the expected commands, whose entries would carry the commit
+                # index. If they don't, a later iteration sends the announcements.
+                self._expects_more_commands = False
                 for _ in range(CALLER_STEPS):
                     await trio.lowlevel.checkpoint()
             else:
@@ -338,7 +340,7 @@ class RaftDriver:
         """Schedule a call to `turn`."""
         if not self._is_turn_due:
             self._is_turn_due = True
-            if not self._is_awake:
+            if not self._skips_wakeup:
                 self._idle_workers.unpark()
 
     def _wake(self) -> None:
@@ -350,10 +352,10 @@ class RaftDriver:
     def _turn_now(self) -> None:
         """Run a turn outside the workers, and wake one of them only if there is work left."""
         self._take_turn()
-        if not (self._has_woken_callers or self._is_turn_due):
+        if not (self._expects_more_commands or self._is_turn_due):
             self.announce()
         must_write = self.storage.unwritten and not self._is_writing
-        if must_write or self._announcements:
+        if must_write or self._urgent_announcements:
             self._idle_workers.unpark()
 
     def _take_turn(self) -> None:
@@ -363,8 +365,8 @@ class RaftDriver:
 
     def announce(self) -> None:
         """Send the commit index to followers that haven't already received it with new entries."""
-        announcements = self._announcements
-        self._announcements = {}
+        announcements = self._urgent_announcements
+        self._urgent_announcements = {}
         for node_id, message in announcements.items():
             self._dispatch(node_id, message)
 
@@ -382,10 +384,10 @@ class RaftDriver:
         self.requests.retry_reads(now)
         self.raft.wake(now)
         self._perform(self.raft.take())
-        self._arrived.clear()
+        self._arrived_snapshots.clear()
         if now >= self._delayed_until:
-            self._announcements |= self._delayed
-            self._delayed = {}
+            self._urgent_announcements |= self._delayed_announcements
+            self._delayed_announcements = {}
             self._delayed_until = inf
 
     @property
@@ -398,22 +400,21 @@ class RaftDriver:
         if effects.persist is not None:
             self._persist(effects.persist)
 
-        # An announcement is an append without entries, which only carries a new commit index. It
-        # is held back because the next batch of entries would make it unnecessary.
-        held_back = {}
+        held_back: dict[NodeId, AppendRequest] = {}
         for node_id, message in effects.messages:
-            if isinstance(message, AppendRequest):
-                # Any append supersedes the follower's delayed announcement.
-                self._delayed.pop(node_id, None)
-                # An empty append with a commit index of 0 is no announcement. The leader is
-                # searching for the point where the logs match, and is waiting for the response.
-                is_announcement = message.commit > 0 and not message.entries
-                if effects.committed and is_announcement:
-                    held_back[node_id] = message
-                    continue
-                # This append leaves now, so it supersedes an urgent announcement too.
-                self._announcements.pop(node_id, None)
-            self._dispatch(node_id, message)
+            if not isinstance(message, AppendRequest):
+                self._dispatch(node_id, message)
+            elif effects.committed and not message.entries and message.commit > 0:
+                # This is an announcement, and replaces any delayed one. (An empty append with a
+                # commit index of 0 is not: the leader is searching for the point where the logs
+                # match, and is waiting for the response.)
+                self._delayed_announcements.pop(node_id, None)
+                held_back[node_id] = message
+            else:
+                # This append leaves now, so it supersedes both kinds of announcement.
+                self._delayed_announcements.pop(node_id, None)
+                self._urgent_announcements.pop(node_id, None)
+                self._dispatch(node_id, message)
 
         if effects.committed:
             # How long an announcement may wait depends on whether other nodes may be waiting for
@@ -437,19 +438,20 @@ class RaftDriver:
         is_urgent = (
             not is_private
             or announcement.commit > self._state_machines.applied  # It also covers unknown entries.
-            or node_id in self._announcements
+            or node_id in self._urgent_announcements
             or self.inbox.has_proposed(node_id, since=now - self.raft.election_timeout)
         )
         if is_urgent:
-            self._announcements[node_id] = announcement
+            self._urgent_announcements[node_id] = announcement
         else:
-            if not self._delayed:  # Under a steady load, this keeps the timer from ever expiring.
+            if not self._delayed_announcements:
+                # Under a steady load, restarting the timer here keeps it from ever expiring.
                 self._delayed_until = now + ANNOUNCE_DELAY
-            self._delayed[node_id] = announcement
+            self._delayed_announcements[node_id] = announcement
 
     def _persist(self, persist: PersistBatch) -> None:
         if persist.snapshot is not None:
-            chunks = self._arrived[persist.snapshot]
+            chunks = self._arrived_snapshots[persist.snapshot]
             self.storage.snapshots.add_received(persist.snapshot, chunks)
             self._state_machines.restore(chunks)
             for state_machine, event in self._state_machines.restored():
@@ -492,29 +494,33 @@ class RaftDriver:
 
             if self._state_machines.cluster_version > CLUSTER_VERSION:
                 # This release could misread the following entries, so the member stops here.
-                self._check_cluster_version()
-                return False
+                self._end_as_outdated()
+                return False  # The entries that remain unapplied aren't known to be private.
 
         self.inbox.deliver(EntriesApplied(entries[-1].index))
         # Respond before `_report_progress` wakes the state streams, so that they skip the entries
         # that were piggybacked on the responses.
-        self._has_woken_callers = self.requests.complete_commands()
+        self._expects_more_commands = self.requests.complete_commands()
         self._report_progress(is_private)
         self.storage.snapshot_if_due()
         return is_private
 
     def _check_cluster_version(self) -> None:
         """Stop this member if the cluster version is higher than this release supports."""
+        if self._state_machines.cluster_version > CLUSTER_VERSION:
+            self._end_as_outdated()
+
+    def _end_as_outdated(self) -> None:
         cluster_version = self._state_machines.cluster_version
-        if cluster_version > CLUSTER_VERSION:
-            self._end(
-                UnavailableError(
-                    f"the cluster is at version {cluster_version}, but this release of microos "
-                    f"only supports versions up to {CLUSTER_VERSION}; upgrade this node"
-                )
+        self._end(
+            UnavailableError(
+                f"the cluster is at version {cluster_version}, but this release of microos "
+                f"only supports versions up to {CLUSTER_VERSION}; upgrade this node"
             )
+        )
 
     def _report_progress(self, is_private: bool = False) -> None:
+        """Update `last_public`, and wake the tasks in `wait_until` whose condition now holds."""
         if not is_private:
             self.last_public = self._state_machines.applied
         for waiter, condition in list(self._conditions.items()):
@@ -527,10 +533,10 @@ class RaftDriver:
     async def write_queued(self) -> None:
         """Write the queued batches and notify the core. Errors propagate from `RaftStorage`."""
         batches = await self.storage.write_queued()
-        self._is_awake = True
+        self._skips_wakeup = True
         for batch in batches:
             self.inbox.deliver(BatchPersisted(batch.token))
-        self._is_awake = False
+        self._skips_wakeup = False
 
     def _end(self, error: Exception) -> None:
         """Stop this member permanently after damage to its log or an unsupported upgrade."""

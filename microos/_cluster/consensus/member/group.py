@@ -103,9 +103,13 @@ class MemberGroup:
         self.consensus: RaftDriver = self._create_consensus(log)
         self._requests = self.consensus.requests
 
-        # A former observer keeps its sessions, and so its locks, but they must now use this group.
-        self.sessions = sessions or SessionManager(parts, self._requests, state_machines)
-        self.sessions.move(self._requests, state_machines)
+        if sessions is None:
+            self.sessions = SessionManager(parts, self._requests, state_machines)
+        else:
+            # A former observer keeps its sessions, and so its locks, but they now use this group.
+            self.sessions = sessions
+            self.sessions.move(self._requests, state_machines)
+
         self._autopilot = AutopilotDriver(
             clock=runtime.clock,
             settings=settings,

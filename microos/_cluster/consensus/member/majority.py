@@ -22,13 +22,13 @@ def explain_unavailability(
     leader: NodeId | None,
     configuration: Configuration,
     members: Sequence[GossipMember],
-    group: Mapping[NodeId, MemberHealth],
+    health: Mapping[NodeId, MemberHealth],
     former: Sequence[SavedMember],
 ) -> str:
     """Describe why the Raft group is unavailable, and how to fix it.
 
     Args:
-        group: The autopilot's view of the members.
+        health: Each member's state according to gossip, and whether it can write to its disk.
         former: The member list that this node saved before it restarted.
     """
     # After a restart, only the saved member list knows the voters that are still down.
@@ -43,11 +43,20 @@ def explain_unavailability(
             "this node has not been added to the Raft group yet; if this persists, run `microos "
             "status` on the other nodes to find the cause"
         )
+    return _explain_missing_leader(configuration, members, health, directory)
 
+
+def _explain_missing_leader(
+    configuration: Configuration,
+    members: Sequence[GossipMember],
+    health: Mapping[NodeId, MemberHealth],
+    directory: _Directory,
+) -> str:
+    """Describe whether the voters can elect a leader now, later, or never again."""
     # A voter only helps if it is running and can write. A suspected one may well be running.
     voters = all_voters(configuration)
-    running = [node_id for node_id, health in group.items() if health.state in ("alive", "suspect")]
-    writable = [node_id for node_id in running if group[node_id].writable]
+    running = [node_id for node_id in health if health[node_id].state in ("alive", "suspect")]
+    writable = [node_id for node_id in running if health[node_id].writable]
     if _is_quorum(configuration, writable):
         return f"waiting for a majority of the {len(voters)} voters to respond"
 
@@ -55,7 +64,8 @@ def explain_unavailability(
     # of them are running, waiting is pointless.
     unavailable = [node_id for node_id in voters if node_id not in writable]
     lost = _restarted_without_data(unavailable, running, members, directory)
-    if not _is_quorum(configuration, set(voters) - set(lost)):
+    with_data = set(voters) - set(lost)
+    if not _is_quorum(configuration, with_data):
         return (
             f"quorum lost: {len(lost)} of {len(voters)} voters restarted without their data: "
             f"{_describe(lost, running, directory)}. Stop this node and run "
@@ -63,7 +73,7 @@ def explain_unavailability(
         )
     return (
         f"no quorum: {len(unavailable)} of {len(voters)} voters are unavailable: "
-        f"{_describe(unavailable, running, directory)}. {_advice(unavailable, group)}"
+        f"{_describe(unavailable, running, directory)}. {_advice(unavailable, health)}"
     )
 
 
@@ -96,12 +106,12 @@ def _describe(
     return "; ".join(descriptions)
 
 
-def _advice(missing: Sequence[NodeId], group: Mapping[NodeId, MemberHealth]) -> str:
+def _advice(missing: Sequence[NodeId], health: Mapping[NodeId, MemberHealth]) -> str:
     advice = (
         "Restart them or restore network connectivity; if their addresses have changed, add one "
         "of the new addresses to the seeds; if their disks are lost, see `microos-node recover "
         "--help`"
     )
-    if any(node_id in group and group[node_id].state == "stopped" for node_id in missing):
+    if any(node_id in health and health[node_id].state == "stopped" for node_id in missing):
         advice += "; to scale in, start them and remove each with `microos leave`"
     return advice

@@ -28,7 +28,7 @@ from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.client.group import ClientGroup
 from microos._cluster.consensus.current_group import CurrentGroup
 from microos._cluster.consensus.disk.disk_retry import retry_while_full
-from microos._cluster.consensus.disk.files import OpenLog
+from microos._cluster.consensus.disk.files import NodeFiles, OpenLog
 from microos._cluster.consensus.feed.protocol import (
     IS_REPLACED,
     FeedRequest,
@@ -119,36 +119,46 @@ class MemberRole(RaftRole):
             The log to continue with, either in the next epoch or after a period as an observer, or
             None if the storage has failed.
         """
-        epochs = self._epochs
         group = self._enter_group(log, state_machines)
-        # This node's position in the log, once it has found that it must become an observer.
-        observe_from: FeedRequest | None = None
+        observe_from = await self._run_group(group)
 
-        async def leave_after(wait: Callable[[MemberGroup], Awaitable[FeedRequest]]) -> None:
-            nonlocal observe_from
-            observe_from = await wait(group)
-            nursery.cancel_scope.cancel()
-
-        # The block ends with the epoch, when this node must become an observer, or when the storage
-        # fails and `group.run` returns.
-        async with trio.open_nursery() as nursery:
-            epochs.begin(nursery.cancel_scope)
-            nursery.start_soon(leave_after, self._wait_until_no_vacancy)
-            nursery.start_soon(leave_after, self._wait_until_history_replaced)
-            nursery.start_soon(self._ring.proposer.run)
-            nursery.start_soon(self._become_ready, group)
-            nursery.start_soon(epochs.follow, group)
-            await group.run()
-            nursery.cancel_scope.cancel()
-
-        # Find out which of the three it was. A new epoch takes precedence.
-        open_next = epochs.open_next
+        # A new epoch takes precedence over becoming an observer.
+        open_next = self._epochs.open_next
         if open_next is not None:
             await self._end_epoch(group)
             return await self._open(open_next)
         if observe_from is not None:
             return await self._observe(group, observe_from)
         return None  # The storage has failed.
+
+    async def _run_group(self, group: MemberGroup) -> FeedRequest | None:
+        """Run a member's tasks until the epoch ends, the storage fails, or this node must leave.
+
+        Returns:
+            This node's position in the log if it must become an observer, and otherwise None.
+        """
+        observe_from: FeedRequest | None = None
+
+        async def leave_if_no_vacancy() -> None:
+            nonlocal observe_from
+            observe_from = await self._wait_until_no_vacancy(group)
+            nursery.cancel_scope.cancel()
+
+        async def leave_if_history_replaced() -> None:
+            nonlocal observe_from
+            observe_from = await self._wait_until_history_replaced(group)
+            nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            self._epochs.begin(nursery.cancel_scope)  # The end of the epoch cancels this block.
+            nursery.start_soon(leave_if_no_vacancy)
+            nursery.start_soon(leave_if_history_replaced)
+            nursery.start_soon(self._ring.proposer.run)
+            nursery.start_soon(self._become_ready, group)
+            nursery.start_soon(self._epochs.follow, group)
+            await group.run()  # This only returns if the storage fails.
+            nursery.cancel_scope.cancel()
+        return observe_from
 
     async def _end_epoch(self, group: MemberGroup) -> None:
         # Wake blocked tasks, so that they wait for the next epoch instead.
@@ -163,31 +173,34 @@ class MemberRole(RaftRole):
 
     def _enter_group(self, log: OpenLog, state_machines: CompositeStateMachine) -> MemberGroup:
         """Make this node a member that runs on `log`, and tell the cluster and the features."""
-        identity = self._local.files.identity
-        # There is a previous group if this node has been an observer, but not at the start or after
-        # a change of epoch.
+        parts = self._parts
+        caught_up = self._log.caught_up
         previous = self._log.group
-        if previous is None:
-            self._telemetry.emit("node", ClusterEstablished(identity.cluster.hex(), identity.epoch))
-        self._members.gossip.update(announce_cluster(identity.cluster, identity.epoch))
-        self._members.adverts.set_has_log(True)
-
-        # An observer's sessions carry over. Its group ends only after the switch, so that the tasks
-        # that it wakes find the new one.
-        sessions = previous.sessions if previous is not None else None
-        group = self._use(
-            MemberGroup(self._parts, log, state_machines, self._log.caught_up, sessions)
-        )
         if isinstance(previous, ClientGroup):
+            # This node has been an observer, and its sessions carry over. The old group ends only
+            # after the switch, so that the tasks that it wakes find the new one.
+            self._announce_log()
+            group = self._use(MemberGroup(parts, log, state_machines, caught_up, previous.sessions))
             previous.end()
+        else:
+            # This node has just started, or has entered a new epoch.
+            identity = self._local.files.identity
+            self._telemetry.emit("node", ClusterEstablished(identity.cluster.hex(), identity.epoch))
+            self._announce_log()
+            group = self._use(MemberGroup(parts, log, state_machines, caught_up))
 
         # Replaying the log emitted no events, so the features must reread their state.
-        for state_machine in self._parts.state_machines.all:
-            self._parts.state_machines.dispatch(
-                state_machine.number, StateMachineRestored(state_machines.applied)
-            )
+        registry = parts.state_machines
+        for state_machine in registry.all:
+            registry.dispatch(state_machine.number, StateMachineRestored(state_machines.applied))
         self._log.joined.set()
         return group
+
+    def _announce_log(self) -> None:
+        """Gossip that this node has a log replica, and of which cluster and epoch."""
+        identity = self._local.files.identity
+        self._members.gossip.update(announce_cluster(identity.cluster, identity.epoch))
+        self._members.adverts.set_has_log(True)
 
     async def _wait_until_no_vacancy(self, group: MemberGroup) -> FeedRequest:
         """Poll once per second until the group has no vacancy, and return this node's position."""
@@ -231,12 +244,16 @@ class MemberRole(RaftRole):
             current = position_of(self._local.cluster_id, group.state_machines)
             # A tenure's boot ID identifies the process that was the leader at that position.
             is_new_leader = verified.tenure is not None and verified.tenure.boot != leader.boot
-            if is_new_leader and not group.leads():
-                try:
-                    if await self._leader_lacks(verified, leader.node_id):
-                        return verified
-                except MicroosError:
-                    continue  # Ask about the same position again.
+            if not is_new_leader or group.leads():
+                verified = current  # There is no other leader who could dispute it.
+                continue
+
+            try:
+                is_replaced = await self._leader_lacks(verified, leader.node_id)
+            except MicroosError:
+                continue  # Ask about the same position again.
+            if is_replaced:
+                return verified
             verified = current
 
     async def _leader_lacks(self, position: FeedRequest, leader_id: NodeId) -> bool:
@@ -269,48 +286,60 @@ class MemberRole(RaftRole):
             former: The group that this node is leaving.
             position: A position in this node's log, by which its first stream checks its history.
         """
-        readiness = self._readiness
-        registry = self._parts.state_machines
-        new_log: OpenLog | None = None
-
-        async def begin_log(last: FeedSnapshotChunk, state: list[bytes]) -> bool:
-            """Try to create the log, and return whether this node's time as an observer is over.
-
-            The observer's group calls this with a full snapshot once this node has been added.
-            """
-            nonlocal new_log
-            mark = last.mark
-            cluster = InitialCluster(last.cluster, last.epoch)
-            assert mark is not None
-            try:
-                new_log = await self._local.files.begin_log(cluster, mark, state)
-            except StorageError as error:
-                if error.reason != "full":
-                    readiness.disk_problem = str(error)
-                    return True  # `new_log` stays None, which stops the node.
-                if not readiness.disk_problem:
-                    readiness.report_disk(DiskFull(str(error)))
-                return False  # Keep observing until the disk has room.
-            if readiness.disk_problem:
-                readiness.report_disk(DiskWritable())
-            return True
+        creator = _LogCreator(self._local.files, self._readiness)
 
         # Become an observer. The old group ends only after the switch, so that the requests that it
         # fails can be retried through the new one.
         self._members.adverts.set_has_log(False)
         await self._streamer.end()
-        group = self._use(ClientGroup(self._parts, sessions=former.sessions, begin_log=begin_log))
+        group = self._use(
+            ClientGroup(self._parts, sessions=former.sessions, begin_log=creator.attempt)
+        )
         group.continue_from(position)
         await former.consensus.end()
+        self._discard_members_only_state()
 
-        # An observer isn't sent the members-only state, so its copy would only go stale.
+        await self._follow(group)  # This returns once `creator` is finished.
+        if creator.log is None:
+            return None  # The storage has failed.
+        return await self.replay(creator.log)
+
+    def _discard_members_only_state(self) -> None:
+        """Free the state that an observer isn't sent, and whose copy would only go stale."""
+        registry = self._parts.state_machines
         for state_machine in registry.all:
             if state_machine.number in registry.members_only:
-                state_machine.restore(b"")  # Reset the state machine to release its memory.
+                state_machine.restore(b"")  # An empty snapshot resets the state machine.
                 registry.dispatch(state_machine.number, StateMachineRestored(Index(0)))
 
-        # This returns once `begin_log` has returned True.
-        await self._follow(group)
-        if new_log is None:
-            return None  # The storage has failed.
-        return await self.replay(new_log)
+
+class _LogCreator:
+    """Creates the log of an observer that has been added to the Raft group."""
+
+    def __init__(self, files: NodeFiles, readiness: NodeReadiness) -> None:
+        self._files = files
+        self._readiness = readiness
+        self.log: OpenLog | None = None
+        """The new log, or None unless an attempt has succeeded."""
+
+    async def attempt(self, last: FeedSnapshotChunk, state: list[bytes]) -> bool:
+        """Try to create the log from a full snapshot, of which `last` is the last chunk.
+
+        Returns:
+            Whether this was the final attempt. Only a full disk is worth another one.
+        """
+        readiness = self._readiness
+        cluster = InitialCluster(last.cluster, last.epoch)
+        assert last.mark is not None
+        try:
+            self.log = await self._files.begin_log(cluster, last.mark, state)
+        except StorageError as error:
+            if error.reason != "full":
+                readiness.disk_problem = str(error)
+                return True
+            if not readiness.disk_problem:
+                readiness.report_disk(DiskFull(str(error)))
+            return False
+        if readiness.disk_problem:
+            readiness.report_disk(DiskWritable())
+        return True

@@ -120,7 +120,7 @@ class SessionManager:
 
         self._own: dict[tuple[float, bool], NodeSession] = {}
         """This node's sessions, keyed by their TTL and by whether they are detached."""
-        self._opening = trio.Lock()
+        self._open_lock = trio.Lock()
         """Held while a session is opened, so that concurrent tasks share it."""
 
         self._keep_alive_number = 0
@@ -131,18 +131,23 @@ class SessionManager:
         """Whether the leader has yet to respond to the last keep-alive sent directly to it."""
         self._forwarder: NodeId | None = None
         """The member that forwards keep-alives. It is replaced if one isn't acknowledged."""
-        self._forwarders = MemberChooser(
+        self._forwarder_chooser = MemberChooser(
             self._clock, runtime.random("forwarders"), FORWARDER_BACKOFF
         )
 
-        self._notified = trio.Event()
+        self._renewal_needed = trio.Event()
         """Wakes `_keep_alive`, because there is a new leader or a new session."""
-        self._opened = trio.Event()
+        self._session_added = trio.Event()
         """Wakes `_watch_own`, because there is a new session."""
         self._has_logged_hang = False
+        """Whether the current hang of the application's event loop has been logged."""
         self.sender = self._create_sender(self._calls, is_on_path=False)
         """Submits the commands of the node's thread."""
 
+        # These three depend on this node's role, so they are set by `move`.
+        self._consensus: LogAccess
+        self._state_machines: CompositeStateMachine
+        self.expiry: SessionExpiry
         self.move(consensus, state_machines)
 
     def move(self, consensus: LogAccess, state_machines: CompositeStateMachine) -> None:
@@ -176,15 +181,15 @@ class SessionManager:
         if session is not None:
             return session
         with self._clock.timeout_at(deadline) as scope:
-            async with self._opening:
+            async with self._open_lock:
                 ttl = self._shared_ttl(ttl, is_detached)
                 # Another task may have opened the session while this one waited for the lock.
                 session = self._usable(ttl, is_detached)
                 if session is None:
                     session = await self._open(ttl, is_detached, deadline)
                     self._own[ttl, is_detached] = session
-                    self._notified.set()
-                    self._opened.set()
+                    self._renewal_needed.set()
+                    self._session_added.set()
                 return session
         assert scope.cancelled_caught
         raise NoQuorumError(f"timed out opening a session: {self._consensus.reason()}")
@@ -321,7 +326,7 @@ class SessionManager:
 
     def notify(self) -> None:
         """Renew the sessions now, because there is a new leader."""
-        self._notified.set()
+        self._renewal_needed.set()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Renew this node's sessions and, on the leader, expire those that aren't renewed."""
@@ -338,8 +343,8 @@ class SessionManager:
     async def _keep_alive(self) -> None:
         """Renew all sessions in one message whenever any is due, retrying until acknowledged."""
         while True:
-            has_new_leader = self._notified.is_set()
-            self._notified = trio.Event()
+            has_new_leader = self._renewal_needed.is_set()
+            self._renewal_needed = trio.Event()
             now = self._clock.now()
             self._forget_unused()
             own = self._own.values()
@@ -349,7 +354,7 @@ class SessionManager:
                 if renewable:
                     self._renew(tuple(session.id for session in renewable))
             with self._clock.timeout_at(wake_at):
-                await self._notified.wait()
+                await self._renewal_needed.wait()
 
     def _next_attempt(self, session: NodeSession, now: float) -> float:
         """Return when to renew a session or, if that is already due, when to retry."""
@@ -431,10 +436,10 @@ class SessionManager:
         ]
         if self._forwarder in members:
             return self._forwarder
-        chosen = self._forwarders.choose(members)
+        chosen = self._forwarder_chooser.choose(members)
         if chosen is not None:
             # Assume failure until an acknowledgement arrives.
-            self._forwarders.report_failure(chosen)
+            self._forwarder_chooser.report_failure(chosen)
         return chosen
 
     def _send_keep_alive(self, to: NodeId, ids: tuple[SessionId, ...]) -> None:
@@ -451,12 +456,12 @@ class SessionManager:
     async def _watch_own(self) -> None:
         """Expire each session at its deadline, even if no task is polling its status."""
         while True:
-            self._opened = trio.Event()
+            self._session_added = trio.Event()
             # Reading `lost` ends an overdue session, which cancels the blocks that depend on it.
             live = [session for session in self._own.values() if not session.lost]
             next_deadline = min((session.deadline for session in live), default=inf)
             with self._clock.timeout_at(next_deadline):
-                await self._opened.wait()
+                await self._session_added.wait()
 
     def receive(self, body: bytes, sender: NodeId) -> None:
         """Process a frame from the session channel.

@@ -20,7 +20,7 @@ from microos._cluster.consensus.sessions.batch import CommandBatch
 from microos._cluster.runtime import Runtime
 from microos.errors import NoQuorumError
 from microos.raft.composite import SYSTEM, CompositeStateMachine
-from microos.raft.entry import LogCommand
+from microos.raft.entry import NO_SESSION, LogCommand
 from microos.raft.sessions import (
     CheckpointSession,
     ExpireSessions,
@@ -162,7 +162,12 @@ class SessionExpiry:
             self._deadlines[session_id] = now + remaining
         self._leading = True
         while self._consensus.leads(term):
-            await self._sleep_until_due()
+            wake_at = self._next_check()
+            self._deadlines_moved = trio.Event()
+            with self._clock.timeout_at(wake_at):
+                await self._deadlines_moved.wait()
+            self._extend_if_suspended(wake_at)
+
             if (self._due() or self._silent()) and await self._confirm(term):
                 # Recompute both lists, because sessions may have been renewed while leadership was
                 # being confirmed.
@@ -182,8 +187,8 @@ class SessionExpiry:
             return False
         return self._consensus.leads(term)
 
-    async def _sleep_until_due(self) -> None:
-        """Sleep until a session must be expired or checkpointed, or the sessions change."""
+    def _next_check(self) -> float:
+        """Return when the next session must be expired or checkpointed."""
         # Cap the sleep duration, so that we detect loss of leadership even if no session is due to
         # expire.
         wake_at = self._clock.now() + 10 * self._settings.election_timeout_max
@@ -196,15 +201,15 @@ class SessionExpiry:
             if info is not None and info.checkpoint is None:
                 # A checkpoint is due once half of the TTL has passed without a renewal.
                 wake_at = min(wake_at, deadline - info.ttl / 2)
+        return wake_at
 
-        self._deadlines_moved = trio.Event()
-        with self._clock.timeout_at(wake_at):
-            await self._deadlines_moved.wait()
+    def _extend_if_suspended(self, wake_at: float) -> None:
+        """Extend all deadlines if this process has woken up much later than `wake_at`.
 
+        The process was then suspended, so unread keep-alives may still be in the socket buffers.
+        """
         overslept = self._clock.now() - wake_at
         if overslept > self._settings.heartbeat_interval:
-            # The process was suspended, so extend the deadlines: unread keep-alives may still be in
-            # the socket buffers.
             for session_id in self._deadlines:
                 self._deadlines[session_id] += overslept
 
@@ -246,7 +251,7 @@ class SessionExpiry:
         """Propose a command if this node is still the leader. The command is never forwarded."""
         nonce = self._runtime.random("sessions").randrange(1 << 62)
         return self._consensus.propose_as_leader(
-            LogCommand(SYSTEM, session=0, sequence=nonce, acknowledged=0, body=encode(command))
+            LogCommand(SYSTEM, NO_SESSION, sequence=nonce, acknowledged=0, body=encode(command))
         )
 
     async def _acknowledge(
@@ -266,24 +271,26 @@ class SessionExpiry:
             info = sessions.get(session_id)
             if info is None:
                 gone.append(session_id)
-                continue
-            if info.node_id != owner:
-                continue  # Only the node that opened a session can renew it.
-            if session_id in self._unsettled:
-                continue  # An expiry or a checkpoint has been proposed, and may still commit.
-
-            # Keep-alives can be confirmed out of order, so a deadline must never move backward.
-            old_deadline = self._deadlines.get(session_id, -inf)
-            self._deadlines[session_id] = max(old_deadline, arrival + info.ttl)
-
-            if info.checkpoint is None:
-                renewed.append(session_id)
-            else:
+            elif info.node_id != owner:
+                pass  # Only the node that opened a session can renew it.
+            elif session_id in self._unsettled:
+                pass  # An expiry or a checkpoint has been proposed, and may still commit.
+            elif info.checkpoint is not None:
                 # The log says that only part of the TTL is left, and a new leader would go by that.
                 # The owner can't rely on a full TTL until that checkpoint has been removed.
-                remove_checkpoint = CheckpointSession(session_id, None)
-                if self._propose(remove_checkpoint):
-                    self._unsettled[session_id] = None
+                self._extend(session_id, arrival + info.ttl)
+                self._remove_checkpoint(session_id)
+            else:
+                self._extend(session_id, arrival + info.ttl)
+                renewed.append(session_id)
 
         response = KeepAliveResponse(message.number, tuple(renewed), tuple(gone), message.origin)
         self._respond(response, sender)
+
+    def _extend(self, session_id: SessionId, deadline: float) -> None:
+        # Keep-alives can be confirmed out of order, so a deadline must never move backward.
+        self._deadlines[session_id] = max(self._deadlines.get(session_id, -inf), deadline)
+
+    def _remove_checkpoint(self, session_id: SessionId) -> None:
+        if self._propose(CheckpointSession(session_id, None)):
+            self._unsettled[session_id] = None

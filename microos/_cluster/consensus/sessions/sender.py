@@ -114,8 +114,7 @@ class CommandSender:
 
         self._queues: dict[NodeSession | None, _SessionQueue] = {}
         """The unfinished commands by session. Those that open a session are under None."""
-        self._sent: dict[CommandBatch, _SentBatch] = {}
-        """The batches in flight."""
+        self._batches_in_flight: dict[CommandBatch, _SentBatch] = {}
         self._alarm = TimerAlarm(calls.scheduler, self._next_deadline, self._expire_waiting)
         """Fails the commands whose deadline passes while they are still queued."""
         self._is_flush_scheduled = False
@@ -152,8 +151,8 @@ class CommandSender:
             queue = self._queues[session] = _SessionQueue(session)
         queue.waiting[command] = None
 
-        if self._sent:
-            # Others are in flight, so let the commands of this iteration form a batch.
+        if self._batches_in_flight:
+            # The sender is busy, so let the commands of this iteration form a batch.
             self._alarm.check_by(deadline)
             self._flush_soon()
         else:
@@ -166,7 +165,7 @@ class CommandSender:
         self._alarm.stop()
         for queue in list(self._queues.values()):
             self._fail_waiting(queue, _not_sent_after_stop())
-        for sent in list(self._sent.values()):
+        for sent in list(self._batches_in_flight.values()):
             sent.cancel()
             self._complete(sent, node_stopped_error())
 
@@ -187,9 +186,9 @@ class CommandSender:
         session = queue.session
         history = self._registry.history
         if session is not None and session.history != history:
-            # The new history may have given the session's ID to another session. This empties the
-            # queue, so nothing is sent below.
+            # The new history may have given the session's ID to another session.
             self._fail_waiting(queue, abandoned_error())
+            return
 
         while queue.waiting and queue.in_flight < IN_FLIGHT_MAX:
             commands = self._take_batch(queue)
@@ -206,7 +205,7 @@ class CommandSender:
 
             # Record the batch before posting it, because `_ended` may be called immediately.
             sent = _SentBatch(batch, queue, commands, callers=len(commands))
-            self._sent[batch] = sent
+            self._batches_in_flight[batch] = sent
             queue.in_flight += len(commands)
             for command in commands:
                 command.sent = sent
@@ -216,24 +215,30 @@ class CommandSender:
         """Dequeue and return the first command, and those behind it that can join its batch."""
         waiting = iter(queue.waiting)
         first = next(waiting)
-        commands = [first]
 
         # The leader's endpoint takes a single command. An untrusted client's commands are
         # authorized one by one, and so is opening a session.
-        travels_alone = first.at_leader or self._is_untrusted or queue.session is None
-        if not travels_alone:
-            # A batch has the deadline of its first command, so the others' must be close to it.
-            time_left = first.deadline - self._scheduler.now()
-            latest_deadline = first.deadline + DEADLINE_SLACK * time_left
-            size = len(first.body)
-            # Stop at the first command that doesn't fit, so that none overtakes another.
-            for command in waiting:
-                size += len(command.body)
-                if len(commands) == limits.COMMAND_BATCH_SIZE or size > limits.COMMAND_BATCH_BYTES:
-                    break
-                if command.at_leader or not first.deadline <= command.deadline <= latest_deadline:
-                    break
-                commands.append(command)
+        if first.at_leader or self._is_untrusted or queue.session is None:
+            del queue.waiting[first]
+            return [first]
+
+        # A batch has the deadline of its first command, so the others' must be close to it.
+        time_left = first.deadline - self._scheduler.now()
+        latest_deadline = first.deadline + DEADLINE_SLACK * time_left
+
+        commands = [first]
+        size = len(first.body)
+        for command in waiting:
+            size += len(command.body)
+            fits = (
+                len(commands) < limits.COMMAND_BATCH_SIZE
+                and size <= limits.COMMAND_BATCH_BYTES
+                and not command.at_leader
+                and first.deadline <= command.deadline <= latest_deadline
+            )
+            if not fits:
+                break  # The commands behind this one must not overtake it.
+            commands.append(command)
 
         for command in commands:
             del queue.waiting[command]
@@ -252,29 +257,33 @@ class CommandSender:
 
     def _ended(self, batch: CommandBatch, outcome: BatchOutcome) -> None:
         """Report a batch's outcome, or post it again if it failed because the role changed."""
-        sent = self._sent.get(batch)
+        sent = self._batches_in_flight.get(batch)
         if sent is None:
             return  # The outcome crossed a cancellation on its way from the node's thread.
 
         # A group fails its batches when this node switches between member and observer.
         has_role_changed = sent.log is not None and sent.log is not self._current_log()
-        # If the cluster's history was replaced meanwhile, the session's ID may now belong to
-        # another session, in whose name a retry would commit.
-        may_retry = has_role_changed and batch.history == self._registry.history
-        if may_retry and isinstance(outcome, UnavailableError | UncertainError):
-            # Retrying is safe, because commands are deduplicated.
-            sent.may_commit |= isinstance(outcome, UncertainError)
+        if (
+            has_role_changed
+            and isinstance(outcome, UnavailableError | UncertainError)
+            # In a new history, the session's ID may belong to another session, in whose name a
+            # retry would commit.
+            and batch.history == self._registry.history
+        ):
+            # Try again through the new group, which is safe because commands are deduplicated.
+            if isinstance(outcome, UncertainError):
+                sent.may_commit = True
             self._post(sent)
-            return
-
-        # These errors promise that nothing happened, but the earlier attempt may still commit.
-        if sent.may_commit and isinstance(outcome, UnavailableError | RejectedError):
-            outcome = UncertainError(
+        elif sent.may_commit and isinstance(outcome, UnavailableError | RejectedError):
+            # These errors promise that nothing happened, but an earlier attempt may still commit.
+            uncertain = UncertainError(
                 "the command was sent before this node's role changed, but a later step failed "
                 f"({outcome}); check the current state before you retry",
                 reason="interrupted",
             )
-        self._complete(sent, outcome)
+            self._complete(sent, uncertain)
+        else:
+            self._complete(sent, outcome)
 
     def _complete(self, sent: _SentBatch, outcome: BatchOutcome) -> None:
         for number, command in enumerate(sent.commands):
@@ -304,7 +313,7 @@ class CommandSender:
         queue.in_flight -= 1
         sent.callers -= 1
         if not sent.callers:
-            del self._sent[sent.batch]
+            del self._batches_in_flight[sent.batch]
         if queue.waiting:
             self._flush_soon()
         else:
