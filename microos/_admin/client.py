@@ -121,57 +121,57 @@ class ControlClient(AbstractContextManager["ControlClient"]):
         """The messages that have been received, but not read yet."""
         self._reader = FrameReader()
         self._assembler = MessageAssembler()
-        self._head: bytes | None = b""
-        """The first bytes received, or None once there were enough to look for a preface."""
+        self._head = b""
+        """The first bytes received, collected until there are enough to look for a preface."""
+        self._is_past_preface = False
 
         # Authenticate the node before anything is sent that could contain a credential.
         plain = _connect(address, cluster, timeout, has_secret=secret is not None)
         self._socket: socket.socket | TlsSocket = plain
-        if plain.family != socket.AF_UNIX:  # `_connect` has checked the owner of a Unix socket.
-            try:
-                if secret is None:
-                    self._challenge_node(plain, label_hash(cluster))
-                else:
-                    self._socket = _start_tls(plain, self.address, cluster, secret)
-            except MicroosError:
-                plain.close()
-                raise
+        try:
+            if plain.family == socket.AF_UNIX:
+                pass  # `_connect` has already checked who owns the socket.
+            elif secret is None:
+                self._challenge_node(plain, label_hash(cluster))
+            else:
+                self._socket = _start_tls(plain, self.address, cluster, secret)
+        except MicroosError:
+            plain.close()
+            raise
 
         # The preface tells the node that this is a control connection, not another node's link.
         self._send(wire.pack_preface(label_hash(cluster), wire.FLAG_CONTROL))
 
-    def _challenge_node(self, plain: socket.socket, label: int) -> None:
-        """Exchange proofs of the user credential, as the dialer in `_net/handshake.py` does."""
+    def _challenge_node(self, plain: socket.socket, cluster_hash: int) -> None:
+        """Verify that the node belongs to our user, and then prove that we do too.
+
+        This is the handshake of `_net/handshake.py`: we are the dialer, and the node the acceptor.
+        """
         deadline = time.monotonic() + self.timeout
-
-        def receive(size: int) -> bytes:
-            data = b""
-            while len(data) < size:
-                data += self._receive(size - len(data), deadline)
-            return data
-
         credential = UserCredential.of_this_process()
-        nonce = credential.nonce()
+        our_nonce = credential.nonce()
         try:
             # The proofs cover both addresses, so they are worthless on any other connection.
             binding = bind_channel(plain.getsockname(), plain.getpeername())
-            plain.sendall(wire.pack_preface(label, wire.FLAG_USER) + nonce)
-            flags = wire.unpack_preface(receive(wire.PREFACE_SIZE), label)
-            if not flags & wire.FLAG_USER:  # The node expects the cluster secret instead.
-                raise _rejection_error(self.address, "plain")
+
+            # Send our challenge. `FLAG_USER` asks to authenticate with the user credential.
+            plain.sendall(wire.pack_preface(cluster_hash, wire.FLAG_USER) + our_nonce)
+            preface = self._receive_exactly(wire.PREFACE_SIZE, deadline)
+            if not wire.unpack_preface(preface, cluster_hash) & wire.FLAG_USER:
+                raise _secret_required_error(self.address)
 
             # This may create the credential's file, so wait until we know that the node uses it.
             credential.refresh()
-            node_nonce = receive(NONCE_SIZE)
-            node_proof = receive(PROOF_SIZE)
-            session = (nonce, node_nonce, binding)
+
             # The node proves itself first, so an impostor gets neither our proof nor a request.
-            if not credential.verify(node_proof, "acceptor", *session):
+            node_nonce = self._receive_exactly(NONCE_SIZE, deadline)
+            node_proof = self._receive_exactly(PROOF_SIZE, deadline)
+            if not credential.verify(node_proof, "acceptor", our_nonce, node_nonce, binding):
                 plain.sendall(NO_PROOF)
-                raise _rejection_error(self.address, "other_user")
-            plain.sendall(credential.prove("dialer", *session))
+                raise _other_user_error(self.address)
+            plain.sendall(credential.prove("dialer", our_nonce, node_nonce, binding))
         except WrongClusterError as error:
-            raise _rejection_error(self.address, "cluster") from error
+            raise _other_cluster_error(self.address) from error
         except OSError as error:
             raise self._closed_error(error) from error
 
@@ -246,6 +246,12 @@ class ControlClient(AbstractContextManager["ControlClient"]):
             self._feed(self._receive(64 * limits.KIB, deadline))
         return self._replies.popleft()
 
+    def _receive_exactly(self, size: int, deadline: float) -> bytes:
+        data = b""
+        while len(data) < size:
+            data += self._receive(size - len(data), deadline)
+        return data
+
     def _receive(self, size_max: int, deadline: float) -> bytes:
         """Return at least one byte, or raise `UnavailableError`."""
         while True:
@@ -269,12 +275,12 @@ class ControlClient(AbstractContextManager["ControlClient"]):
 
     def _feed(self, data: bytes) -> None:
         """Decode incoming bytes, skipping the preface that precedes a connection rejection."""
-        if self._head is not None:
+        if not self._is_past_preface:
             self._head += data
             if len(self._head) < wire.PREFACE_SIZE:
                 return
             data = self._head
-            self._head = None
+            self._is_past_preface = True
             if data[:2] == wire.MAGIC:
                 data = data[wire.PREFACE_SIZE :]
         for channel, body in self._reader.feed(data):
@@ -362,16 +368,22 @@ def _connect(address: str, cluster: str, timeout: float, *, has_secret: bool) ->
             return _connect_locally(path, timeout)
         return _connect_to_directory(path, timeout)
 
-    # Without a secret, first try the Unix sockets of the local nodes at this address.
     if not has_secret:
         for path in sockets(cluster, address):
-            with suppress(UnavailableError):
+            try:
                 return _connect_locally(path, timeout)
+            except UnavailableError:
+                continue  # The socket may be left over from a node that has exited.
+    return _connect_over_tcp(address, timeout, needs_tls=has_secret)
+
+
+def _connect_over_tcp(address: str, timeout: float, *, needs_tls: bool) -> socket.socket:
+    """Connect to HOST:PORT. The caller performs the TLS handshake, if there is to be one."""
     try:
         parsed = parse_address(address)
     except ValueError as error:
         raise RejectedError(f"--node: {error}") from error
-    if has_secret:
+    if needs_tls:
         # Perform this slow import before connecting, so that it doesn't count against the node's
         # short handshake timeout.
         import_module("microos._admin.tls_socket")
@@ -491,7 +503,7 @@ def _start_tls(plain: socket.socket, address: str, cluster: str, secret: str) ->
             f"({error.strerror or error}); retry, or omit the secret if the node is not "
             "configured with one"
         ) from error
-    except ValueError as error:
+    except ValueError as error:  # The secret is malformed.
         raise SettingsError([f"secret: {error}"]) from error
 
 
@@ -505,26 +517,38 @@ def _reason_of(body: bytes) -> str:
 
 
 def _rejection_error(address: str, reason: str) -> MicroosError:
-    """Return the error for a failed handshake, with the remedy that suits its `reason`."""
+    """Translate the reason for which a node rejected our connection into an error with a remedy."""
     if reason == "other_user":
-        return UnauthorizedError(
-            f"the node at {address} seems to belong to another user, so nothing was sent to it: "
-            f"{ADMISSION_ADVICE}; if the node is yours, or you are root, pass its data directory "
-            "to --node",
-            reason="unauthenticated",
-        )
+        return _other_user_error(address)
     if reason == "cluster":
-        return RejectedError(
-            f"the node at {address} belongs to a cluster with a different label; specify the "
-            "correct label with --cluster LABEL",
-            reason="cluster",
-        )
-    if reason == "plain":  # We connected without TLS to a node that has a secret.
-        return UnauthorizedError(
-            f"the node at {address} requires the cluster secret; pass --secret-file FILE or set "
-            "MICROOS_SECRET, or run the command without --node as the user running the node",
-            reason="unauthenticated",
-        )
+        return _other_cluster_error(address)
+    if reason == "plain":  # We connected without TLS.
+        return _secret_required_error(address)
     return UnavailableError(
         f"the node at {address} rejected the connection ({reason}); retry, or try another node"
+    )
+
+
+def _other_user_error(address: str) -> UnauthorizedError:
+    return UnauthorizedError(
+        f"the node at {address} seems to belong to another user, so nothing was sent to it: "
+        f"{ADMISSION_ADVICE}; if the node is yours, or you are root, pass its data directory "
+        "to --node",
+        reason="unauthenticated",
+    )
+
+
+def _other_cluster_error(address: str) -> RejectedError:
+    return RejectedError(
+        f"the node at {address} belongs to a cluster with a different label; specify the "
+        "correct label with --cluster LABEL",
+        reason="cluster",
+    )
+
+
+def _secret_required_error(address: str) -> UnauthorizedError:
+    return UnauthorizedError(
+        f"the node at {address} requires the cluster secret; pass --secret-file FILE or set "
+        "MICROOS_SECRET, or run the command without --node as the user running the node",
+        reason="unauthenticated",
     )

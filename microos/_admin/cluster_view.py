@@ -6,7 +6,7 @@ result. Aggregation takes time proportional to the cluster size, so it runs in a
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 from typing import TYPE_CHECKING, Literal
 from weakref import WeakKeyDictionary
@@ -79,10 +79,13 @@ class TrafficSummary:
         """A series without any calls, which stands in for a key that the groups below lack."""
 
         self.kinds = {kind: traffic.of_kind(kind) for kind in ("rpc", "kv", "commit")}
+        """The cluster's totals of RPC calls, KV operations and Raft commits."""
         self.services = traffic.group_by(traffic_keys.by_service)
+        """The calls and HTTP requests to each service, keyed by its name."""
         self.routes = traffic.group_by(traffic_keys.by_route)
         """The HTTP requests, keyed by `APPLICATION METHOD ROUTE`."""
         self.endpoints = traffic.group_by(traffic_keys.by_endpoint)
+        """The calls to each endpoint, keyed by `SERVICE.FUNCTION`."""
         self.instances = traffic.group_by(traffic_keys.by_instance)
         """The attempts sent to each instance, keyed by service and node name.
 
@@ -90,11 +93,15 @@ class TrafficSummary:
         """
         self.handlers = traffic.group_by(traffic_keys.by_handler)
         """The time in each instance's handlers, keyed like `instances`."""
+
+        calls_by_edge = traffic.group_by(traffic_keys.by_edge)
         self.edges = [
             CallEdge(*rates_of(calls), source=caller, to=service)
-            for (caller, service), calls in traffic.group_by(traffic_keys.by_edge).items()
+            for (caller, service), calls in calls_by_edge.items()
         ]
+        """The call rates from each caller to each service that it has called."""
         self.cpu = {name: traffic.cpu(name) for name in reports.nodes}
+        """Each node's CPU usage over the period, as a fraction of one core."""
 
         self._precompute_totals()
 
@@ -167,33 +174,32 @@ class ClusterView:
         """Return a view with `traffic` and `findings`, and set `caller.missing`."""
         import trio
 
-        # The reports may come from the cache, which another caller has filled.
+        # Authorize here, because the reports may come from a cache that another caller filled.
         caller.access.require_scope("history", "microos:node:read")
         view = cls(caller.node, period)
         if view.node not in _caches:
             _caches[view.node] = _TrafficCache()
         cache = _caches[view.node]
 
-        failures: list[MicroosError] = []
-
-        async def read_findings() -> None:
-            view.findings = await current_findings(view.node)
+        traffic_error: MicroosError | None = None
 
         async def read_traffic() -> None:
-            view.traffic = await cache.get(view, caller)
-
-        async def read(reader: Callable[[], Awaitable[None]]) -> None:
+            nonlocal traffic_error
             try:
-                await reader()
-            except MicroosError as error:  # Callers don't expect an exception group.
-                failures.append(error)
+                view.traffic = await cache.get(view, caller)
+            except MicroosError as error:
+                # Raise it below, because the nursery would wrap it in an exception group.
+                traffic_error = error
+
+        async def read_findings() -> None:
+            view.findings = await current_findings(view.node)  # A failure becomes a finding.
 
         # Read both concurrently, so that a hung node delays the response only once.
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(read, read_traffic)
-            nursery.start_soon(read, read_findings)
-        if failures:
-            raise failures[0]
+            nursery.start_soon(read_traffic)
+            nursery.start_soon(read_findings)
+        if traffic_error is not None:
+            raise traffic_error
 
         view.last_reports = cache.last_reports
         caller.missing = view.traffic.reports.missing

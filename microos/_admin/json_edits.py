@@ -12,7 +12,7 @@ from base64 import b64decode
 from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -30,47 +30,64 @@ if TYPE_CHECKING:
 
 _SEQUENCE_TAGS = {PREFIX + name for name in ("tuple", "set", "frozenset")}
 
+_NO_DOCUMENT = 0
+"""The version of a document that doesn't exist yet, which no history contains."""
 
-async def apply_edits(
-    node: Node, path: str, edited: Any, base_version: int | None
-) -> tuple[Any, int | None]:
-    """Return the value to store, and the version that it must replace if it carries over secrets.
+
+class EditedValue(NamedTuple):
+    """The value to store as the result of an edit."""
+
+    value: Any
+    required_version: int | None = None
+    """The version that the write must replace, if the value may carry over stored secrets."""
+
+
+async def apply_edits(node: Node, path: str, edited: Any, base_version: int | None) -> EditedValue:
+    """Merge the JSON that a user submitted into the stored value that it was derived from.
 
     Args:
         base_version: The version that was edited. Defaults to the latest one or, if the value is an
             unedited copy of an earlier version without secrets, to that version.
     """
     if base_version is None and not isinstance(edited, dict | list):
-        return edited, None  # A scalar simply replaces the stored value.
+        return EditedValue(edited)  # A scalar simply replaces the stored value.
     try:
         versions = features_of(node).config_edits.stored_history(path)
     except UnauthorizedError:
-        return edited, None  # A caller who can't read the value can only replace it.
+        return EditedValue(edited)  # A caller who can't read the value can only replace it.
 
-    latest = max(versions, default=None)
-    if base_version and base_version not in versions:
+    if base_version not in (None, _NO_DOCUMENT, *versions):
         raise RejectedError(
             f"version {base_version} of config {path!r} is not in this node's history; reload the "
             "document and repeat the edit"
         )
-    if latest is None:
-        return edited, None  # Nothing is stored yet, so there is nothing to preserve.
-
-    def merge() -> bytes:
-        if base_version is None:
-            # An unedited copy of an earlier version restores that version, with its types.
-            copied = _copied_version(versions, edited)
-            if copied is not None:
-                return copied
-        base = versions[base_version or latest]
-        return encode_in_order(_merge(base, edited))
+    if not versions:
+        return EditedValue(edited)  # Nothing is stored yet, so there is nothing to preserve.
 
     # Comparing large documents would block the node's event loop.
-    data = await features_of(node).kernel.runtime.work(merge)
-    # The result may contain secrets that were copied from a stored version. If someone changes one
-    # of them before our write, an unconditional write would bring the old secret back.
-    required_version = latest if may_contain_secrets(data) else None
-    return StoredValue(data), required_version
+    runtime = features_of(node).kernel.runtime
+    data = await runtime.work(lambda: _merge_into_base(versions, base_version, edited))
+    if may_contain_secrets(data):
+        # If someone changes one of the copied secrets before our write, an unconditional write
+        # would bring the old secret back.
+        return EditedValue(StoredValue(data), required_version=max(versions))
+    return EditedValue(StoredValue(data))
+
+
+def _merge_into_base(versions: Mapping[int, Any], base_version: int | None, edited: Any) -> bytes:
+    """Choose the version that was edited, and return the encoded result of the merge."""
+    latest = versions[max(versions)]
+    if base_version is None:
+        # An unedited copy of an earlier version restores that version, with its types.
+        copied = _copied_version(versions, edited)
+        if copied is not None:
+            return copied
+        base = latest
+    elif base_version == _NO_DOCUMENT:
+        base = latest  # The document has been created since the edit began.
+    else:
+        base = versions[base_version]
+    return encode_in_order(_merge(base, edited))
 
 
 def _copied_version(versions: Mapping[int, Any], edited: Any) -> bytes | None:
@@ -170,12 +187,11 @@ def _unshared_keys(mapping: dict[str, Any], other: dict[str, Any]) -> dict[tuple
 
 def _merge_pairs(stored: list[Any], edited: dict[str, Any]) -> list[Any]:
     """Merge a map whose keys aren't all strings. A new key gets the type of the first one."""
-    # Both of these are indexed by the string that stands for a key in JSON.
+    # JSON shows every key as a string, so index the stored keys and values by that string.
     stored_keys = {}
     stored_values = {}
     for key, value in stored:
-        # Convert a map with just this key, because JSON treats keys differently from values.
-        (shown_key,) = to_jsonable({resolve_tags(key): None})
+        shown_key = _key_in_json(key)
         stored_keys[shown_key] = key
         stored_values[shown_key] = value
     if len(stored_keys) < len(stored):
@@ -184,7 +200,7 @@ def _merge_pairs(stored: list[Any], edited: dict[str, Any]) -> list[Any]:
             "change it with `node.config.set`"
         )
 
-    first_key = next(iter(stored_keys.values()), "")
+    example_key = next(iter(stored_keys.values()), "")  # An empty map gets string keys.
     # The stored value that each edited one descends from, even if its key has been renamed.
     origins = stored_values | _renamed(stored_values, edited)
     merged = []
@@ -192,9 +208,16 @@ def _merge_pairs(stored: list[Any], edited: dict[str, Any]) -> list[Any]:
         if shown_key in stored_keys:
             key = stored_keys[shown_key]
         else:
-            key = _key_like(first_key, shown_key)
+            key = _key_like(example_key, shown_key)
         merged.append([key, _merge(origins.get(shown_key), item)])
     return merged
+
+
+def _key_in_json(stored_key: Any) -> str:
+    """Return the string that stands for a stored key in JSON."""
+    # JSON converts keys differently from values, so convert a map that has just this key.
+    converted: dict[str, None] = to_jsonable({resolve_tags(stored_key): None})
+    return next(iter(converted))
 
 
 def _key_like(example: Any, shown_key: str) -> Any:
@@ -209,13 +232,7 @@ def _merge_items(stored: list[Any], edited: list[Any]) -> list[Any]:
     """Merge a list whose items may have been moved, added, removed and edited. Cost: O(n)."""
     old_json = [_displayed_json(item) for item in stored]
     new_json = [json_text(item) for item in edited]
-
-    # Find each item's origin, which is the index of the stored item that it descends from.
-    origins = _match_identical_items(old_json, new_json)
-    matched = set(origins.values())
-    old_leftovers = {index: text for index, text in enumerate(old_json) if index not in matched}
-    new_leftovers = {index: item for index, item in enumerate(edited) if index not in origins}
-    origins |= _match_edited_items(old_leftovers, new_leftovers)
+    origins = _find_origins(old_json, new_json, edited)
 
     merged = []
     for index, item in enumerate(edited):
@@ -227,6 +244,15 @@ def _merge_items(stored: list[Any], edited: list[Any]) -> list[Any]:
         else:
             merged.append(_merge(stored[origin], item))
     return merged
+
+
+def _find_origins(old_json: list[str], new_json: list[str], edited: list[Any]) -> dict[int, int]:
+    """Map the index of each item that isn't new to that of the stored item it descends from."""
+    identical = _match_identical_items(old_json, new_json)
+    claimed = set(identical.values())
+    old_leftovers = {index: text for index, text in enumerate(old_json) if index not in claimed}
+    new_leftovers = {index: item for index, item in enumerate(edited) if index not in identical}
+    return identical | _match_edited_items(old_leftovers, new_leftovers)
 
 
 def _match_identical_items(old_json: list[str], new_json: list[str]) -> dict[int, int]:

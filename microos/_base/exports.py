@@ -22,28 +22,32 @@ def export_lazily(namespace: dict[str, Any]) -> None:
     package_code = sys._getframe(1).f_code
 
     def __getattr__(name: str) -> object:
-        if name not in namespace["__all__"]:
+        path = f"{package}.{name}"
+        if name in namespace["__all__"]:
+            return _import_export(namespace, package_code, name)
+        if (package == "microos" and name in PUBLIC_MODULES) or path in INTEGRATIONS:
             # Support `microos.kv` without an explicit `import microos.kv`, so that attribute access
             # never depends on import order.
-            path = f"{package}.{name}"
-            if (package == "microos" and name in PUBLIC_MODULES) or path in INTEGRATIONS:
-                return import_module(path)
-            raise AttributeError(f"module {package!r} has no attribute {name!r}")
-
-        # Perform the deferred import. The package may export the object under another name.
-        module, original_name = _imports(package_code)[name]
-        try:
-            value = getattr(import_module(module), original_name)
-        except ImportError as error:
-            return _unavailable(f"{package}.{name}", error)
-        namespace[name] = value  # Python only calls `__getattr__` for names that are missing.
-        return value
+            return import_module(path)
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
 
     namespace["__getattr__"] = __getattr__
     namespace["__dir__"] = dir_of_exports(namespace)
     # These two were only imported to set up the exports.
     namespace.pop("TYPE_CHECKING", None)
     del namespace["export_lazily"]
+
+
+def _import_export(namespace: dict[str, Any], package_code: CodeType, name: str) -> object:
+    """Perform the deferred import of `name`, and bind the result in the package's namespace."""
+    # The names differ if the package has `from module import original_name as name`.
+    module, original_name = _imports(package_code)[name]
+    try:
+        value = getattr(import_module(module), original_name)
+    except ImportError as error:
+        return _unavailable(f"{namespace['__name__']}.{name}", error)
+    namespace[name] = value  # From now on, Python finds it without calling `__getattr__`.
+    return value
 
 
 def dir_of_exports(namespace: dict[str, Any]) -> Callable[[], list[str]]:

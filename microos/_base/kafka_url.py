@@ -56,28 +56,39 @@ def parse_url(url: str) -> KafkaUrl:
     login, _, servers = authority.removesuffix("/").rpartition("@")
     _check_servers(servers)
 
-    transport = "SSL" if scheme == "kafkas" else "PLAINTEXT"
-    options = {**_DEFAULTS, "bootstrap.servers": servers, "security.protocol": transport}
-    if login:
-        user, _, password = login.partition(":")
-        options["security.protocol"] = f"SASL_{transport}"
-        options |= {"sasl.username": unquote(user), "sasl.password": unquote(password)}
-
     # The query comes last, so that it can override the defaults and the security protocol.
-    options |= _parse_query(query)
+    options = {
+        **_DEFAULTS,
+        "bootstrap.servers": servers,
+        **_security_options(scheme, login),
+        **_parse_query(query),
+    }
     # Default to PLAIN, because librdkafka's own default is Kerberos. It accepts both
     # `sasl.mechanism` and `sasl.mechanisms`, so the user may have set either.
     if "sasl.username" in options and "sasl.mechanisms" not in options:
         options.setdefault("sasl.mechanism", "PLAIN")
     _check_security(scheme, options)
 
-    # The remaining options are ours, so librdkafka must not see them.
+    # Take out the three options that are our own, because librdkafka would reject them.
     prefix = options.pop("prefix", "")
     if prefix and not LEGAL_TOPIC.fullmatch(prefix):
         raise ValueError("prefix may contain only ASCII letters, digits, `.`, `_` and `-`")
     partitions = _parse_count(options.pop("partitions", "12"))
     replicas = _parse_count(options.pop("replicas")) if "replicas" in options else None
     return KafkaUrl(options, prefix, partitions, replicas)
+
+
+def _security_options(scheme: str, login: str) -> dict[str, str]:
+    """Return the options that the scheme and the URL's `USER:PASSWORD`, if any, stand for."""
+    transport = "SSL" if scheme == "kafkas" else "PLAINTEXT"
+    if not login:
+        return {"security.protocol": transport}
+    user, _, password = login.partition(":")
+    return {
+        "security.protocol": f"SASL_{transport}",
+        "sasl.username": unquote(user),
+        "sasl.password": unquote(password),
+    }
 
 
 def _check_servers(servers: str) -> None:

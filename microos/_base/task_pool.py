@@ -98,26 +98,30 @@ class TaskPool:
     ) -> Generator[Any, Any, None]:
         """Run a job in a fresh context, waking workers for the queued jobs whenever it blocks."""
         context = Context()
-        running = job(scope, *arguments)
+        running: Any = job(scope, *arguments)
 
         # This loop does what `await` does, but it runs each step in the job's context, and gets to
         # act whenever the job is about to block.
-        resume: Any = running.send
-        response = None
+        response: Any = None
+        thrown: BaseException | None = None
         while True:
+            # Resume the job until it finishes, or has a request for trio's scheduler.
             try:
-                request = context.run(resume, response)
+                if thrown is None:
+                    request = context.run(running.send, response)
+                else:
+                    request = context.run(running.throw, thrown)
             except StopIteration:
                 return
 
             # The job may block for a long time, so every queued job needs a worker of its own.
             while self._starting < len(self._jobs):
                 self._wake_worker()
+
+            # Pass the request on to trio, which normally responds with a value.
             try:
-                # Pass the job's request to trio, whose response resumes the job.
                 response = yield request
-                resume = running.send
             except BaseException as error:
-                # trio throws an exception into a job that awaits a non-trio awaitable.
-                response = error
-                resume = running.throw
+                thrown = error  # trio throws into a job that awaits a non-trio awaitable.
+            else:
+                thrown = None

@@ -39,6 +39,7 @@ from microos.settings import Settings
 from microos.settings._presets import PRESETS
 
 if TYPE_CHECKING:
+    from microos._cluster.statistics import QueueStatistics
     from microos._node.node import Node
     from microos.http._server import HttpServer
     from microos.service._service import Service
@@ -84,7 +85,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if index is not None:
         from microos._cli import recover  # Deferred because importing trio is slow.
 
-        sys.exit(recover.main([*arguments[:index], *arguments[index + 1 :]]))
+        other_arguments = [*arguments[:index], *arguments[index + 1 :]]
+        sys.exit(recover.main(other_arguments))
 
     options = parser().parse_args(arguments)
     try:
@@ -98,10 +100,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
             sys.exit(code)
         return
 
-    fields = {"service.name": "microos-node", "service.version": microos_version()}
-    # Set the root logger to `warning`, because database drivers log every request at `info`.
-    stdout = start_logging(
-        settings, options.log_file, as_json=options.json_log, level=logging.WARNING, fields=fields
+    stdout_log = start_logging(
+        settings,
+        options.log_file,
+        as_json=options.json_log,
+        level=logging.WARNING,  # Database drivers log every request at `info`.
+        fields={"service.name": "microos-node", "service.version": microos_version()},
     )
     try:
         code = _run(
@@ -109,7 +113,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             services=options.service,
             databases=options.db,
             http=options.http,
-            stdout=stdout,
+            stdout_log=stdout_log,
         )
     finally:
         uninstall()  # Undo `start_logging`.
@@ -191,7 +195,7 @@ def parser() -> argparse.ArgumentParser:
         "the URL is replaced with that config value (repeatable)",
     )
     add_http_option(add)
-    add_node_options(parser, port="port 7946")
+    add_node_options(parser, default_port="port 7946")
     return parser
 
 
@@ -205,15 +209,26 @@ def add_http_option(add: Callable[..., object]) -> None:
     )
 
 
-def add_node_options(parser: argparse.ArgumentParser, *, port: str) -> None:
-    """Add the options that `microos run` shares. `port` describes the default port."""
+def add_node_options(parser: argparse.ArgumentParser, *, default_port: str) -> None:
+    """Add the options that `microos run` shares.
+
+    Args:
+        default_port: How the help text describes the default port, such as "a free port".
+    """
+    _add_local_options(parser, default_port)
+    _add_cluster_options(parser)
+    _add_settings_options(parser)
+    _add_logging_options(parser)
+
+
+def _add_local_options(parser: argparse.ArgumentParser, default_port: str) -> None:
     add = parser.add_argument_group("node options").add_argument
     add("--name", help="human-readable node name, which must be unique in the cluster")
     add(
         "--bind",
         metavar="HOST:PORT",
         help="IP address and port, or range FIRST-LAST, to listen on; port 0 picks a free one "
-        f"(default: {port} on the address that routes to the seeds, or else on 127.0.0.1)",
+        f"(default: {default_port} on the address that routes to the seeds, or else on 127.0.0.1)",
     )
     add(
         "--advertise",
@@ -228,11 +243,13 @@ def add_node_options(parser: argparse.ArgumentParser, *, port: str) -> None:
     )
     add(
         "--leave-on-stop",
-        action="store_const",
+        action="store_const",  # With `store_true`, its absence would override the settings file.
         const=True,
         help="leave the cluster permanently on shutdown; use this on ephemeral machines",
     )
 
+
+def _add_cluster_options(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("cluster options").add_argument
     add(
         "--join",
@@ -267,6 +284,8 @@ def add_node_options(parser: argparse.ArgumentParser, *, port: str) -> None:
         "name that reaches several nodes",
     )
 
+
+def _add_settings_options(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("settings options").add_argument
     add("--settings", metavar="FILE", help="TOML settings file (default: microos.toml, if any)")
     add(
@@ -277,6 +296,8 @@ def add_node_options(parser: argparse.ArgumentParser, *, port: str) -> None:
     )
     add("--print-settings", action="store_true", help="print all settings with comments and exit")
 
+
+def _add_logging_options(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("logging options").add_argument
     add("--json-log", action="store_true", help="log to standard output as ECS JSON")
     add(
@@ -337,35 +358,27 @@ def _run(
     services: Sequence[tuple[str, str]],
     databases: Sequence[tuple[str, str]],
     http: Address | None,
-    stdout: LogOutput,
+    stdout_log: LogOutput,
 ) -> int:
     """Run the node with what `--service`, `--db` and `--http` ask for, and return the exit code."""
     # Imported here because trio and the node are slow to import, and `--help`, `--version` and
     # settings validation don't need them.
     import trio
 
-    from microos._cluster.statistics import QueueStatistics
     from microos._execution.portal.front_ends import same_loop_adapter
     from microos._startup.open import opener
 
-    def queues() -> tuple[QueueStatistics, ...]:
-        """Describe the queue of log lines, for the node's statistics."""
-        log = stdout.sender
-        return (QueueStatistics("log", log.queued, log.capacity, "drop_newest", log.dropped),)
-
     async def on_open(node: Node) -> None:
-        features_of(node).kernel.telemetry.add_queues(queues)
-        for name, version_or_url in services:
-            if "://" not in version_or_url:  # Those with a URL are opened with the node, below.
-                node.discovery.announce(name, version=version_or_url)
+        features_of(node).kernel.telemetry.add_queues(lambda: (_describe_queue(stdout_log),))
+        _announce_services(node, services)
         for name, url in databases:
             await _serve_database(node, name, url)
 
-    requests = StopRequests()
+    stop_requests = StopRequests()
     try:
         external = _external_services(services)
         server = http_server(http)
-        with requests.from_signals():
+        with stop_requests.from_signals():
             open_node = opener(
                 external,
                 seeds=(),
@@ -375,9 +388,25 @@ def _run(
                 client=False,
                 may_share=False,
             )
-            return trio.run(serve, open_node(same_loop_adapter), requests, server, on_open)
+            node_manager = open_node(same_loop_adapter)  # `serve` opens the node by entering it.
+            return trio.run(serve, node_manager, stop_requests, server, on_open)
     except MicroosError as error:
         return report_error("microos-node", error)
+
+
+def _describe_queue(output: LogOutput) -> QueueStatistics:
+    """Describe an output's queue of log lines, for the node's statistics."""
+    from microos._cluster.statistics import QueueStatistics
+
+    sender = output.sender
+    return QueueStatistics("log", sender.queued, sender.capacity, "drop_newest", sender.dropped)
+
+
+def _announce_services(node: Node, services: Sequence[tuple[str, str]]) -> None:
+    """Announce each `--service` without a URL. `_external_services` handles the others."""
+    for name, version_or_url in services:
+        if "://" not in version_or_url:
+            node.discovery.announce(name, version=version_or_url)
 
 
 def _external_services(services: Sequence[tuple[str, str]]) -> list[Service]:
@@ -417,8 +446,8 @@ def http_server(address: Address | socket.socket | None) -> HttpServer | None:
 
 
 async def serve(
-    manager: AbstractAsyncContextManager[Node],
-    requests: StopRequests,
+    node_manager: AbstractAsyncContextManager[Node],
+    stop_requests: StopRequests,
     server: HttpServer | None,
     on_open: Callable[[Node], Awaitable[None]],
     *,
@@ -427,15 +456,13 @@ async def serve(
     """Run a node until it is asked to stop, leaves the cluster or fails, and return the exit code.
 
     Args:
+        node_manager: Opens the node on entry, and closes it on exit.
         cancels_open: Whether a request to stop interrupts the startup, in case a hook is stuck.
     """
-    import trio
-
-    stopper = _NodeStopper(requests, cancels_open=cancels_open)
+    stopper = _NodeStopper(stop_requests, cancels_open=cancels_open)
     stopper.follow_requests()
-    # With `cancels_open`, the stopper cancels this scope to interrupt the startup.
-    with stopper.opening:
-        async with manager as node:
+    with stopper.startup_scope:
+        async with node_manager as node:
             stopper.node = node
             await on_open(node)
             # A request to abort that came during the startup found no node to act on, so repeat it.
@@ -443,14 +470,8 @@ async def serve(
 
             # Keep the HTTP server running during the handover, so that liveness requests continue
             # to succeed.
-            async with _serving_http(server, node), trio.open_nursery() as nursery:
-                nursery.start_soon(stopper.stop_on_failure, node)
-                nursery.start_soon(stopper.stop_on_leave, node)
-                await stopper.stopping.wait()
-
-                await features_of(node).kernel.shutdown.coordinate()
-                await features_of(node).kernel.shutdown.stop()
-                nursery.cancel_scope.cancel()
+            async with _serving_http(server, node):
+                await stopper.wait_and_shut_down(node)
 
     if stopper.has_failed:
         return 1
@@ -459,7 +480,7 @@ async def serve(
 
 
 class _NodeStopper:
-    """Tells `serve` when to stop its node: on request, or once the node has failed or left."""
+    """Shuts a node down on request, or once it has failed or left the cluster."""
 
     def __init__(self, requests: StopRequests, *, cancels_open: bool) -> None:
         import trio
@@ -467,8 +488,9 @@ class _NodeStopper:
         self._requests = requests
         self._cancels_open = cancels_open
         self._logged_events: set[str] = set()
-        self.opening = trio.CancelScope()
-        self.stopping = trio.Event()
+        self._should_stop = trio.Event()
+        self.startup_scope = trio.CancelScope()
+        """With `cancels_open`, a request that arrives before the node is open cancels this."""
         self.node: Node | None = None
         """The node, once it is open."""
         self.has_failed = False
@@ -492,9 +514,9 @@ class _NodeStopper:
         self._log_once("node.leaving", self._requests.stop)
         self._log_once("node.aborting", self._requests.abort)
         if self._requests.stop:
-            self.stopping.set()
+            self._should_stop.set()
             if self._cancels_open and self.node is None:
-                self.opening.cancel()
+                self.startup_scope.cancel()
         if self._requests.abort and self.node is not None:
             self.node.abort_shutdown()
 
@@ -503,15 +525,29 @@ class _NodeStopper:
             self._logged_events.add(event)
             log_node_event(record("info", event, {"signal": signal_name}))
 
-    async def stop_on_failure(self, node: Node) -> None:
+    async def wait_and_shut_down(self, node: Node) -> None:
+        """Wait for a reason to stop, and then shut the node down gracefully."""
+        import trio
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._stop_on_failure, node)
+            nursery.start_soon(self._stop_on_leave, node)
+            await self._should_stop.wait()
+
+            shutdown = features_of(node).kernel.shutdown
+            await shutdown.coordinate()  # Run the tasks that must precede the handover.
+            await shutdown.stop()  # Hand over the node's data and leadership.
+            nursery.cancel_scope.cancel()
+
+    async def _stop_on_failure(self, node: Node) -> None:
         reason = await node.wait_failed()
         self.has_failed = True
         log_node_event(record("error", "node.failed", {"reason": reason}))
-        self.stopping.set()
+        self._should_stop.set()
 
-    async def stop_on_leave(self, node: Node) -> None:
+    async def _stop_on_leave(self, node: Node) -> None:
         await node.wait_left()
-        self.stopping.set()
+        self._should_stop.set()
 
 
 @asynccontextmanager

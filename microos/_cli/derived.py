@@ -213,35 +213,44 @@ class _CommandParameter:
 
     def declare(self) -> click.Parameter:
         """Return the click argument or option for this parameter."""
-        settings: dict[str, Any] = {
-            "type": self._click_type(),
-            "required": self._parameter.default is REQUIRED,
-        }
-        if self.cli.complete:
-            settings["shell_complete"] = getattr(completion, self.cli.complete)
+        is_required = self._parameter.default is REQUIRED
+        complete = getattr(completion, self.cli.complete) if self.cli.complete else None
 
         if self._parameter.is_positional:
-            nargs = -1 if self._is_repeated else 1  # To click, -1 means any number of values.
-            metavar = self._argument_metavar()
-            return click.Argument([self.name], nargs=nargs, metavar=metavar, **settings)
+            return click.Argument(
+                [self.name],
+                type=self._click_type(),
+                required=is_required,
+                nargs=-1 if self._is_repeated else 1,  # To click, -1 means any number of values.
+                metavar=self._argument_metavar(),
+                shell_complete=complete,
+            )
 
         flag = self.cli.flag or f"--{self.name.replace('_', '-')}"
         if self._type is bool:
             return click.Option([flag, self.name], is_flag=True, help=self._parameter.help)
-
-        # Unless we set a placeholder for the help text, click derives one from the type.
-        if self.cli.metavar or self._is_mapping:
-            settings["metavar"] = self.metavar
-        elif self._type is int:
-            settings["metavar"] = "N"
-        help = self._option_help()
-        return click.Option([flag, self.name], multiple=self._is_repeated, help=help, **settings)
+        return click.Option(
+            [flag, self.name],
+            type=self._click_type(),
+            required=is_required,
+            multiple=self._is_repeated,
+            metavar=self._option_metavar(),
+            help=self._option_help(),
+            shell_complete=complete,
+        )
 
     def _argument_metavar(self) -> str | None:
         if get_origin(self._type) is Literal:
             return None  # Click lists the choices instead.
         metavar = self.metavar if self._parameter.default is REQUIRED else f"[{self.metavar}]"
         return f"{metavar}..." if self._is_repeated else metavar
+
+    def _option_metavar(self) -> str | None:
+        if self.cli.metavar or self._is_mapping:
+            return self.metavar
+        if self._type is int:
+            return "N"
+        return None  # Click derives a placeholder from the type.
 
     def _option_help(self) -> str:
         help = self._parameter.help

@@ -233,6 +233,15 @@ def _free_port(preferred: int) -> int:
     raise UnavailableError(f"cannot find a free port on {HOST}; stop some other servers")
 
 
+def _choose_console_port(requested: int | None) -> int:
+    """Return the console's port, given the value of `--console-port`."""
+    if requested is None:
+        return _free_port(CONSOLE_PORT)
+    if requested == 0:  # Any port will do.
+        return _free_port(0)
+    return requested
+
+
 def _previous_port() -> int:
     """Return the port that the project's cluster had the last time, or 0 if that is unknown."""
     try:
@@ -268,6 +277,23 @@ class _AppWorker(Worker):
     """A worker that serves a web application, and therefore depends on the services."""
 
 
+def _service_worker(label: str, target: str, settings: Settings) -> Worker:
+    process = ServiceProcess([target], settings, _start_logging, waits_for_schedules=True)
+    return Worker(label, partial(_serve_node, process), "forkserver")
+
+
+def _app_workers(
+    label: str, app: DevApp, listener: socket.socket, settings: Settings
+) -> list[Worker]:
+    """Return an app's workers, which all accept connections from the same socket."""
+    if app.workers == 1:
+        names = [label]
+    else:
+        names = [f"{label}.{number}" for number in range(1, app.workers + 1)]
+    serve = partial(_serve_app, app.app, listener, settings)
+    return [_AppWorker(name, serve, "forkserver") for name in names]
+
+
 class _DevSupervisor(Supervisor):
     """Runs the cluster's process and one generation of the project's processes after another."""
 
@@ -291,19 +317,15 @@ class _DevSupervisor(Supervisor):
         self._has_cluster = False
         """Whether the cluster has ever been ready."""
 
-        # `_free_port` returns the given port if it is free, and otherwise any free port.
+        # The cluster keeps the address of its previous run, unless that port has been taken.
         self._address = f"{HOST}:{_free_port(_previous_port())}"
-        if console_port is None:
-            console_port = _free_port(CONSOLE_PORT)
-        elif console_port == 0:
-            console_port = _free_port(0)  # The user has no preference.
-        self._console = Address(HOST, console_port)
+        self._console = Address(HOST, _choose_console_port(console_port))
 
         self._set_environment()  # This comes first, because all settings are loaded from it.
         self._cluster = self._new_cluster_worker()
         multiprocessing.set_forkserver_preload(["microos._cli.preload"])
         super().__init__([self._cluster])
-        self._replace(self._new_workers())  # Begin the first generation.
+        self._begin_generation()
 
     def _new_cluster_worker(self) -> Worker:
         settings = Settings.load(
@@ -344,43 +366,40 @@ class _DevSupervisor(Supervisor):
         if Path("src").is_dir():
             sys.path.append(str(Path("src").absolute()))  # Spawned processes inherit the path.
 
-    def _new_workers(self) -> list[Worker]:
-        """Read the configuration, and return the workers that it describes."""
+    def _begin_generation(self) -> None:
+        """Read the configuration, and replace the current workers with those that it describes."""
         project = read_project()
         settings = Settings.load()
         labels = _labels([*project.services, *(app.app for app in project.apps)])
 
-        workers = []
-        for target in project.services:
-            process = ServiceProcess([target], settings, _start_logging, waits_for_schedules=True)
-            workers.append(Worker(labels[target], partial(_serve_node, process), "forkserver"))
-
-        listeners = {}
+        workers = [_service_worker(labels[target], target, settings) for target in project.services]
+        listeners: dict[int | str, socket.socket] = {}
         urls = {}
         for app in project.apps:
             # An app keeps its socket across reloads, so that requests wait instead of being
             # refused. Several apps may ask for port 0, so those are told apart by their target.
-            key = app.port or app.app
+            key: int | str = app.app if app.port == 0 else app.port
             listener = self._listeners.get(key) or _listen(app)
             listeners[key] = listener
+
             label = labels[app.app]
             urls[label] = f"http://{HOST}:{listener.getsockname()[1]}"
-
-            # All of an app's workers accept connections from the same socket.
-            serve = partial(_serve_app, app.app, listener, settings)
-            for number in range(1, app.workers + 1):
-                name = f"{label}.{number}" if app.workers > 1 else label
-                workers.append(_AppWorker(name, serve, "forkserver"))
+            workers += _app_workers(label, app, listener, settings)
 
         # Nothing is changed until here, so that an error above leaves the running apps intact.
-        for key in self._listeners.keys() - listeners.keys():
-            self._listeners[key].close()
-        self._listeners = listeners
+        self._replace_listeners(listeners)
         self._urls = urls
-        return workers
+        self._replace_workers(workers)
 
-    def _replace(self, workers: list[Worker]) -> None:
-        """Begin a new generation. The older workers are supervised until their processes exit."""
+    def _replace_listeners(self, listeners: dict[int | str, socket.socket]) -> None:
+        """Adopt the new generation's sockets, and close those that it no longer uses."""
+        for key, listener in self._listeners.items():
+            if key not in listeners:
+                listener.close()
+        self._listeners = listeners
+
+    def _replace_workers(self, workers: list[Worker]) -> None:
+        """Adopt the new generation. The older workers are supervised until their processes exit."""
         kept = [worker for worker in self.workers if worker.process or worker is self._cluster]
         self.workers = [*kept, *workers]
         self._current = workers
@@ -415,7 +434,7 @@ class _DevSupervisor(Supervisor):
                 Path(cache_from_source(path)).unlink()
         self._started_at = time.monotonic()
         try:
-            self._replace(self._new_workers())
+            self._begin_generation()
         except MicroosError as error:
             self._say(f"not reloaded: {error}")
 

@@ -30,36 +30,56 @@ from microos.trace._instrumentation import instrument
 def serve_app(target: str, listener: socket.socket, settings: Settings, link: WorkerLink) -> int:
     """Serve an ASGI or WSGI application or, if it can't be imported, the reason why."""
     listener.set_inheritable(False)  # The app's subprocesses must not keep the port open.
+    grace_period = settings.shutdown.grace_period
 
-    on_serving: Callable[[], None]
     postponed_calls: list[Callable[[], object]] = []
     try:
         # Our Django integration opens a node on import. That has to wait, because the workers that
         # this one replaces are still running.
         with postponing_worker_calls(postponed_calls):
             app = _load(target, settings)
-        reporter = threading.Thread(target=_report_when_ready, args=(link,), daemon=True)
-        on_serving = reporter.start
-    except (SettingsError, TargetImportError) as error:
-        # Serve the error in place of the app, so that requests fail instead of waiting.
-        if isinstance(error, SettingsError):
-            reason = "\n".join(error.errors) + "\n"
-        else:
-            reason = str(error)
-        app = partial(_respond_with_error, reason.encode(errors="replace"))
-        sys.stderr.write(reason)
-        on_serving = partial(link.report, "broken")
-        postponed_calls.clear()
+    except SettingsError as error:
+        problem = "\n".join(error.errors) + "\n"
+    except TargetImportError as error:
+        problem = str(error)
+    else:
+        return _serve_loaded_app(app, postponed_calls, listener, grace_period, link)
+    return _serve_problem(problem, listener, grace_period, link)
 
-    # The supervisor lets us start once the cluster is ready and the old workers have exited.
-    link.report("imported")
-    link.may_start.wait()
+
+def _serve_loaded_app(
+    app: Any,
+    postponed_calls: list[Callable[[], object]],
+    listener: socket.socket,
+    grace_period: float,
+    link: WorkerLink,
+) -> int:
+    """Finish the application's startup once the supervisor permits it, and serve requests."""
+    _wait_for_permission(link)
     for function in postponed_calls:
         with suppress(Exception):  # `_report_when_ready` tries again, and reports the failure.
             function()
 
-    serve = _serve_asgi if _is_asgi(app) else _serve_wsgi
-    return serve(app, listener, settings.shutdown.grace_period, on_serving)
+    reporter = threading.Thread(target=_report_when_ready, args=(link,), daemon=True)
+    if _is_asgi(app):
+        return _serve_asgi(app, listener, grace_period, on_serving=reporter.start)
+    return _serve_wsgi(app, listener, grace_period, on_serving=reporter.start)
+
+
+def _serve_problem(
+    problem: str, listener: socket.socket, grace_period: float, link: WorkerLink
+) -> int:
+    """Serve an error in place of the application, so that requests fail instead of waiting."""
+    sys.stderr.write(problem)
+    _wait_for_permission(link)
+    app = partial(_respond_with_error, problem.encode(errors="replace"))
+    return _serve_asgi(app, listener, grace_period, on_serving=lambda: link.report("broken"))
+
+
+def _wait_for_permission(link: WorkerLink) -> None:
+    """Ask to start, which the supervisor allows once the cluster is ready and old workers exit."""
+    link.report("imported")
+    link.may_start.wait()
 
 
 def _load(target: str, settings: Settings) -> Any:

@@ -127,28 +127,24 @@ def _heartbeat_timeout(ttl: float) -> float:
 
 def _run(command: Sequence[str], variables: dict[str, str], stream: ControlStream) -> int:
     """Run the command while `stream` holds the lock, then release it and return the exit code."""
-    process: subprocess.Popen[bytes] | None = None
-    early_signals: list[int] = []
-
-    def forward(number: int, _: object) -> None:
-        if process is None:
-            early_signals.append(number)
-        else:
-            process.send_signal(number)
-
     # Don't leak the cluster secret to the child process.
     inherited = {name: value for name, value in os.environ.items() if name != "MICROOS_SECRET"}
+
+    forwarder = _SignalForwarder()
+    handlers: dict[int, Any] = {
+        SIGTERM: forwarder.on_signal,
+        SIGHUP: forwarder.on_signal,
+        SIGINT: lambda *_: None,  # The terminal already delivers this one to the child.
+    }
     # Install the signal handlers before spawning the child process, or an early signal would kill
-    # this process and orphan the child. SIGINT isn't forwarded, because the terminal already
-    # delivers it to the child.
-    with signal_handlers({SIGTERM: forward, SIGHUP: forward, SIGINT: lambda *_: None}):
+    # this process and orphan the child.
+    with signal_handlers(handlers):
         try:
             process = subprocess.Popen(command, env=inherited | variables)
         except OSError as error:
             sys.stderr.write(f"microos: cannot run {command[0]}: {error.strerror}\n")
             return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
-        for number in early_signals:
-            process.send_signal(number)
+        forwarder.forward_to(process)
 
         # While we wait, another thread terminates the command if the lock is lost.
         watcher = _LockWatcher(stream, process)
@@ -160,6 +156,26 @@ def _run(command: Sequence[str], variables: dict[str, str], stream: ControlStrea
         raise watcher.loss
     # `Popen` reports death by signal N as -N, and a shell reports it as 128 + N.
     return 128 - code if code < 0 else code
+
+
+class _SignalForwarder:
+    """Passes signals on to the command, and holds back those that arrive before it has started."""
+
+    def __init__(self) -> None:
+        self._process: subprocess.Popen[bytes] | None = None
+        self._early_signals: list[int] = []
+
+    def on_signal(self, number: int, frame: object) -> None:
+        if self._process is None:
+            self._early_signals.append(number)
+        else:
+            self._process.send_signal(number)
+
+    def forward_to(self, process: subprocess.Popen[bytes]) -> None:
+        """Send the early signals to the command's process now, and later ones as they arrive."""
+        self._process = process
+        for number in self._early_signals:
+            process.send_signal(number)
 
 
 class _LockWatcher(threading.Thread):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -16,6 +16,9 @@ from microos._cli.derived import custom
 from microos._cli.target import CommandTarget, address_type, click, configured, write
 from microos._net.local import NAME
 from microos.errors import RejectedError, UnavailableError
+
+if TYPE_CHECKING:
+    from microos.log._recent import LogLine
 
 POLL_INTERVAL = 1.0
 """Seconds between requests for new lines with `--follow`."""
@@ -63,49 +66,61 @@ def _is_data_directory(name: str) -> bool:
     "or data directory selects the node to connect to; repeat the option to give both.",
 )
 def logs(target: CommandTarget, follow: bool, **query: Any) -> None:
-    # Imported here to keep the startup of other commands fast.
-    from microos.log._recent import LogLine, format_line
-
     context = click.get_current_context()
     is_limit_given = context.params["limit"] is not None  # In `query`, the default is filled in.
     if query["since"] is not None and not is_limit_given:
         query["limit"] = LOG_RECENT_MAX
-    node_filter = _node_filter(context, target)
+    query["on"] = _node_filter(context, target)
 
-    last_times: dict[str, float] = {}  # When each node wrote the last line that was printed.
-    previous_notices: list[StderrNotice] = []
-    is_first_poll = True
-    while True:
-        try:
-            page = target.call("logs", **query, on=node_filter, after=last_times)
-        except (UnavailableError, RejectedError) as error:
-            # Once following has begun, ride out a restart of the node instead of exiting.
-            if is_first_poll or not _is_transient(error):
-                raise
-            lines = []
-            notices = [StderrNotice(f"retrying: {error}")]
-        else:
-            lines = msgspec.convert(page["lines"], list[LogLine])
-            notices = list(missing_notice(page["missing"]))
+    printer = _LogPrinter(target)
+    backlog = printer.print_new_lines(query)
+    if not follow:
+        return
 
+    # `--limit` applies only to the backlog. Later polls must return every new line, but not the
+    # older lines that the limit excluded.
+    is_truncated = len(backlog) == query["limit"]
+    since = backlog[0].time if is_truncated else query["since"]
+    printer.follow(query | {"since": since, "limit": LOG_RECENT_MAX})
+
+
+class _LogPrinter:
+    """Fetches and prints log lines, and remembers how far it got so that it repeats nothing."""
+
+    def __init__(self, target: CommandTarget) -> None:
+        self._target = target
+        self._last_times: dict[str, float] = {}
+        """When each node wrote the last line that was printed."""
+        self._last_notices: list[StderrNotice] = []
+
+    def print_new_lines(self, query: dict[str, Any]) -> list[LogLine]:
+        """Print and return the lines that match `query` and haven't been printed yet."""
+        # Imported here to keep the startup of other commands fast.
+        from microos.log._recent import LogLine, format_line
+
+        page = self._target.call("logs", **query, after=self._last_times)
+        lines = msgspec.convert(page["lines"], list[LogLine])
         for line in lines:
-            click.echo(format_line(line, as_json=target.as_json))
-            last_times[line.node] = line.time
-        if notices != previous_notices:  # Don't repeat the same warning on every poll.
-            write(notices)
-            previous_notices = notices
-        if not follow:
-            return
+            click.echo(format_line(line, as_json=self._target.as_json))
+            self._last_times[line.node] = line.time
+        self._print_if_changed(list(missing_notice(page["missing"])))
+        return lines
 
-        if is_first_poll:
-            # `--limit` applies only to the initial backlog. Later polls must return every new line,
-            # but not the older lines that the limit excluded.
-            is_truncated = len(lines) == query["limit"]
-            if is_truncated:
-                query["since"] = lines[0].time
-            query["limit"] = LOG_RECENT_MAX
-            is_first_poll = False
-        time.sleep(POLL_INTERVAL)
+    def follow(self, query: dict[str, Any]) -> None:
+        """Poll for new lines until interrupted, and ride out a restart of the node."""
+        while True:
+            time.sleep(POLL_INTERVAL)
+            try:
+                self.print_new_lines(query)
+            except (UnavailableError, RejectedError) as error:
+                if not _is_transient(error):
+                    raise
+                self._print_if_changed([StderrNotice(f"retrying: {error}")])
+
+    def _print_if_changed(self, notices: list[StderrNotice]) -> None:
+        if notices != self._last_notices:
+            write(notices)
+            self._last_notices = notices
 
 
 def _node_filter(context: click.Context, target: CommandTarget) -> str:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from microos._cli.derived import custom
 from microos._cli.exits import UNAVAILABLE
 from microos._cli.target import CommandTarget, click, print_json
 from microos._telemetry.log_record import escape_for_terminal
 from microos.errors import UnauthorizedError, UnavailableError
+
+if TYPE_CHECKING:
+    from microos._admin.client import ControlClient
 
 PROBLEMS_MAX = 3
 """The number of problems to show. `microos doctor` shows them all."""
@@ -33,10 +36,7 @@ def overview(target: CommandTarget) -> int:
         with target.client() as client:
             status = client.call("status")
             problems = [each for each in client.call("doctor") if each["level"] != "info"]
-            try:
-                service_count = len(client.call("services"))
-            except UnauthorizedError:  # Unlike status, the service list requires a token.
-                service_count = None
+            service_count = _count_services(client)
     except UnavailableError as error:
         if target.as_json:
             raise
@@ -57,6 +57,14 @@ def overview(target: CommandTarget) -> int:
         click.echo(f"and {len(problems) - PROBLEMS_MAX} more: microos doctor")
     click.echo(NEXT_STEP_HINTS)
     return 0
+
+
+def _count_services(client: ControlClient) -> int | None:
+    """Return the number of services, or None if we may not list them."""
+    try:
+        return len(client.call("services"))
+    except UnauthorizedError:  # Unlike status, the service list requires a token.
+        return None
 
 
 def _describe(status: dict[str, Any], services: int | None) -> str:

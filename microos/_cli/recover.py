@@ -63,40 +63,44 @@ def parser() -> argparse.ArgumentParser:
 def main(arguments: Sequence[str]) -> int:
     """Run the command and return an exit code (see `_cli/exits.py`)."""
     options = parser().parse_args(arguments)
-
-    def run(*, confirmed: bool) -> RecoveryReport:
-        return trio.run(partial(recover, options.data_dir, confirmed=confirmed))
-
-    if not options.data_dir.is_dir():
-        return report_error(
-            PROGRAM, SettingsError([f"--data-dir: {options.data_dir} does not exist"])
-        )
+    directory = options.data_dir
+    if not directory.is_dir():
+        return report_error(PROGRAM, SettingsError([f"--data-dir: {directory} does not exist"]))
 
     try:
-        if options.yes and not options.dry_run:
-            report = run(confirmed=True)
+        if options.dry_run:
+            _show_log(directory)
+            _print_lines(["Nothing was changed. Recover the node with the highest term and index."])
+            return 0
+
+        if options.yes:
+            report = _recover_from(directory)
             _print_lines(_describe_log(report))
         else:
-            # Only inspect the log at first, so that the user sees it before deciding.
-            _print_lines(_describe_log(run(confirmed=False)))
-            if options.dry_run:
-                _print_lines(
-                    ["Nothing was changed. Recover the node with the highest term and index."]
-                )
-                return 0
+            _show_log(directory)  # Let the user see the log before deciding.
             if sys.stdin is None or not sys.stdin.isatty():
                 sys.stderr.write(f"{PROGRAM}: {WARNING}; pass --yes to confirm\n")
                 return USAGE
             _ask_for_confirmation()
-            report = run(confirmed=True)
+            report = _recover_from(directory)
     except MicroosError as error:
         return report_error(PROGRAM, error)
     except KeyboardInterrupt:
         return INTERRUPTED
     finally:
-        _restore_owner(options.data_dir)
+        _restore_owner(directory)
     _print_lines(_describe_next_steps(report))
     return 0
+
+
+def _show_log(directory: Path) -> None:
+    """Print the state of the Raft log, without changing it."""
+    report = trio.run(partial(recover, directory, confirmed=False))
+    _print_lines(_describe_log(report))
+
+
+def _recover_from(directory: Path) -> RecoveryReport:
+    return trio.run(partial(recover, directory, confirmed=True))
 
 
 def _ask_for_confirmation() -> None:

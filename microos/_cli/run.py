@@ -87,7 +87,12 @@ def parser() -> argparse.ArgumentParser:
         type=_parse_workers,
         help="run N worker processes, and restart those that exit (default: serve in this process)",
     )
-    add("--client", action="store_const", const=True, help="store no data and never vote")
+    add(
+        "--client",
+        action="store_const",  # With `store_true`, its absence would override the settings file.
+        const=True,
+        help="store no data and never vote",
+    )
     add(
         "--front-end",
         choices=("asyncio", "threads", "trio"),
@@ -102,7 +107,7 @@ def parser() -> argparse.ArgumentParser:
         help="wrap calls and handlers in this middleware, outermost first (repeatable)",
     )
     daemon.add_http_option(add)
-    daemon.add_node_options(parser, port="a free port")
+    daemon.add_node_options(parser, default_port="a free port")
     return parser
 
 
@@ -124,20 +129,28 @@ def main(arguments: Sequence[str]) -> int:
     if options.print_settings:
         return daemon.print_settings(PROGRAM, settings)
 
-    start_logging_to = partial(
-        daemon.start_logging, settings, as_json=options.json_log, level=logging.INFO
+    start_logging = partial(
+        daemon.start_logging,
+        settings,
+        options.log_file,
+        as_json=options.json_log,
+        level=logging.INFO,
     )
     process = ServiceProcess(
         options.targets,
         settings,
-        start_logging=partial(start_logging_to, options.log_file),
+        start_logging=start_logging,
         front_end=options.front_end,
         middleware=options.middleware,
         http=options.http,
     )
     if options.workers is None:
         return process(link=None)  # Serve in this process, without a supervisor.
+    return _supervise(process, options)
 
+
+def _supervise(process: ServiceProcess, options: argparse.Namespace) -> int:
+    """Run `process` in each of the `--workers`, and return the exit code once they have stopped."""
     if options.http is not None:
         # All workers accept from one socket, so the health endpoints respond as long as any of them
         # runs.
@@ -146,9 +159,11 @@ def main(arguments: Sequence[str]) -> int:
         except MicroosError as error:
             return report_error(PROGRAM, error)
 
-    # From here on, this process is the supervisor.
     workers = [Worker(str(number), process) for number in range(1, options.workers + 1)]
-    start_logging_to(daemon.NO_FILE)  # Only the workers write to the log file.
+    # Only the workers write to the log file.
+    daemon.start_logging(
+        process.settings, daemon.NO_FILE, as_json=options.json_log, level=logging.INFO
+    )
     try:
         return _WorkerPool(workers).run()
     finally:
@@ -191,9 +206,6 @@ class ServiceProcess:
     def _serve(self, link: WorkerLink | None) -> int:
         """Import the services, serve them until the node stops, and return the exit code."""
         # Imported here because a supervisor needs neither trio nor the node.
-        import trio
-
-        from microos._execution.portal.front_ends import same_loop_adapter
         from microos._startup.open import opener
 
         services = self._import_services()
@@ -209,37 +221,28 @@ class ServiceProcess:
             may_share=self.may_share,
         )
         server = daemon.http_server(self.http)
-        on_open = partial(self._on_open, services, front_end, link)
-        requests = StopRequests() if link is None else link.requests
+        reporter = _StartupReporter(services, front_end, link, self.waits_for_schedules)
+        stop_requests = StopRequests() if link is None else link.requests
 
         # `exit_soon` starts a timer that kills the process if application code keeps it alive. It
         # starts on an abort, and otherwise once the node has stopped.
-        def exit_soon_if_aborted() -> None:
-            if requests.abort:
-                exit_soon()
+        stop_requests.callbacks.append(partial(_exit_soon_if_aborted, stop_requests))
 
-        requests.callbacks.append(exit_soon_if_aborted)
-
-        async def serve(make_adapter: AdapterFactory) -> int:
+        async def run_node(make_adapter: AdapterFactory) -> int:
             try:
-                manager = open_node(make_adapter)
-                return await daemon.serve(manager, requests, server, on_open, cancels_open=True)
+                node_manager = open_node(make_adapter)
+                return await daemon.serve(
+                    node_manager, stop_requests, server, reporter.on_open, cancels_open=True
+                )
             finally:
-                if not requests.abort:  # An abort has started the timer, and this would reset it.
+                if not stop_requests.abort:  # An abort has started the timer, so don't reset it.
                     exit_soon()
 
         if link is not None:
             # The supervisor decides when a worker may open its node.
             link.report("imported")
             link.may_start.wait()
-
-        # The node always runs on trio. The adapter determines where the handlers run.
-        if front_end == "asyncio":
-            return _run_with_asyncio(serve, requests)
-        with requests.from_signals():
-            if front_end == "trio":
-                return trio.run(serve, same_loop_adapter)
-            return trio.run(serve, lambda portal, threads: threads)  # The "threads" front end.
+        return _run_with_front_end(front_end, run_node, stop_requests)
 
     def _import_services(self) -> list[Service]:
         # Deferred for the reason that `_serve` gives.
@@ -258,32 +261,47 @@ class ServiceProcess:
                 raise SettingsError([f"the service {name!r} is listed twice; list it only once"])
         return services
 
-    async def _on_open(
-        self, services: Sequence[Service], front_end: str, link: WorkerLink | None, node: Node
-    ) -> None:
-        """Report the node's progress, from now on, to the log and to the supervisor, if any."""
 
-        async def report_ready() -> None:
-            if self.waits_for_schedules:
-                await wait_running(node)
-            else:
-                await node.wait_ready()
-            if services:
-                names = ",".join(service.name for service in services)
-                fields = {"services": names, "front_end": front_end}
-                log_node_event(record("info", "service.ready", fields))
-            if link is not None:
-                link.report("ready", node.http_token)
-                # After `microos leave`, the supervisor must stop instead of restarting us.
-                await node.wait_left()
-                link.report("left")
+def _exit_soon_if_aborted(stop_requests: StopRequests) -> None:
+    if stop_requests.abort:
+        exit_soon()
 
+
+@dataclass(frozen=True)
+class _StartupReporter:
+    """Reports the progress of a `ServiceProcess` to the log and to its supervisor, if any."""
+
+    services: Sequence[Service]
+    front_end: str
+    link: WorkerLink | None
+    waits_for_schedules: bool
+
+    async def on_open(self, node: Node) -> None:
+        """Report that the node is open, and leave the later reports to a background task."""
+        link = self.link
         if link is not None:
             # Any worker may get a health request, so each must know about its siblings.
             features_of(node).health_endpoints.unready_workers = lambda: link.unready_workers
             link.report("opened")
         # Waiting here instead would keep a node that never becomes ready from being stopped.
-        features_of(node).kernel.tasks.spawn(report_ready)
+        features_of(node).kernel.tasks.spawn(partial(self._report_ready_and_left, node))
+
+    async def _report_ready_and_left(self, node: Node) -> None:
+        if self.waits_for_schedules:
+            await wait_running(node)
+        else:
+            await node.wait_ready()
+
+        if self.services:
+            names = ",".join(service.name for service in self.services)
+            fields = {"services": names, "front_end": self.front_end}
+            log_node_event(record("info", "service.ready", fields))
+
+        if self.link is not None:
+            self.link.report("ready", node.http_token)
+            # After `microos leave`, the supervisor must stop instead of restarting us.
+            await node.wait_left()
+            self.link.report("left")
 
 
 def choose_front_end(services: Sequence[Service], middleware: Sequence[Any] = ()) -> str:
@@ -310,6 +328,24 @@ def choose_front_end(services: Sequence[Service], middleware: Sequence[Any] = ()
     return "trio" if "trio" in imported and "asyncio" not in imported else "asyncio"
 
 
+def _run_with_front_end(
+    front_end: str, serve: Callable[[AdapterFactory], Awaitable[int]], requests: StopRequests
+) -> int:
+    """Run `serve` on trio, and pass it the adapter that runs the handlers on `front_end`."""
+    # Deferred for the reason that `ServiceProcess._serve` gives.
+    import trio
+
+    from microos._execution.portal.front_ends import same_loop_adapter
+
+    if front_end == "asyncio":
+        return _run_with_asyncio(serve, requests)
+    with requests.from_signals():
+        if front_end == "trio":
+            return trio.run(serve, same_loop_adapter)
+        # What remains is "threads", whose front end is its own adapter.
+        return trio.run(serve, lambda portal, threads: threads)
+
+
 def _run_with_asyncio(
     serve: Callable[[AdapterFactory], Awaitable[int]], requests: StopRequests
 ) -> int:
@@ -332,6 +368,7 @@ class _WorkerPool(Supervisor):
     def __init__(self, workers: Sequence[Worker]) -> None:
         super().__init__(workers)
         self._is_known_to_start = False
+        """Whether any worker has ever opened its node."""
         self._unready_workers = 0
 
     def on_signal(self, number: int) -> None:
@@ -351,23 +388,32 @@ class _WorkerPool(Supervisor):
             self._stop()
 
     def on_exit(self, worker: Worker, code: int) -> None:
-        """Restart a worker, or stop the pool if none has ever started. Signal N has `code` -N."""
+        """Handle a worker's exit. `code` is -N if signal N killed it."""
         if self.is_stopping:
-            # A worker that is still starting doesn't handle stop signals yet, so they kill it. That
-            # isn't a failure. The first real failure determines our own exit code.
-            was_stopped_while_starting = -code in STOP_SIGNALS
-            if not was_stopped_while_starting and self.exit_code == 0:
-                self.exit_code = 1 if code < 0 else code
-            return
-
-        fields: dict[str, Any] = {"worker": worker.name, "reason": describe_exit(code)}
-        if not self._is_known_to_start:
+            self._update_exit_code(code)
+        elif self._is_known_to_start:
+            self._restart(worker, code)
+        else:
             # No worker has opened its node yet, so a restart would most likely fail the same way.
+            fields = {"worker": worker.name, "reason": describe_exit(code)}
             log_node_event(record("error", "worker.failed_to_start", fields))
             self.exit_code = max(code, 1)  # Even a signal or a clean exit is a failure here.
             self._stop()
-            return
 
+    def _update_exit_code(self, code: int) -> None:
+        """Let the first worker that fails during the shutdown determine our own exit code."""
+        if self.exit_code != 0:
+            return
+        if code >= 0:
+            self.exit_code = code
+        elif -code in STOP_SIGNALS:
+            pass  # Not a failure: a worker that is still starting doesn't handle these signals yet.
+        else:
+            self.exit_code = 1
+
+    def _restart(self, worker: Worker, code: int) -> None:
+        """Schedule a worker's restart, and report why it exited."""
+        fields: dict[str, Any] = {"worker": worker.name, "reason": describe_exit(code)}
         delay = worker.restart()
         log_node_event(record("warning", "worker.exited", fields | {"delay": delay}))
         if not worker.is_ready:

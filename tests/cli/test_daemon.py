@@ -140,7 +140,8 @@ def test_names_of_other_nodes_cannot_forge_log_lines() -> None:
 def test_text_lines_start_with_the_utc_date_and_time() -> None:
     code = (
         "import logging; from microos._cli import daemon\n"
-        "daemon._run = lambda *_: logging.getLogger('microos').handle(logging.makeLogRecord(\n"
+        "daemon._run = lambda *_, **__: logging.getLogger('microos').handle("
+        "logging.makeLogRecord(\n"
         f"    dict(levelname='INFO', levelno=20, created={NOW.timestamp()}, msecs=678)))\n"
         "daemon.main([])"
     )

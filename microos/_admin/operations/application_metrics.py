@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from math import isfinite
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
@@ -13,7 +13,7 @@ from microos._node.internals import features_of
 if TYPE_CHECKING:
     from microos._node.node import Node
     from microos.metrics._addition import SeriesTotal
-    from microos.metrics._reports import ClusterReport
+    from microos.metrics._reports import ClusterReport, SeriesSet
 
 METRICS_MAX = 200
 """The maximum number of metrics in a response."""
@@ -21,8 +21,8 @@ METRICS_MAX = 200
 SERIES_MAX = 50
 """The maximum number of label sets for each metric."""
 
-
 _PART_LABELS = ("le", "quantile")
+"""The labels that tell a histogram's buckets or a summary's quantiles apart within a label set."""
 
 
 class MetricValue(Struct, omit_defaults=True):
@@ -87,40 +87,52 @@ def _summarize(report: ClusterReport) -> ApplicationMetrics:
     return ApplicationMetrics(metrics, len(keys), report.has_ledger, report.missing)
 
 
-def _summarize_metric(report: ClusterReport, key: Any) -> ApplicationMetric:
+def _summarize_metric(report: ClusterReport, key: str) -> ApplicationMetric:
     """Sum one metric in three ways: over the whole cluster, by instance, and by label set."""
-    from microos.metrics._addition import SeriesTotal
-
     reporters = [instance for instance in report.instances if key in instance.metrics]
-    metric = reporters[-1].metrics[key]  # Any instance can supply the name, kind and help text.
+    series_sets = [instance.metrics[key] for instance in reporters]
+    by_instance = [
+        InstanceValue(instance.instance, instance.node, _sum_all([instance.metrics[key]]))
+        for instance in reporters
+    ]
+    by_labels = _sum_by_labels(series_sets)
+    largest_first = sorted(by_labels, key=lambda labels: -by_labels[labels].value)
 
-    cluster_total = SeriesTotal()
-    instances = []
-    totals_by_labels: dict[tuple[tuple[str, str], ...], SeriesTotal] = {}
-    for instance in reporters:
-        instance_total = SeriesTotal()
-        for series, value in instance.metrics[key].series.items():
-            _, all_labels = series
-            # The buckets of a histogram and the quantiles of a summary belong to one label set.
-            labels = tuple((name, text) for name, text in all_labels if name not in _PART_LABELS)
-            cluster_total.add(series, value)
-            instance_total.add(series, value)
-            totals_by_labels.setdefault(labels, SeriesTotal()).add(series, value)
-        instances.append(InstanceValue(instance.instance, instance.node, _value_of(instance_total)))
-
-    largest_first = sorted(totals_by_labels, key=lambda labels: -totals_by_labels[labels].value)
+    metric = series_sets[-1]  # Any instance can supply the name, kind and help text.
     return ApplicationMetric(
         name=metric.name,
         kind=metric.kind,
         help=metric.help,
-        total=_value_of(cluster_total),
-        instances=instances,
+        total=_sum_all(series_sets),
+        instances=by_instance,
         series=[
-            LabelledValue(dict(labels), _value_of(totals_by_labels[labels]))
+            LabelledValue(dict(labels), _value_of(by_labels[labels]))
             for labels in largest_first[:SERIES_MAX]
         ],
-        series_count=len(totals_by_labels),
+        series_count=len(by_labels),
     )
+
+
+def _sum_all(series_sets: list[SeriesSet]) -> MetricValue:
+    from microos.metrics._addition import SeriesTotal
+
+    total = SeriesTotal()
+    for series_set in series_sets:
+        for series, value in series_set.series.items():
+            total.add(series, value)
+    return _value_of(total)
+
+
+def _sum_by_labels(series_sets: list[SeriesSet]) -> dict[tuple[tuple[str, str], ...], SeriesTotal]:
+    from microos.metrics._addition import SeriesTotal
+
+    totals: dict[tuple[tuple[str, str], ...], SeriesTotal] = {}
+    for series_set in series_sets:
+        for series, value in series_set.series.items():
+            _suffix, all_labels = series
+            labels = tuple((name, text) for name, text in all_labels if name not in _PART_LABELS)
+            totals.setdefault(labels, SeriesTotal()).add(series, value)
+    return totals
 
 
 def _value_of(total: SeriesTotal) -> MetricValue:

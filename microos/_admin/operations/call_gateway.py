@@ -6,6 +6,7 @@ Unlike `microos call`, it collects a stream into one response, and continues the
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -55,16 +56,21 @@ async def call(
     started = caller.clock.now()
     account = current_identity()
 
-    # Continue the trace that the headers name. But a web application that mounts the API may have
-    # done so already, and then `parent=None` makes our span a child of the application's.
-    parent = caller.headers if current_span() is None else None
+    parent: Mapping[str, str] | None
+    if current_span() is None:
+        parent = caller.headers  # Continue the client's trace, if the headers name one.
+    else:
+        # A web application that mounts the API has done that already. Without an explicit parent,
+        # our span becomes a child of the application's.
+        parent = None
+
     with server_span("POST /calls", parent, endpoint=endpoint) as span:
         if account is not None:
             span["account"] = account.name
         try:
             result, is_complete = await _call_and_collect(node, endpoint, arguments, timeout_s)
         except RejectedError as error:
-            _name_argument(error, _parameter_names(node, endpoint))
+            _add_argument_detail(error, _parameter_names(node, endpoint))
             raise
 
     responder = _responder_of(span)
@@ -134,7 +140,7 @@ def _parameter_names(node: Node, endpoint: str) -> list[str]:
     return list(parameters["properties"])
 
 
-def _name_argument(error: RejectedError, names: list[str]) -> None:
+def _add_argument_detail(error: RejectedError, names: list[str]) -> None:
     """Add the path of an invalid argument as a detail, naming the parameter as in `order.id`."""
     path = str(error.facts.get("path", ""))
     position = re.fullmatch(r"\$\[(\d+)\](.*)", path)

@@ -107,9 +107,11 @@ async def members(node: Node, *, all: bool = False, caller: AdminCaller) -> list
 
     # Gossip may have forgotten a voter that is down, or when it went down, but the monitor hasn't.
     for outage in node.monitor.outages():
-        if outage.kind == "node":
-            row = rows.setdefault(outage.node_id, _forgotten_member(outage))
-            row.seconds = _seconds_between(outage.since, wall_time)
+        if outage.kind != "node":
+            continue
+        if outage.node_id not in rows:
+            rows[outage.node_id] = _forgotten_member(outage)
+        rows[outage.node_id].seconds = _seconds_between(outage.since, wall_time)
     return list(rows.values())
 
 
@@ -318,7 +320,8 @@ def _check_may_leave(node: Node) -> None:
     is_voter = status.name in status.voters
     # Two voters can't tolerate a failure either. But one of them may still leave, because the other
     # then forms a majority on its own.
-    if is_voter and len(status.voters) > 2 and not status.voters_may_fail:
+    needs_every_live_voter = len(status.voters) > 2 and status.voters_may_fail == 0
+    if is_voter and needs_every_live_voter:
         raise RejectedError(
             f"node {status.name!r} cannot leave now: too many of the {len(status.voters)} voters "
             "are down, so the cluster would permanently lose its quorum; restart those nodes, or "
@@ -326,11 +329,12 @@ def _check_may_leave(node: Node) -> None:
             reason="needed",
         )
 
-    # Waiting for replication only helps if the node is ready and has a peer to replicate to.
-    if status.members_alive < 2 or not status.ready:
-        return
+    can_replicate = status.ready and status.members_alive >= 2
+    if not can_replicate:
+        return  # There is no point in making the node wait for replication.
     store = node.kv.statistics()
-    if store.slots > 0 and store.under_replicated > 0:
+    owns_slots = store.slots > 0
+    if owns_slots and store.under_replicated > 0:
         raise RejectedError(
             f"node {status.name!r} cannot leave now: it may hold the last replica of some keys, "
             f"because {store.under_replicated} slots are under-replicated; wait until `microos "

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -48,6 +47,9 @@ Name = Annotated[str, Meta(max_length=limits.CONFIG_PATH_LENGTH), CliSyntax(meta
 Path = Annotated[Name, CliSyntax(parse=_parse_path, complete="documents")]
 Reason = Annotated[str, Meta(max_length=limits.CONFIG_REASON_LENGTH)]
 HistoryVersion = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
+
+_UNKNOWN_VERSION = 0
+"""The version that a dry run reports if it can't read the current value."""
 
 
 class ConfigState(Struct):
@@ -221,9 +223,10 @@ async def set_value(
     deadline = caller.clock.now() + caller.timeout
     if caller.sends_json and not secret:
         # JSON has lost the types and the secrets of the stored value, so apply only the edits.
-        value, required_version = await apply_edits(node, path, value, base_version)
+        edited = await apply_edits(node, path, value, base_version)
+        value = edited.value
         if if_version is None:
-            if_version = required_version
+            if_version = edited.required_version
 
     # Validation may take two rounds, for the new document and for the current one. It gets at most
     # half of the time, so that an unresponsive node leaves some for the write.
@@ -239,25 +242,34 @@ async def set_value(
             details=[{"path": each.path, "message": each.message} for each in errors],
         )
 
-    # The version is filled in below, unless this is a dry run and the caller may not read it.
-    written = ConfigWritten(path, version=0, errors=errors, dry_run=dry_run, missing=missing)
-    if not dry_run:
+    if dry_run:
+        written = _describe_dry_run(node, path)
+    else:
         timeout = max(0.0, deadline - caller.clock.now())
-        written.version = await node.config.set(
+        version = await node.config.set(
             path, value, if_version=if_version, reason=reason, secret=secret, timeout=timeout
         )
+        written = ConfigWritten(path, version, overridden_by=_overriding_layer(node, path))
+    return msgspec.structs.replace(written, errors=errors, missing=missing)
 
-    with suppress(MicroosError):  # The account may have write-only access to this value.
-        if dry_run:
-            # Nothing was written, so report the version that the write would replace.
-            written.version = node.config.read(path, secrets="masked").version
-        written.overridden_by = _overriding_layer(node, path)
-    return written
+
+def _describe_dry_run(node: Node, path: str) -> ConfigWritten:
+    """Return the result of a dry run, which has the version that the write would replace."""
+    try:
+        current = node.config.read(path, secrets="masked")
+    except MicroosError:  # The account may have write-only access to this value.
+        return ConfigWritten(path, _UNKNOWN_VERSION, dry_run=True)
+    layer = _overriding_layer(node, path)
+    return ConfigWritten(path, current.version, overridden_by=layer, dry_run=True)
 
 
 def _overriding_layer(node: Node, path: str) -> str:
-    """Return the layer that hides the cluster's value on this node, or an empty string."""
-    for source in reversed(node.config.sources(path)):  # Later layers take precedence.
+    """Return the layer that hides the cluster's value on this node, or "" if we know of none."""
+    try:
+        path_sources = node.config.sources(path)
+    except MicroosError:  # The account may have write-only access to this value.
+        return ""
+    for source in reversed(path_sources):  # Later layers take precedence.
         if source.layer in ("environment", "override") and source.value is not None:
             return source.layer
     return ""
@@ -335,29 +347,32 @@ async def diff(
     from difflib import unified_diff
 
     values = {each.version: each.value for each in node.config.history(path)}
-
-    def lines(version: int) -> list[str]:
+    if second is None:
+        second = max(values, default=first)  # The latest version, if there is any.
+    for version in (first, second):
         if version not in values:
             raise RejectedError(
                 f"config {path!r} has no version {version} in the retained history; "
                 "`microos config history` lists the available versions"
             )
-        if values[version] is None:  # The path had no value in this version.
-            return []
-        # Sort the keys, so that merely reordering them doesn't show up as a change.
-        encoded = msgspec.json.encode(to_jsonable(values[version]), order="sorted").decode()
-        return msgspec.json.format(encoded).splitlines()
 
-    if second is None:
-        second = max(values, default=first)  # Without any history, `lines` rejects `first`.
     differences = unified_diff(
-        lines(first),
-        lines(second),
+        _json_lines(values[first]),
+        _json_lines(values[second]),
         fromfile=f"{path} version {first}",
         tofile=f"{path} version {second}",
         lineterm="",
     )
     return list(differences)
+
+
+def _json_lines(value: Any) -> list[str]:
+    """Format one version of a config value for comparison."""
+    if value is None:  # The path had no value in this version.
+        return []
+    # Sort the keys, so that merely reordering them doesn't show up as a change.
+    encoded = msgspec.json.encode(to_jsonable(value), order="sorted").decode()
+    return msgspec.json.format(encoded).splitlines()
 
 
 @operation(

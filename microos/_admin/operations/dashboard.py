@@ -34,6 +34,8 @@ from microos.monitor._findings import Finding, FindingLink
 
 if TYPE_CHECKING:
     from microos._node.node import Node
+    from microos.event import Event
+    from microos.metrics._traffic import CallSeries
 
 EVENT_MESSAGES = {
     "breaker.opened": (
@@ -110,12 +112,6 @@ async def summarize(node: Node) -> ClusterSummary:
 
     findings = await current_findings(node)
     count_by_kind = Counter(finding.kind for finding in findings)
-    # The most severe findings come first, so `setdefault` keeps each subject's worst level.
-    levels: dict[str, dict[str, HealthLevel]] = {}
-    for finding in findings:
-        level_by_subject = levels.setdefault(finding.kind, {})
-        level_by_subject.setdefault(finding.subject, level_of(finding))
-
     return ClusterSummary(
         name=node.cluster,
         address=node.address,
@@ -127,12 +123,22 @@ async def summarize(node: Node) -> ClusterSummary:
             overview=len(findings),
             services=count_by_kind["service"],
             nodes=count_by_kind["node"],
-            events=count_by_kind["group"],
+            events=count_by_kind["group"],  # The events section shows the consumer groups.
             tasks=count_by_kind["task"],
             locks=count_by_kind["lock"],
         ),
-        health=levels,
+        health=_worst_levels(findings),
     )
+
+
+def _worst_levels(findings: list[Finding]) -> dict[str, dict[str, HealthLevel]]:
+    """Return the level of each subject's worst finding, by the kind of subject and then by name."""
+    levels: dict[str, dict[str, HealthLevel]] = {}
+    for finding in findings:
+        level_by_subject = levels.setdefault(finding.kind, {})
+        if finding.subject not in level_by_subject:  # The most severe findings come first.
+            level_by_subject[finding.subject] = level_of(finding)
+    return levels
 
 
 def _console_user() -> ConsoleUser:
@@ -201,33 +207,41 @@ class Alert(Struct):
 def alert_of(finding: Finding, cluster: ClusterView) -> Alert:
     """Split a finding's problem into a title that is short enough for a headline, and the rest."""
     names = {*cluster.states, *cluster.services, finding.subject}
+    title, details = _split_problem(finding.problem)
 
-    def capitalize(text: str) -> str:
-        # Names and identifiers are case-sensitive, so only an ordinary word may be changed.
-        first_word = re.split("[ ,;]", text, maxsplit=1)[0]
-        if first_word in names or not first_word.isalpha():
-            return text
-        return text[0].upper() + text[1:]
-
-    # The title ends at the first colon or semicolon. Without either, there are no details.
-    title, *rest = re.split("[:;] ", finding.problem, maxsplit=1)
-    details = f"{capitalize(rest[0])}." if rest else ""
-
-    history = []
     if finding.check == "error_rate":
         history = cluster.traffic.of_service(finding.subject).error_rates()
+    else:
+        history = []
+
     return Alert(
         id=f"{finding.check} {finding.subject}",
         check=finding.check,
         subject=finding.subject,
         level=level_of(finding),
-        title=capitalize(title),
-        text=details,
-        advice=f"{capitalize(finding.advice)}.",
+        title=_capitalize(title, names),
+        text="" if details is None else f"{_capitalize(details, names)}.",
+        advice=f"{_capitalize(finding.advice, names)}.",
         since=milliseconds(finding.since),
         links=finding.links,
         history=history,
     )
+
+
+def _split_problem(problem: str) -> tuple[str, str | None]:
+    """Return what precedes the first colon or semicolon, and what follows it, if there is one."""
+    separator = re.search("[:;] ", problem)
+    if separator is None:
+        return problem, None
+    return problem[: separator.start()], problem[separator.end() :]
+
+
+def _capitalize(text: str, names: set[str]) -> str:
+    """Capitalize a sentence, unless it starts with a case-sensitive name or identifier."""
+    first_word = re.split("[ ,;]", text, maxsplit=1)[0]
+    if first_word in names or not first_word.isalpha():
+        return text
+    return text[0].upper() + text[1:]
 
 
 class ClusterOverview(Struct):
@@ -288,26 +302,26 @@ async def _latest_events(node: Node) -> list[EventNotice]:
     notices = []
     for event in await node.events.search("microos.**", limit=8, reverse=True):
         kind = event.topic.removeprefix("microos.")
-        if kind not in EVENT_MESSAGES:
-            continue
-
-        # Both templates are filled in from the event's fields, which a link needs URL-encoded.
-        message_template, link_template = EVENT_MESSAGES[kind]
-        fields = event.value
-        quoted_fields = {name: quote(str(value), safe="") for name, value in fields.items()}
-        is_unhealthy = fields.get("health", "passing") != "passing"
-        is_warning = kind in WARNING_EVENTS or is_unhealthy
-        notices.append(
-            EventNotice(
-                id=event.id,
-                time=milliseconds(event.time),
-                kind=kind,
-                level="warn" if is_warning else "info",
-                message=message_template.format_map(fields),
-                href=link_template.format_map(quoted_fields),
-            )
-        )
+        if kind in EVENT_MESSAGES:  # Without a template, there is nothing to show.
+            notices.append(_notice_of(event, kind))
     return notices
+
+
+def _notice_of(event: Event[Any], kind: str) -> EventNotice:
+    """Fill in the templates for this kind of event from the event's fields."""
+    message_template, link_template = EVENT_MESSAGES[kind]
+    fields = event.value
+    url_encoded_fields = {name: quote(str(value), safe="") for name, value in fields.items()}
+    reports_bad_health = "health" in fields and fields["health"] != "passing"
+    is_warning = kind in WARNING_EVENTS or reports_bad_health
+    return EventNotice(
+        id=event.id,
+        time=milliseconds(event.time),
+        kind=kind,
+        level="warn" if is_warning else "info",
+        message=message_template.format_map(fields),
+        href=link_template.format_map(url_encoded_fields),
+    )
 
 
 class ChartSeries(Struct):
@@ -351,31 +365,32 @@ def annotations_of(cluster: ClusterView) -> list[ChartAnnotation]:
 async def charts(node: Node, span: Period = 900, *, caller: AdminCaller) -> ClusterCharts:
     """Return charts of calls, the KV store, CPU usage and Raft commits."""
     cluster = await ClusterView.with_traffic(caller, span)
-    kinds = cluster.traffic.kinds
+    calls = cluster.traffic.kinds["rpc"]
+    kv_operations = cluster.traffic.kinds["kv"]
+    commits = cluster.traffic.kinds["commit"]
 
-    def latency(kind: str) -> list[ChartSeries]:
-        return [
-            ChartSeries(f"p{percentile}", repeat_points(kinds[kind].quantiles(percentile / 100)))
-            for percentile in (50, 90, 99)
-        ]
-
-    usage = _cpu_series(cluster.traffic.cpu)
-    errors = ChartSeries("errors", repeat_points(kinds["rpc"].error_rates()), is_error=True)
-    rates = ChartSeries("calls", repeat_points(kinds["rpc"].rates()))
-    drawn = [
-        Chart("calls.duration", "ms", "Call latency, all services", latency("rpc")),
-        Chart("calls.errors", "ratio", "Error rate, all services", [errors]),
-        Chart("calls.rate", "/s", "Call rate, all services", [rates]),
-        Chart("store.duration", "ms", "KV store latency", latency("kv")),
-        Chart("node.cpu", "ratio", "CPU usage by node", usage),
-        Chart("raft.commit", "ms", "Raft commit latency", latency("commit")),
-    ]
+    error_rates = ChartSeries("errors", repeat_points(calls.error_rates()), is_error=True)
+    call_rates = ChartSeries("calls", repeat_points(calls.rates()))
     return ClusterCharts(
         start=cluster.now - 1000 * span,  # `span` is in seconds.
         to=cluster.now,
-        charts=drawn,
+        charts=[
+            Chart("calls.duration", "ms", "Call latency, all services", _latency_series(calls)),
+            Chart("calls.errors", "ratio", "Error rate, all services", [error_rates]),
+            Chart("calls.rate", "/s", "Call rate, all services", [call_rates]),
+            Chart("store.duration", "ms", "KV store latency", _latency_series(kv_operations)),
+            Chart("node.cpu", "ratio", "CPU usage by node", _cpu_series(cluster.traffic.cpu)),
+            Chart("raft.commit", "ms", "Raft commit latency", _latency_series(commits)),
+        ],
         annotations=annotations_of(cluster),
     )
+
+
+def _latency_series(calls: CallSeries) -> list[ChartSeries]:
+    return [
+        ChartSeries(f"p{percentile}", repeat_points(calls.quantiles(percentile / 100)))
+        for percentile in (50, 90, 99)
+    ]
 
 
 def _cpu_series(usage_by_node: Mapping[str, Sequence[float | None]]) -> list[ChartSeries]:

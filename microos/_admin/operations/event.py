@@ -565,28 +565,10 @@ class NewEvent(Struct):
 )
 async def publish_batch(node: Node, events: list[NewEvent], *, caller: AdminCaller) -> None:
     """Publish durable events. They are deduplicated by ID, so the request is safe to retry."""
-    from microos._telemetry.span_recorder import span
-
     published_count = 0
-    # Consecutive events that have these three in common can be published together.
-    runs = groupby(events, lambda event: (event.topic, event.content_type, event.traceparent))
-    for (topic, content_type, traceparent), group in runs:
-        run = list(group)
-
-        # An event's own trace context takes precedence over that of the HTTP request.
-        parent = caller.headers
-        if traceparent:
-            tracestate = run[0].metadata.get("tracestate", "")
-            parent = {"traceparent": traceparent, "tracestate": tracestate}
+    for batch in _split_into_batches(events):
         try:
-            with span("cloudevents", parent=parent):
-                await node.events.topic(topic).publish_many(
-                    [event.value for event in run],
-                    keys=[event.key for event in run],
-                    ids=[event.id for event in run],
-                    metadata=[event.metadata for event in run],
-                    content_type=content_type,
-                )
+            await _publish_together(node, batch, caller.headers)
         except (UnavailableError, RejectedError, TypeError, ValueError) as error:
             if published_count == 0:
                 raise
@@ -596,7 +578,35 @@ async def publish_batch(node: Node, events: list[NewEvent], *, caller: AdminCall
                 f"{error}; it is safe to send them all again",
                 reason="interrupted",
             ) from error
-        published_count += len(run)
+        published_count += len(batch)
+
+
+def _split_into_batches(events: list[NewEvent]) -> list[list[NewEvent]]:
+    """Group the consecutive events that have the same topic, content type and trace context."""
+    groups = groupby(events, lambda event: (event.topic, event.content_type, event.traceparent))
+    return [list(group) for _, group in groups]
+
+
+async def _publish_together(node: Node, batch: list[NewEvent], headers: Mapping[str, str]) -> None:
+    """Publish a batch in its events' trace, or else in the trace that the HTTP headers name."""
+    from microos._telemetry.span_recorder import span
+
+    first = batch[0]
+    parent: Mapping[str, str]
+    if first.traceparent:
+        tracestate = first.metadata.get("tracestate", "")
+        parent = {"traceparent": first.traceparent, "tracestate": tracestate}
+    else:
+        parent = headers
+
+    with span("cloudevents", parent=parent):
+        await node.events.topic(first.topic).publish_many(
+            [event.value for event in batch],
+            keys=[event.key for event in batch],
+            ids=[event.id for event in batch],
+            metadata=[event.metadata for event in batch],
+            content_type=first.content_type,
+        )
 
 
 class TopicSummary(Struct):

@@ -188,11 +188,13 @@ async def put(
         microos kv put names ann '"Ann"'
         microos kv put names ann Ann --text
     """
-    expected_version = None
-    if if_version:  # Versions arrive as strings, so even version "0" takes this branch.
+    expected_version: int | None
+    if if_version is not None:
         expected_version = int(if_version)
     elif if_absent:
         expected_version = 0  # The version of a key that doesn't exist.
+    else:
+        expected_version = None  # Write unconditionally.
 
     version = await node.kv.existing_bucket(bucket).put(
         key,
@@ -349,14 +351,7 @@ async def summarize(node: Node, span: Period = 900, *, caller: AdminCaller) -> S
     """Return the KV store's replication state, traffic and buckets."""
     cluster = await ClusterView.with_traffic(caller, span)
     store = node.kv.statistics()
-    ring, _ = features_of(node).kernel.ring.current()
-
-    # Find the replica owners that are down. One whose name is unknown is shown by its ID.
-    alive_ids = {
-        member.node_id for member in cluster.members if cluster.states[member.name] == "alive"
-    }
-    names = {member.node_id: member.name for member in node.members() if member.name}
-    down_ids = [owner.node_id for owner in ring.holdings if owner.node_id not in alive_ids]
+    unavailable = _unavailable_owners(cluster)
 
     problems: list[str] = []  # `buckets.names` appends the error of each engine that fails.
     buckets = await features_of(node).buckets.names(caller.timeout, problems)
@@ -364,13 +359,24 @@ async def summarize(node: Node, span: Period = 900, *, caller: AdminCaller) -> S
         *rates_of(cluster.traffic.kinds["kv"]),
         slots=limits.RING_SLOTS,
         fully_replicated=limits.RING_SLOTS - store.under_replicated,
-        unavailable=sorted({names.get(node_id, node_id) for node_id in down_ids}),
+        unavailable=unavailable,
         entries=store.entries,
         memory_bytes=store.bytes_kept,
         memory_limit_bytes=store.bytes_max,
         buckets=[BucketSummary(name, node.kv.is_durable(name)) for name in buckets],
         problems=problems,
     )
+
+
+def _unavailable_owners(cluster: ClusterView) -> list[str]:
+    """Return the replica owners that are down, by name or, if that is unknown, by ID."""
+    ring, _ = features_of(cluster.node).kernel.ring.current()
+    alive_ids = {
+        member.node_id for member in cluster.members if cluster.states[member.name] == "alive"
+    }
+    down_ids = [owner.node_id for owner in ring.holdings if owner.node_id not in alive_ids]
+    names = {member.node_id: member.name for member in cluster.node.members() if member.name}
+    return sorted({names.get(node_id, node_id) for node_id in down_ids})
 
 
 class ReplicaState(Struct):
@@ -398,35 +404,49 @@ async def list_keys(
     node: Node, bucket: BucketName, prefix: str = "", after: str | None = None
 ) -> KeyPage:
     """Return up to 50 keys that start with a prefix, with their slots and replicas."""
-    from microos.ring.ring import seed_of, slot_of
-
-    cluster = ClusterView(node)
-    ring, _ = features_of(node).kernel.ring.current()
-    replica_by_id = {
-        member.node_id: ReplicaState(member.name, member.state.name.lower())
-        for member in node.members()
-    }
-
-    # A durable bucket's replicas are the voters, with the leader in the role of the primary.
-    status = cluster.statistics
-    leader_first = sorted(status.voters, key=lambda name: name != status.leader)
-    voters = [ReplicaState(name, cluster.states.get(name, "dead")) for name in leader_first]
-
-    def placement_of(key: str) -> KeyPlacement:
-        if features_of(node).buckets.is_external(bucket):
-            return KeyPlacement(key, slot=None, replicas=[])
-        if node.kv.is_durable(bucket):  # Its keys are stored in the Raft log.
-            return KeyPlacement(key, slot=None, replicas=voters)
-        slot = slot_of(seed_of(bucket), key.encode())
-        owner_ids = [owner.node_id for owner in ring.current(slot)]
-        replicas = [replica_by_id[node_id] for node_id in owner_ids if node_id in replica_by_id]
-        return KeyPlacement(key, slot, replicas)
-
+    locator = _KeyLocator(node, bucket)
     page = KeyPage(bucket, [])
     async with node.kv.existing_bucket(bucket).scan(prefix, after=after) as items:
         async for key, _value in items:
             if len(page.entries) == PAGE_SIZE:  # This key proves that there is another page.
                 page.next = page.entries[-1].key
                 break
-            page.entries.append(placement_of(key))
+            page.entries.append(locator.placement_of(key))
     return page
+
+
+class _KeyLocator:
+    """Finds the replicas of a bucket's keys, in a snapshot of the ring and the members."""
+
+    def __init__(self, node: Node, bucket: str) -> None:
+        self._node = node
+        self._bucket = bucket
+        cluster = ClusterView(node)
+        self._ring, _ = features_of(node).kernel.ring.current()
+        self._members_by_id = {
+            member.node_id: ReplicaState(member.name, member.state.name.lower())
+            for member in node.members()
+        }
+
+        status = cluster.statistics
+        leader_first = sorted(status.voters, key=lambda name: name != status.leader)
+        self._voters = [
+            ReplicaState(name, cluster.states.get(name, "dead")) for name in leader_first
+        ]
+        """The replicas of the Raft log, with the leader in the role of the primary."""
+
+    def placement_of(self, key: str) -> KeyPlacement:
+        from microos.ring.ring import seed_of, slot_of
+
+        if features_of(self._node).buckets.is_external(self._bucket):
+            return KeyPlacement(key, slot=None, replicas=[])
+        if self._node.kv.is_durable(self._bucket):  # Its keys are stored in the Raft log.
+            return KeyPlacement(key, slot=None, replicas=self._voters)
+
+        slot = slot_of(seed_of(self._bucket), key.encode())
+        replicas = [
+            self._members_by_id[owner.node_id]
+            for owner in self._ring.current(slot)
+            if owner.node_id in self._members_by_id  # Gossip may have forgotten an owner.
+        ]
+        return KeyPlacement(key, slot, replicas)

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from microos._node.node import Node
     from microos.auth._cluster import AdmittedMachine
     from microos.gossip.members import GossipMember
+    from microos.ring.ring import Ring
 
 RaftRoleName = Literal["leader", "follower", "learner", "observer"]
 
@@ -65,26 +66,33 @@ async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> 
     # Collect what the ring, the member registry and the health checks know about each node.
     ring, _ = features_of(node).kernel.ring.current()
     zones = {member.node_id: member.zone for member in ring.members}
-    slot_counts: Counter[str] = Counter()
-    for owner, slots in ring.holdings.items():
-        slot_counts[owner.node_id] += len(slots)
+    slot_counts = _count_slots(ring)
     machines = node.auth.cluster.machines()
-    rights = {machine.node: _rights(machine) for machine in machines}
+    rights_by_machine = {machine.node: _rights(machine) for machine in machines}
     revoked_rows = _revoked_machines(machines)
     checks = await failing_checks(caller)
 
     rows: dict[str, NodeDetail] = {}
     for member in cluster.members:
         if member.node_id in revoked_rows:
-            continue
+            continue  # It is listed at the end, as revoked.
         row = _describe_member(cluster, member)
         row.zone = zones.get(member.node_id, "")
         row.slots = slot_counts[member.node_id]
-        row.rights = rights.get(registered_id(member.node_id), "")
+        machine_id = registered_id(member.node_id)
+        row.rights = rights_by_machine.get(machine_id, "")
         row.checks = [check for check in checks if check.node == member.name]
         rows[member.node_id] = row
     _add_outages(node, rows)
     return [*rows.values(), *revoked_rows.values()]
+
+
+def _count_slots(ring: Ring) -> Counter[str]:
+    """Return the number of slots that each node replicates, by node ID."""
+    counts: Counter[str] = Counter()
+    for owner, slots in ring.holdings.items():
+        counts[owner.node_id] += len(slots)
+    return counts
 
 
 def _describe_member(cluster: ClusterView, member: GossipMember) -> NodeDetail:

@@ -69,8 +69,17 @@ def _group_of(instance: Instance) -> TargetGroup | None:
     if url.scheme not in ("http", "https"):
         return None
 
-    # Prometheus offers `__meta_*` labels to the user's relabeling rules, and then discards them.
-    meta = {
+    # The scheme, the target and the path make up the URL that Prometheus scrapes.
+    path = instance.labels.get("metrics_path") or f"{url.path.rstrip('/')}/metrics"
+    return TargetGroup(
+        targets=[str(address)],
+        labels={"__scheme__": url.scheme, "__metrics_path__": path, **_meta_labels(instance)},
+    )
+
+
+def _meta_labels(instance: Instance) -> dict[str, str]:
+    """Return the labels that Prometheus offers to the user's relabeling rules and then discards."""
+    facts = {
         "service": instance.service,
         "version": instance.version,
         "node": instance.name,
@@ -81,12 +90,5 @@ def _group_of(instance: Instance) -> TargetGroup | None:
     for name, value in instance.labels.items():
         # One invalid label name would make Prometheus reject the whole response.
         valid_name = re.sub("[^A-Za-z0-9_]", "_", name)
-        meta[f"label_{valid_name}"] = value
-    labels = {f"__meta_microos_{name}": value for name, value in meta.items()}
-
-    # The scheme, the target and the path make up the URL that Prometheus scrapes.
-    path = instance.labels.get("metrics_path") or f"{url.path.rstrip('/')}/metrics"
-    return TargetGroup(
-        targets=[str(address)],
-        labels={"__scheme__": url.scheme, "__metrics_path__": path, **labels},
-    )
+        facts[f"label_{valid_name}"] = value
+    return {f"__meta_microos_{name}": value for name, value in facts.items()}

@@ -265,7 +265,7 @@ async def call(
     from microos.router._selection import select
 
     selector = select(node=on, version=version, labels=labels, fallback=fallback)
-    called = features_of(node).calls.start_json(
+    stream_or_call = features_of(node).calls.start_json(
         endpoint,
         arguments,
         keywords=keywords,
@@ -274,13 +274,13 @@ async def call(
         only=selector,
     )
 
-    # This operation is always a stream, in which an ordinary endpoint's result is the only item.
-    if not isinstance(called, Stream):
-        yield msgspec.json.decode(await called)
-        return
-    async with called as items:
-        async for item in items:
-            yield msgspec.json.decode(item)
+    if isinstance(stream_or_call, Stream):
+        async with stream_or_call as items:
+            async for item in items:
+                yield msgspec.json.decode(item)
+    else:
+        # This operation is always a stream, so an ordinary endpoint's result is its only item.
+        yield msgspec.json.decode(await stream_or_call)
 
 
 @operation("routes", scope="microos:route:read", command=None, show=table("service version share"))

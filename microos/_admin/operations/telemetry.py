@@ -101,21 +101,23 @@ async def logs(
         microos logs --node shop-2
         microos logs --trace 4bf92f35
     """
-    if on:
-        on = _member_name(node, on)
-    if since is not None:
-        # `after` maps each node to the time from which to read. The caller's own entries take
-        # precedence, because they say how far a previous request got.
-        after = {member.name: since for member in node.members()} | dict(after)
+    node_name = _member_name(node, on) if on else ""
+
+    # The time from which to read each node's lines. The entries of `after` take precedence over
+    # `since`, because they say how far a previous request got.
+    if since is None:
+        start_times = after
+    else:
+        start_times = {member.name: since for member in node.members()} | dict(after)
 
     # Wait only half of the time for other nodes, so that a partial result still arrives in time.
     page = await node.logs.read(
         service=service,
-        node=on,
+        node=node_name,
         level=level,
         text=text,
         trace=trace,
-        after=after,
+        after=start_times,
         limit=limit,
         timeout=timeout / 2,
     )
@@ -148,24 +150,31 @@ async def tail_logs(
     """Stream the log lines of all nodes, from now on or since a given time."""
     from microos.log._logs import newest_times
 
-    filters: Any = {"service": service, "on": on, "level": level, "text": text, "trace": trace}
-
-    # `after` maps each node to the time from which to read, and advances with every line.
+    # The time from which to read each node's lines, which advances with every line.
     start = caller.clock.wall() if since is None else since
-    after = {member.name: start for member in node.members()}
+    start_times = {member.name: start for member in node.members()}
     if since is None:
         # A line's time comes from the clock of the node that logged it. If that clock is behind
         # ours, new lines would seem older than `start`, so begin after each node's newest line.
-        after |= await newest_times(node.logs, level, caller.timeout / 2)
+        start_times |= await newest_times(node.logs, level, caller.timeout / 2)
 
     # Poll once a second until the client cancels the stream.
     while True:
         page = await logs(
-            node, **filters, after=after, limit=limits.LOG_RECENT_MAX, timeout=caller.timeout
+            node,
+            service=service,
+            on=on,
+            level=level,
+            text=text,
+            trace=trace,
+            after=start_times,
+            limit=limits.LOG_RECENT_MAX,
+            timeout=caller.timeout,
         )
         for line in page.lines:
-            after[line.node] = line.time
+            start_times[line.node] = line.time
             yield line
+        # Even if there were no lines, tell the client that its filters are valid and we're polling.
         await caller.confirm_start()
         await caller.clock.sleep_until(caller.clock.now() + 1.0)
 
@@ -283,14 +292,14 @@ async def search_traces(
         microos traces --service orders --slower 500ms
         microos traces --text order=o-4711
     """
-    # Translate a member's ID to its name. Anything else is passed on unchecked, because the traces
-    # of a node outlive it.
-    on = next((member.name for member in node.members() if member.node_id == on), on)
+    # Unlike `logs`, accept a name that no member has, because the traces of a node outlive it.
+    names_by_id: dict[str, str] = {member.node_id: member.name for member in node.members()}
+    node_name = names_by_id.get(on, on)
 
     # Wait only half of the time for other nodes, so that a partial result still arrives in time.
     return await node.traces.search(
         service=service,
-        node=on,
+        node=node_name,
         text=text,
         failed=failed,
         slower=slower,
