@@ -71,7 +71,9 @@ class PooledPath:
         # The error may come from a signal handler, so it must reach the application.
         self.path = paths.open_path(scheduler, _reraise)
         self.loans = 0
-        self.loans_at_last_visit = 0
+        """How many times the path has been taken from the pool."""
+        self.loans_at_last_upkeep = 0
+        """The value of `loans` when `ThreadPaths._upkeep` last looked at the path."""
         self._claims: dict[None, ref[object]] = {}
         """The holder. Unlike a lock, this reveals a holder that vanished without releasing it."""
 
@@ -94,6 +96,7 @@ class PathLoan:
     """One operation's use of a path, which the node's thread can cancel."""
 
     scheduler: BlockingScheduler | None = None
+    """The scheduler that `cancel` interrupts. It is only set while a handler's operation runs."""
 
     def cancel(self) -> None:
         if (scheduler := self.scheduler) is not None:
@@ -126,13 +129,16 @@ class ThreadPaths:
         """
         job = current_job.get()
         loan = PathLoan()
-        # The portal knows how to handle three unusual callers. It rejects a trio task, which must
-        # not block, and a handler that has been cancelled. For a signal handler that interrupted
-        # the holder of the shared lock, it releases that lock while it waits.
-        needs_portal = (
-            in_trio_run() or shared_state.is_held() or (job is not None and job.is_abandoned)
-        )
-        pooled = None if needs_portal else self._borrow(loan)
+        if in_trio_run() or (job is not None and job.is_abandoned):
+            # A trio task must not block, and a cancelled handler must not start an operation.
+            # `in_node` raises the right error for both.
+            pooled = None
+        elif shared_state.is_held():
+            # We are a signal handler that has interrupted the holder of the shared lock. `in_node`
+            # releases that lock while it waits.
+            pooled = None
+        else:
+            pooled = self._borrow(loan)
         if pooled is None:
             return await in_node(operation(None, *arguments))
 
@@ -140,10 +146,9 @@ class ThreadPaths:
         # a signal handler, which can strike in the middle of a change to the path's state.
         is_intact = False
         try:
-            # If this is the first loan since `_upkeep` last looked at the path, nobody may have
-            # polled it for a long time. Notice any connections that have closed meanwhile.
-            loans_since_visit = pooled.loans - pooled.loans_at_last_visit  # Including this one.
-            if loans_since_visit == 1:
+            is_first_loan_since_upkeep = pooled.loans == pooled.loans_at_last_upkeep + 1
+            if is_first_loan_since_upkeep:
+                # The path may have been idle for long, so notice any connections that have closed.
                 pooled.scheduler.run_once(0.0)
             if job is not None:  # Cancelling the handler must interrupt its operation.
                 loan.scheduler = pooled.scheduler
@@ -216,9 +221,9 @@ class ThreadPaths:
         self._is_upkeep_scheduled = False
         has_work = False
         for pooled in self._pool:
-            if pooled.loans != pooled.loans_at_last_visit:
+            if pooled.loans != pooled.loans_at_last_upkeep:
                 # The path is in frequent use. Taking it now could make a thread open another one.
-                pooled.loans_at_last_visit = pooled.loans
+                pooled.loans_at_last_upkeep = pooled.loans
                 has_work = True
             elif pooled.is_orphaned:
                 self._discard(pooled)

@@ -150,18 +150,19 @@ def ca_certificate(seed: bytes, id: int) -> x509.Certificate:
 
 
 def leaf_certificate(
-    seed: bytes, id: int, uri: str, *, secret: bytes, serial: int
+    authority_seed: bytes, key_id: int, uri: str, *, secret: bytes, serial: int
 ) -> tuple[bytes, bytes]:
-    """Return a PEM certificate and its private key, signed by the CA for cluster key `id`.
+    """Return a PEM certificate and its private key, signed by the CA of a cluster key.
 
     Args:
-        seed: The seed of the CA's private key.
+        authority_seed: The seed of the CA's private key.
+        key_id: The ID of the cluster key from which that seed was derived.
         uri: The encrypted subject alternative name, as returned by `encrypt_uri`.
-        secret: 32 random bytes to use as the private key.
+        secret: 32 random bytes to use as the new certificate's private key.
         serial: A random 64-bit serial number, unique to this certificate.
     """
-    authority_key = Ed25519PrivateKey.from_private_bytes(seed)
-    key = Ed25519PrivateKey.from_private_bytes(secret)
+    authority_key = Ed25519PrivateKey.from_private_bytes(authority_seed)
+    leaf_key = Ed25519PrivateKey.from_private_bytes(secret)
     purposes = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
     names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri)])
     signer = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key())
@@ -173,9 +174,9 @@ def leaf_certificate(
     # requires that name to be marked as critical.
     certificate = (
         _certificate_builder(
-            subject=x509.Name([]), issuer=_authority_name(id), serial=padded_serial
+            subject=x509.Name([]), issuer=_authority_name(key_id), serial=padded_serial
         )
-        .public_key(key.public_key())
+        .public_key(leaf_key.public_key())
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_usage(signs=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
@@ -183,8 +184,8 @@ def leaf_certificate(
         .add_extension(names, critical=True)
         .sign(authority_key, algorithm=None)  # Ed25519 has its hash function built in.
     )
-    private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    return certificate.public_bytes(Encoding.PEM), private
+    private_pem = leaf_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    return certificate.public_bytes(Encoding.PEM), private_pem
 
 
 def public_key_of(certificate: bytes) -> bytes:

@@ -28,7 +28,7 @@ import trio
 from microos._base import limits
 from microos._base.callbacks import do_nothing
 from microos._base.clock import next_second
-from microos._base.types import NodeId
+from microos._base.types import Address, NodeId
 from microos._execution.scheduler import Scheduler, TrioScheduler
 from microos._net import wire
 from microos._net.handshake import (
@@ -131,15 +131,20 @@ class DataConnection:
         """Whether a frame has been sent since the node's thread last reset this flag."""
 
         # What it takes to notice that the connection has been dropped, and to resume it.
-        self.replay = ReplayBuffer(id, self.node_id, connection.unread, watchdogs.links.clock.now())
-        # The acceptor normally sends no keepalives, because the dialer may be a thread that only
-        # reads while it makes a call or sends its own keepalive.
+        self.replay = ReplayBuffer(
+            id,
+            self.node_id,
+            received=connection.bytes_past_handshake,
+            now=watchdogs.links.clock.now(),
+        )
+        # The dialer may be a thread, which only reads while it makes a call or sends a keepalive.
+        # It therefore gets the shorter interval, so that the acceptor normally never has to ask.
         idle_after = IDLE_BEFORE_KEEPALIVE if inbound else CHECK_INTERVAL
         self.watchdog = ConnectionWatchdog(watchdogs, self, idle_after)
 
         # `start` provides the transport and the callbacks, and describes them.
         self.transport: StreamTransport | None = None
-        self._on_frames: Callable[[list[bytes], float], None] = do_nothing
+        self._on_rpc_frames: Callable[[list[bytes], float], None] = do_nothing
         self._on_store_frames: Callable[[list[bytes], float], None] = do_nothing
         self.has_calls: Callable[[], bool] = lambda: False
         self.drained: Callable[[], None] = do_nothing
@@ -171,7 +176,7 @@ class DataConnection:
             on_lost: Called once, when the connection closes.
             has_calls: Returns whether calls are in flight. It is called in the node's thread.
         """
-        self._on_frames = on_frames
+        self._on_rpc_frames = on_frames
         self._on_store_frames = on_store_frames
         self.drained = on_drained
         self._on_lost = on_lost
@@ -249,7 +254,7 @@ class DataConnection:
             if store_bodies:
                 self._on_store_frames(store_bodies, now)
             if rpc_bodies:
-                self._on_frames(rpc_bodies, now)
+                self._on_rpc_frames(rpc_bodies, now)
         except RemoteProtocolError:
             self.close()
 
@@ -375,23 +380,35 @@ class DataConnections:
 
         use = UseData(endpoint, id=links.random.getrandbits(62))
         deadline = self._clock.now() + DIAL_TIMEOUT * links.timeouts.latency_factor
-        # Calls can use the link instead, so a failure is merely counted. If the problem affects the
-        # link too, it is reported there.
-        with suppress(*CONNECTION_ERRORS), self._clock.timeout_at(deadline), ExitStack() as cleanup:
-            connection, hello = await dial_beside_link(links, node_id, address, cleanup)
-            await connection.stream.send_all(link_frame(use))
-            response = await connection.message()
-            # The link may have closed during the handshake, and nothing would then close this
-            # connection with it.
-            if isinstance(response, DataAccepted) and self._may_add(hello):
-                data_connection = self._add(connection, hello, scheduler, use, inbound=False)
-                return data_connection, response.loop_endpoints
+        dialed = None
+        with suppress(*CONNECTION_ERRORS), self._clock.timeout_at(deadline):
+            dialed = await self._connect(node_id, address, use, scheduler)
+        if dialed is None:
+            # Calls can use the link instead, so an error, a timeout or a rejection is merely
+            # counted. If the problem affects the link too, it is reported there.
+            links.counters["links.data_dials_failed"] += 1
+        return dialed
 
-        # The dial failed, timed out or was rejected, and `cleanup` has reset any connection.
-        links.counters["links.data_dials_failed"] += 1
-        return None
+    async def _connect(
+        self, node_id: NodeId, address: Address, use: UseData, scheduler: Scheduler
+    ) -> tuple[DataConnection, Collection[str]] | None:
+        """Perform the handshake for `dial`, and reset the connection unless that succeeds."""
+        with ExitStack() as cleanup:
+            handshake, hello = await dial_beside_link(self._links, node_id, address, cleanup)
+            await handshake.stream.send_all(link_frame(use))
+            response = await handshake.message()
+            if not isinstance(response, DataAccepted):
+                return None
+            if not self._may_add(hello):
+                # We have run out of room meanwhile, or the link has closed, in which case nothing
+                # would close this connection with it.
+                return None
+            connection = self._add(handshake, hello, scheduler, use, inbound=False)
+        return connection, response.loop_endpoints
 
-    async def accept(self, connection: HandshakeConnection, hello: Hello, use: UseData) -> bytes:
+    async def accept(
+        self, connection: HandshakeConnection, hello: Hello, use: UseData
+    ) -> bytes | None:
         """Hand an authenticated connection to its server, or return the frame that rejects it."""
         server = self._server
         loop_endpoints: tuple[str, ...] = ()
@@ -406,7 +423,7 @@ class DataConnections:
         if self._links.is_linked(hello.node_id, hello.boot):  # It may have been revoked meanwhile.
             data = self._add(connection, hello, server.scheduler, use, inbound=True)
             server.scheduler.call_threadsafe(partial(server.attach, data))
-        return b""
+        return None
 
     def _has_room(self, node_id: NodeId) -> bool:
         with_node = sum(connection.node_id == node_id for connection in self._open)

@@ -271,8 +271,11 @@ class HandshakeConnection:
         self.is_handed_over = False
         """Whether the stream now belongs to a data connection, or replaces another stream."""
         self.reader = FrameReader()
-        self.unread = 0
-        """The number of bytes that were received after the last handshake message."""
+        self.bytes_past_handshake = 0
+        """The number of bytes that were received after the last handshake message.
+
+        They belong to whatever the connection becomes, which counts them as its first input.
+        """
         self._frames: deque[tuple[Channel, bytes]] = deque()
 
     async def first_bytes(self) -> bytes:
@@ -384,29 +387,30 @@ class HandshakeConnection:
             RemoteProtocolError: If the peer sends anything else.
             trio.BrokenResourceError: If the connection closes first.
         """
-        # One read may bring several frames, so the next one may be waiting already.
-        size = 0
-        while not self._frames:
-            data = await self.stream.receive_some(CHUNK)
-            if not data:
-                raise trio.BrokenResourceError("the connection closed during the handshake")
-            self._frames.extend(self.reader.feed(data))
-            size += len(data)
-            self.unread += len(data)
-            if not self._frames and size > MESSAGE_MAX:  # Limit buffering for unknown peers.
-                raise RemoteProtocolError(
-                    f"expected a link message, got an oversized frame ({size} bytes so far)"
-                )
-
+        if not self._frames:  # An earlier read may have brought several frames.
+            await self._receive_frames()
         channel, body = self._frames.popleft()
-        # This frame belongs to the handshake. The bytes that remain in `unread` at the end belong
-        # to the link, which starts its count of received bytes with them.
-        self.unread -= limits.FRAME_HEADER + len(body)
+        self.bytes_past_handshake -= limits.FRAME_HEADER + len(body)
         if channel is not Channel.LINK:
             raise RemoteProtocolError(
                 f"expected a frame on channel LINK, got channel {channel.name}"
             )
         return decode_link_message(body)
+
+    async def _receive_frames(self) -> None:
+        """Read until at least one frame is complete, or raise like `message`."""
+        size = 0
+        while not self._frames:
+            if size > MESSAGE_MAX:  # Limit buffering for unknown peers.
+                raise RemoteProtocolError(
+                    f"expected a link message, got an oversized frame ({size} bytes so far)"
+                )
+            data = await self.stream.receive_some(CHUNK)
+            if not data:
+                raise trio.BrokenResourceError("the connection closed during the handshake")
+            self._frames.extend(self.reader.feed(data))
+            size += len(data)
+            self.bytes_past_handshake += len(data)  # `message` deducts the frames that it takes.
 
     def take_frames(self) -> list[tuple[Channel, bytes]]:
         """Remove and return the frames that were buffered after the last handshake message."""

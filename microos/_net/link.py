@@ -80,7 +80,7 @@ class PeerLink:
         self.boot = hello.boot
         self.address = hello.address
         self.inbound = use is not None
-        self.dialer = hello.boot if self.inbound else links.me().boot
+        self.dialer_boot = hello.boot if self.inbound else links.me().boot
         """The boot ID of the process that dialed, which decides between duplicate connections."""
         self.outbox: FrameQueue | None = None
         """The queue of frames for the peer, or None if this isn't the active link."""
@@ -92,25 +92,44 @@ class PeerLink:
         self.finished = trio.Event()
         self.frames_in = 0
 
-        # The dialer chooses the ID by which either end can resume the connection.
+        # The dialer chooses the ID by which either end can resume the connection, and announces it
+        # in its first frame.
         if use is None:
-            use = UseLink(id=links.random.getrandbits(62))
-        self.replay = ReplayBuffer(use.id, self.node_id, connection.unread, links.clock.now())
+            connection_id = links.random.getrandbits(62)
+            first_frame = link_frame(UseLink(id=connection_id))
+        else:
+            connection_id = use.id
+            first_frame = b""
+        self.replay = ReplayBuffer(
+            connection_id,
+            self.node_id,
+            received=connection.bytes_past_handshake,
+            now=links.clock.now(),
+        )
         self.watchdog = ConnectionWatchdog(watchdogs, self)
 
         self._links = links
         self._clock = links.clock
-        self._quiet_max = 1.5 * links.timeouts.urgent_keepalive
+        self._raft_silence_max = 1.5 * links.timeouts.urgent_keepalive
         """Seconds after which the response to a Raft heartbeat is overdue."""
+
+        # The reader.
         self._scope = trio.CancelScope()
         """Cancelling this scope stops the reader, and thereby ends the link."""
-        self._reading = self._writing = trio.CancelScope()
-        """The scopes of the I/O on the current stream, which are cancelled if it is replaced."""
+        self._reading = trio.CancelScope()
+        """The scope of the reads from the current stream, which `switch` cancels."""
+        self._discards_input = False
+        """Whether we have closed the link, and no longer deliver what the peer sends."""
+        self._aborted = False
+
+        # The writer.
+        self._writing = trio.CancelScope()
+        """The scope of the writes to the current stream, which `switch` cancels."""
         self._awake = trio.Event()
         """Set to wake the writer, which creates a new event each time it goes to sleep."""
-        self._idle = False
+        self._is_writer_idle = False
         """Whether the writer is waiting for data."""
-        self._unsent = b"" if self.inbound else link_frame(use)
+        self._unsent = first_frame
         """Bytes to write before any new frames, such as the rest of an inline write."""
         self._must_flush = False
         """Whether the TLS stream holds ciphertext from an inline write that must be flushed."""
@@ -118,8 +137,6 @@ class PeerLink:
         """The link message to send ahead of all other frames."""
         self._bye_reason = ""
         """The reason for the `Bye` to send, or an empty string unless we are closing the link."""
-        self._discards_input = False
-        self._aborted = False
 
     @property
     def is_clean(self) -> bool:
@@ -143,24 +160,29 @@ class PeerLink:
             True if the stream should be closed gracefully, or False if it should be reset.
         """
         with self._scope:
-            # `switch` may replace `self.stream` at any checkpoint. However the old stream ends
-            # after that, the link goes on with the new one.
             while True:
                 stream = self.stream
+                is_broken = False
                 try:
                     with trio.CancelScope() as self._reading:
                         await self._read_stream(stream, on_frame, on_batch)
+                except (trio.BrokenResourceError, trio.ClosedResourceError):
+                    is_broken = True
                 except RemoteProtocolError:
                     on_malformed()
                     self.close("protocol", discard=True)
                     # Keep reading, and discarding, until the peer closes or the link stops
                     # lingering. Closing with unread input would send a reset in place of `Bye`.
                     continue
-                except (trio.BrokenResourceError, trio.ClosedResourceError):
-                    if stream is self.stream:
-                        return False
-                if stream is self.stream:
-                    break  # The peer has sent `Bye`, or closed the current stream.
+
+                if stream is not self.stream:
+                    # `switch` has replaced the stream, so it doesn't matter how the old one ended.
+                    continue
+                if is_broken:
+                    return False
+                return not self._aborted  # The peer has sent `Bye`, or closed the stream.
+
+        # The scope was cancelled, either by `abort` or because the link has lingered long enough.
         return not self._aborted
 
     async def _read_stream(self, stream: ByteStream, on_frame: OnFrame, on_batch: OnBatch) -> None:
@@ -176,24 +198,26 @@ class PeerLink:
                 self._links.after_frames()
             if is_bye:
                 return
-            frames = []  # If the next read is discarded, these must not be delivered again.
+            del frames  # They may be large, and the next read may take a long time.
 
             data = await stream.receive_some(self.connection.reader.read_size)
-            # Late data from a replaced stream can be ignored, because the peer will replay it.
-            if not data or stream is not self.stream:
+            if not data:
                 return
+            if stream is not self.stream:
+                return  # The peer will replay this data on the stream that has replaced ours.
             replay.received_at = self._clock.now()
-            if self._discards_input:
-                continue
 
-            # Count the new bytes, which the peer keeps until we acknowledge them. A replacement
-            # stream may start by repeating some that we already have.
-            if replay.is_switching:
-                data = replay.skip_replayed(data)
-            replay.received += len(data)
-            if replay.received >= replay.ack_due:
-                self._send_ack()
-            frames = self.connection.reader.feed(data)
+            if self._discards_input:
+                frames = []
+            else:
+                # A replacement stream may start by repeating bytes that we already have.
+                if replay.is_switching:
+                    data = replay.skip_replayed(data)
+                replay.received += len(data)
+                # The peer keeps what it has sent until we acknowledge it.
+                if replay.received >= replay.ack_due:
+                    self._send_ack()
+                frames = self.connection.reader.feed(data)
 
     def _deliver(
         self, frames: list[tuple[Channel, bytes]], on_frame: OnFrame, on_batch: OnBatch
@@ -210,20 +234,20 @@ class PeerLink:
             if batch and channel is not batch_channel:
                 self._deliver_batch(batch_channel, batch, on_batch)
                 batch = []
+
             if channel is _RPC or channel is _STORE:
                 batch_channel = channel
                 batch.append(body)
-                continue
-
-            if self._discards_input:  # The previous frame closed this link.
+            elif self._discards_input:  # We have closed the link, perhaps over an earlier frame.
                 return False
-            self.frames_in += 1
-            if channel is not Channel.LINK:
-                on_frame(channel, body)
-            else:
-                is_bye = self._receive(body)
-                if is_bye:
+            elif channel is Channel.LINK:
+                self.frames_in += 1
+                self._handle_link_message(body)
+                if self.received_bye:
                     return True
+            else:
+                self.frames_in += 1
+                on_frame(channel, body)
 
         if batch:
             self._deliver_batch(batch_channel, batch, on_batch)
@@ -234,8 +258,7 @@ class PeerLink:
             self.frames_in += len(bodies)
             on_batch(channel, bodies)
 
-    def _receive(self, body: bytes) -> bool:
-        """Process a link message, and return whether it was `Bye`."""
+    def _handle_link_message(self, body: bytes) -> None:
         match decode_link_message(body):
             case (LinkKeepalive(received) | LinkAck(received)) as message:
                 self.replay.acknowledge(received)
@@ -248,7 +271,6 @@ class PeerLink:
                 raise RemoteProtocolError(
                     f"expected LinkKeepalive, LinkAck or Bye, got {type(other).__name__}"
                 )
-        return self.received_bye
 
     async def write(self) -> None:
         """Write queued data until the link closes. Connection errors are reported by the reader.
@@ -275,11 +297,11 @@ class PeerLink:
                 self.replay.record(data)  # Whatever is in `_unsent` needs no recording.
             elif not (self._unsent or self._must_flush):
                 self._awake = trio.Event()
-                self._idle = True
+                self._is_writer_idle = True
                 try:
                     await self._awake.wait()
                 finally:
-                    self._idle = False
+                    self._is_writer_idle = False
                 continue
             data = self._unsent + data
             self._unsent = b""
@@ -316,14 +338,15 @@ class PeerLink:
                 keepalive, so their frames may be accompanied by an urgent one.
         """
         is_raft_overdue = (
-            channel is _RAFT and self._clock.now() > self.replay.received_at + self._quiet_max
+            channel is _RAFT
+            and self._clock.now() > self.replay.received_at + self._raft_silence_max
         )
         if channel is _SESSION or is_raft_overdue:
             self.watchdog.check_alive(urgent=True)
 
         # Only the writer task invokes `on_drained`, so it can't be bypassed while one is pending.
         has_waiter = self.outbox is not None and self.outbox.on_drained is not None
-        is_writer_asleep = self._idle and not self._awake.is_set()
+        is_writer_asleep = self._is_writer_idle and not self._awake.is_set()
         if is_writer_asleep and self.stream.can_send_nowait and not has_waiter:
             self._write_inline()
             if not (self._unsent or self._must_flush or self.outbox):

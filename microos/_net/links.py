@@ -463,19 +463,19 @@ class LinkManager:
             return await self._respond_to_preface(connection, flags)
         except WrongClusterError:
             self.reports.foreign_connection(source, "wrong_cluster")
-            return self._rejecting(connection, "cluster")
+            return self._rejection_step(connection, "cluster")
         except DecryptionError as error:
             self.reports.foreign_connection(source, error.reason)
             if error.reason in ("plain", "other_user"):
                 # The dialer speaks our protocol but hasn't authenticated, so it can read a `Bye`.
-                return self._rejecting(connection, error.reason)
+                return self._rejection_step(connection, error.reason)
             # The TLS handshake failed. Close gracefully, so that the peer can read our alert.
-            return self._closing(connection, b"")
+            return self._closing_step(connection, b"")
         except RemoteProtocolError:
             kind = describe_foreign(head)
             self.reports.foreign_connection(source, kind)
             if kind == "http":  # Someone has mistaken this for a web port, so tell them.
-                return self._closing(connection, wire.HTTP_RESPONSE, HTTP_TIMEOUT)
+                return self._closing_step(connection, wire.HTTP_RESPONSE, HTTP_TIMEOUT)
             return None
 
     async def _respond_to_preface(
@@ -493,13 +493,13 @@ class LinkManager:
             response = await self._on_admission(connection)
             if isinstance(response, Bye):
                 self.reports.reject(connection.stream.peer, response.reason)
-            return self._closing(connection, link_frame(response))
+            return self._closing_step(connection, link_frame(response))
 
         self._require_authentication(connection, flags)
         if flags & wire.FLAG_CONTROL:
             # A command may run for a long time, so it must not be evicted as a pending handshake.
             self._handshakes.pop(connection, None)
-            return partial(self._control, connection.stream)
+            return partial(self._run_commands, connection.stream)
         if flags & wire.FLAG_REACHABILITY:
             if self._on_reachability_test is None:
                 return None  # Nobody serves these tests, so the connection is dropped.
@@ -531,38 +531,37 @@ class LinkManager:
         if not isinstance(hello, Hello):
             raise RemoteProtocolError(f"expected Hello, got {type(hello).__name__}")
 
-        # Most rejections end the handshake here. After a mutual one, we still send our `Hello`, so
-        # that the dialer can detect and report the same problem.
-        rejection = self.rejection_reason(hello, connection)
-        if rejection:
-            self.reports.reject(connection.stream.peer, rejection)
-            if rejection not in MUTUAL_REJECTIONS:
-                return self._rejecting(connection, rejection)
+        hello_rejection = self.screen_hello(hello, connection)
+        if hello_rejection:
+            self.reports.reject(connection.stream.peer, hello_rejection)
+            # After a mutual rejection, we go on to send our `Hello`, so that the dialer can detect
+            # and report the same problem. Any other rejection ends the handshake here.
+            if hello_rejection not in MUTUAL_REJECTIONS:
+                return self._rejection_step(connection, hello_rejection)
 
         # Look this up before sending our `Hello`. A link that is confirmed any later may be a
         # simultaneous dial rather than one that the dialer has lost (see `Peer.add_link`).
         peer = self._peers.get(hello.node_id)
-        confirmed = None if peer is None else peer.confirmed_link
+        link_before_dial = None if peer is None else peer.confirmed_link
         await connection.stream.send_all(wire.pack_preface(self.label) + link_frame(self.me()))
 
         request = await connection.message()
         if isinstance(request, Bye):
             return None  # The dialer was only testing the address.
-        if not rejection:
-            # Ask again, because the dialer can delay its request until after it has been revoked.
-            rejection = self.admit(hello, connection.certified_key)
+        # Ask `admit` again, because the dialer can delay its request until it has been revoked.
+        rejection = hello_rejection or self.admit(hello, connection.certified_key)
         if not isinstance(request, UseLink | UseData | ResumeRequest):
             raise RemoteProtocolError(f"expected UseLink or Bye, got {type(request).__name__}")
         if rejection:
-            return self._closing(connection, link_frame(Bye(rejection)))
-        return await self._respond_to_request(connection, hello, request, confirmed)
+            return self._closing_step(connection, link_frame(Bye(rejection)))
+        return await self._respond_to_request(connection, hello, request, link_before_dial)
 
     async def _respond_to_request(
         self,
         connection: HandshakeConnection,
         hello: Hello,
         request: UseLink | UseData | ResumeRequest,
-        confirmed: PeerLink | None,
+        link_before_dial: PeerLink | None,
     ) -> AfterHandshake:
         """Turn an admitted peer's connection into a replacement, a data connection or a link."""
         if isinstance(request, ResumeRequest):
@@ -573,21 +572,24 @@ class LinkManager:
         elif isinstance(request, UseData):
             final_reply = await self.data.accept(connection, hello, request)
         else:
-            link = self._link(connection, hello, request, confirmed)
+            link = self._add_link(connection, hello, request, link_before_dial)
             self._handshakes.pop(connection, None)
             return partial(self._serve, link)
-        return self._closing(connection, final_reply) if final_reply else None
+        return None if final_reply is None else self._closing_step(connection, final_reply)
 
-    def _rejecting(self, connection: HandshakeConnection, reason: str) -> AfterHandshake:
+    def _rejection_step(self, connection: HandshakeConnection, reason: str) -> AfterHandshake:
         """Return the step that sends `Bye` to a dialer that is waiting for our `Hello`."""
-        return self._closing(connection, wire.pack_preface(self.label) + link_frame(Bye(reason)))
+        return self._closing_step(
+            connection, wire.pack_preface(self.label) + link_frame(Bye(reason))
+        )
 
-    def _closing(
+    def _closing_step(
         self, connection: HandshakeConnection, reply: bytes, wait: float = CLOSE_WAIT
     ) -> AfterHandshake:
+        """Return the step that sends a final reply, and closes the connection gracefully."""
         return partial(self._send_and_close, connection, reply, wait)
 
-    async def _control(self, stream: ByteStream) -> None:
+    async def _run_commands(self, stream: ByteStream) -> None:
         if self._on_control is None:
             self.counters["links.refused"] += 1
             return
@@ -646,19 +648,25 @@ class LinkManager:
     ) -> DialResult:
         """Perform the dialer's side of the handshake, and turn every failure into a result."""
         self._open[connection] = None
-        is_kept = False  # Whether another task has taken over the connection, to serve or close it.
+        # We reset the connection on the way out, unless it gets a task that serves or closes it.
+        has_own_task = False
         try:
             await connection.secure_outbound(self.tls_factory, self.clock, self.is_registered)
             response = await exchange_hellos(
                 connection, self.label, self.me(), self.user_credential
             )
             # There must be no trio checkpoint after this point. Otherwise, another task could add a
-            # link between our check for an existing link and the call to `_link`.
+            # link between our check for an existing link and the call to `_add_link`.
             if isinstance(response, Bye):
                 return DialResult(f"rejected:{response.reason}")
-            # `_decide` starts a task for the connection, unless `run` has exited.
-            is_kept = self._nursery is not None
-            return self._decide(connection, response, node_id)
+            nursery = self._nursery  # This is None once `run` has exited, and no task can start.
+            has_own_task = nursery is not None
+            rejection = self._screen_acceptor(connection, response, node_id)
+            if nursery is not None:
+                self._link_or_close(nursery, connection, response, rejection)
+            # The dial has reached its node even if we turn out not to need the connection.
+            outcome = f"rejected:{rejection}" if rejection else "ok"
+            return DialResult(outcome, response.node_id, response.boot)
         except TlsError:
             # In TLS 1.3, the dialer finishes its handshake first, and only learns from a later read
             # or write that the peer has rejected its certificate.
@@ -674,7 +682,7 @@ class LinkManager:
             if self._nursery is not None:
                 # Close gracefully, because a TCP reset could prevent the peer from reading the TLS
                 # alert.
-                is_kept = True
+                has_own_task = True
                 self._nursery.start_soon(self._close_outbound, connection, b"")
             return DialResult(f"rejected:{error.reason}")
         except RemoteProtocolError:
@@ -684,44 +692,36 @@ class LinkManager:
             self._report_error(error)
             return DialResult("failed")
         finally:
-            if not is_kept:
+            if not has_own_task:
                 self._drop(connection)
 
-    def _decide(
-        self, connection: HandshakeConnection, hello: Hello, node_id: NodeId | None
-    ) -> DialResult:
-        """Promote an outbound connection to the link, or close it with `Bye`.
-
-        The outcome is `ok` whenever the expected node has responded with an acceptable `Hello`,
-        even if we turn out not to need the connection.
-
-        Args:
-            node_id: The node that we meant to reach, or None if any node will do.
-        """
-        rejection = self.rejection_reason(hello, connection)
-        if not rejection and node_id is not None and hello.node_id != node_id:
-            rejection = "other"  # A different node is listening at the address.
-        outcome = f"rejected:{rejection}" if rejection else "ok"
-        result = DialResult(outcome, hello.node_id, hello.boot)
-
-        nursery = self._nursery
-        if nursery is None:
-            return result  # `run` has exited, so the caller drops the connection.
-
-        def close(reason: str) -> None:
-            nursery.start_soon(self._close_outbound, connection, link_frame(Bye(reason)))
-
+    def _screen_acceptor(
+        self, connection: HandshakeConnection, hello: Hello, expected_id: NodeId | None
+    ) -> str:
+        """Like `screen_hello`, but also reject a node other than the one that we meant to reach."""
+        rejection = self.screen_hello(hello, connection)
         if rejection:
-            close(rejection)
+            return rejection
+        is_expected = expected_id is None or hello.node_id == expected_id
+        return "" if is_expected else "other"
+
+    def _link_or_close(
+        self, nursery: trio.Nursery, connection: HandshakeConnection, hello: Hello, rejection: str
+    ) -> None:
+        """Start the task that serves an outbound connection as the link, or closes it."""
+        if rejection:
+            bye = Bye(rejection)
         elif self._leaving:
-            close("leave")
+            bye = Bye("leave")
         elif self.is_linked(hello.node_id, hello.boot):
             # Whoever dials a linked node may have reason to doubt the link, so check it.
             self.check_alive(hello.node_id)
-            close("duplicate")
+            bye = Bye("duplicate")
         else:
-            nursery.start_soon(self._serve, self._link(connection, hello))
-        return result
+            link = self._add_link(connection, hello)
+            nursery.start_soon(self._serve, link)
+            return
+        nursery.start_soon(self._close_outbound, connection, link_frame(bye))
 
     async def _close_outbound(self, connection: HandshakeConnection, reply: bytes) -> None:
         try:
@@ -733,8 +733,8 @@ class LinkManager:
 
     # Helpers shared by inbound and outbound connections.
 
-    def rejection_reason(self, hello: Hello, connection: HandshakeConnection) -> str:
-        """Return the reason to reject a `Hello`, or "" to accept it."""
+    def screen_hello(self, hello: Hello, connection: HandshakeConnection) -> str:
+        """Return "" to accept a `Hello`, or record its rejection and return the reason."""
         me = self.me()
         # The preface only carried a hash of the label, which two clusters may share.
         if hello.label != me.label:
@@ -744,20 +744,25 @@ class LinkManager:
             self.reports.foreign_connection(connection.stream.peer, "unauthenticated")
             rejection = "identity"
         elif hello.node_id == me.node_id:
-            # We have reached either ourselves or, if the boot ID differs, another process with our
-            # node ID, in which case the newer one exits. Ask `admit` first, or a stranger could
-            # make this node exit by claiming its ID.
-            rejection = self.admit(hello, connection.certified_key) or "self"
-            if rejection == "self" and hello.boot != me.boot:
-                # The peer's uptime was sampled before ours, so at most one of the two processes
-                # considers the other to be older.
-                self.on_diagnostic(DuplicateNodeId(hello.address, is_older=hello.age > me.age))
+            rejection = self._reject_own_id(hello, me, connection)
         elif not is_valid_address(hello.address):
             rejection = "address"
         else:
             rejection = self.admit(hello, connection.certified_key)
         if rejection:
             self.counters["links.rejected"] += 1
+        return rejection
+
+    def _reject_own_id(self, hello: Hello, me: Hello, connection: HandshakeConnection) -> str:
+        """Return the reason to reject a peer with our node ID, and report it if it isn't us."""
+        # Of two processes with the same node ID, the newer one exits. Ask `admit` first, or a
+        # stranger could make this node exit by claiming its ID.
+        rejection = self.admit(hello, connection.certified_key) or "self"
+        is_another_process = hello.boot != me.boot
+        if rejection == "self" and is_another_process:
+            # The peer's uptime was sampled before ours, so at most one of the two processes
+            # considers the other to be older.
+            self.on_diagnostic(DuplicateNodeId(hello.address, is_older=hello.age > me.age))
         return rejection
 
     def _matches_certificate(self, hello: Hello, connection: HandshakeConnection) -> bool:
@@ -778,33 +783,34 @@ class LinkManager:
             await connection.send_and_close(reply)
         await connection.stream.aclose()
 
-    def _link(
+    def _add_link(
         self,
         connection: HandshakeConnection,
         hello: Hello,
         use: UseLink | None = None,
-        confirmed: PeerLink | None = None,
+        link_before_dial: PeerLink | None = None,
     ) -> PeerLink:
         """Turn the connection into a link. The caller must then run `_serve`.
 
         Args:
             use: The dialer's request, or None if we are the dialer.
-            confirmed: An earlier link that the dialer must have lost; see `Peer.add_link`.
+            link_before_dial: A link that the dialer must have lost; see `Peer.add_link`.
         """
         link = PeerLink(connection, hello, use, self.watchdogs)
         self._live[link] = None
         peer = self._peer(hello.node_id)
-        is_first = peer.link is None
+        had_link = peer.link is not None
 
-        lost = peer.add_link(link, confirmed)
+        lost = peer.add_link(link, link_before_dial)
         if lost is not None:
             self.counters["links.lost"] += 1
             self.data.link_lost(lost.node_id, linger=False)
             self.on_diagnostic(LinkLost(lost.node_id, lost.boot, clean=False))
 
-        # If there was a link and it wasn't lost, both ends have dialed at once. The layers above
-        # already know of a link then, and needn't hear about the second connection.
-        if is_first or lost is not None:
+        # After simultaneous dials, the layers above already know of a link, and needn't hear about
+        # the second connection.
+        is_simultaneous_dial = had_link and lost is None
+        if not is_simultaneous_dial:
             self.on_diagnostic(
                 LinkUp(link.node_id, link.boot, link.address, link.inbound, hello.service)
             )
@@ -818,9 +824,9 @@ class LinkManager:
         graceful = False
         try:
             graceful = await link.read(
-                on_frame=lambda channel, body: self._frame(link, channel, body),
-                on_batch=lambda channel, bodies: self._batch(link, channel, bodies),
-                on_malformed=lambda: self._malformed(link),
+                on_frame=partial(self._deliver_frame, link),
+                on_batch=partial(self._deliver_batch, link),
+                on_malformed=partial(self._handle_malformed, link),
             )
         except Exception as error:
             self._report_error(error)
@@ -832,7 +838,7 @@ class LinkManager:
             if not graceful:
                 link.stream.abort()
 
-        # We don't get here if the node is stopping, because `run` then discards all peers at once.
+        # We don't get here if the node is stopping, because `run` then discards all of the peers.
         self._link_ended(link)
         if graceful:
             await link.stream.aclose()
@@ -845,7 +851,7 @@ class LinkManager:
             self._report_error(error)
             link.abort()  # Otherwise, the reader would keep the unwritable link open.
 
-    def _frame(self, link: PeerLink, channel: Channel, body: bytes) -> None:
+    def _deliver_frame(self, link: PeerLink, channel: Channel, body: bytes) -> None:
         """Deliver one frame.
 
         Raises:
@@ -857,7 +863,7 @@ class LinkManager:
         if peer is not None and peer.accept_input(link):
             self.on_frame(channel, link.node_id, link.boot, body)
 
-    def _batch(self, link: PeerLink, channel: Channel, bodies: list[bytes]) -> None:
+    def _deliver_batch(self, link: PeerLink, channel: Channel, bodies: list[bytes]) -> None:
         """Deliver consecutive frames of one channel.
 
         Raises:
@@ -867,7 +873,7 @@ class LinkManager:
         if peer is not None and peer.accept_input(link):
             self.on_batch(channel, link.node_id, link.boot, bodies)
 
-    def _malformed(self, link: PeerLink) -> None:
+    def _handle_malformed(self, link: PeerLink) -> None:
         self.reports.foreign_connection(link.stream.peer, "malformed")
         self._link_ended(link)
 

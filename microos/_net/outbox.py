@@ -46,28 +46,28 @@ class FrameQueue:
         # Bulk frames have a budget of their own, so that they can't crowd out the others.
         if bulk:
             queue = self._bulk
-            free = limits.LINK_BULK_BYTES - self.bulk_bytes
-            count_max = sys.maxsize  # Only their size is limited.
+            bytes_free = limits.LINK_BULK_BYTES - self.bulk_bytes
+            frames_free = sys.maxsize  # Bulk frames are only limited by their size.
         else:
             queue = self._urgent if urgent else self._normal
-            free = limits.LINK_OUTBOX_BYTES - (self.size_bytes - self.bulk_bytes)
-            count_max = limits.LINK_OUTBOX_FRAMES - (self._count - len(self._bulk))
+            bytes_free = limits.LINK_OUTBOX_BYTES - (self.size_bytes - self.bulk_bytes)
+            frames_free = limits.LINK_OUTBOX_FRAMES - (self._count - len(self._bulk))
 
         accepted = 0
-        size = 0
+        accepted_bytes = 0
         for frame in frames:
-            new_size = size + len(frame)
-            if new_size > free or accepted >= count_max:
+            size = len(frame)
+            if accepted_bytes + size > bytes_free or accepted >= frames_free:
                 self.drops += 1
                 break
             queue.append(frame)
             accepted += 1
-            size = new_size
+            accepted_bytes += size
 
         self._count += accepted
-        self.size_bytes += size
+        self.size_bytes += accepted_bytes
         if bulk:
-            self.bulk_bytes += size
+            self.bulk_bytes += accepted_bytes
         return accepted
 
     def take(self, size_max: int) -> list[bytes]:

@@ -59,12 +59,12 @@ class Peer:
             return self.link
         return None
 
-    def add_link(self, link: PeerLink, confirmed: PeerLink | None) -> PeerLink | None:
+    def add_link(self, link: PeerLink, link_before_dial: PeerLink | None) -> PeerLink | None:
         """Add a new connection, resolving duplicates as described in the module docstring.
 
         Args:
-            confirmed: The `confirmed_link` at the time when we responded to the dialer's `Hello`.
-                A dialer only sends `UseLink` if it has no link. It had already used that one, so it
+            link_before_dial: Our `confirmed_link` when we responded to the dialer's `Hello`. A
+                dialer only sends `UseLink` if it has no link. It had already used that one, so it
                 must have lost it since.
 
         Returns:
@@ -83,16 +83,23 @@ class Peer:
             return old
 
         is_same_dialer = old.inbound == link.inbound
-        if is_same_dialer or old is confirmed:  # The dialer has lost the old connection.
+        has_dialer_lost_old = is_same_dialer or old is link_before_dial
+        if has_dialer_lost_old:
             self._reset_spare()
             self._use(link)
             old.retire()
             return old
 
-        # Both sides dialed at once, and the connection of the lower boot ID wins. The other
-        # one is still read until its dialer closes it, so that no frame in flight is lost.
-        if link.dialer < old.dialer:
-            self._use(link)
+        self._resolve_simultaneous_dials(old, link)
+        return None
+
+    def _resolve_simultaneous_dials(self, old: PeerLink, new: PeerLink) -> None:
+        """Make the connection that the lower boot ID has dialed the link.
+
+        The other one is still read until its dialer closes it, so that no frame in flight is lost.
+        """
+        if new.dialer_boot < old.dialer_boot:
+            self._use(new)
             if old.inbound:  # The peer dialed the loser, so the peer will close it.
                 old.retire()
             else:
@@ -101,10 +108,9 @@ class Peer:
             # The new connection loses, and is only kept for reading.
             if self.spare is not None:
                 self.spare.retire()
-            self.spare = link
+            self.spare = new
             # The peer may instead have dialed because it has lost the old one, so check that.
             old.abort_unless_responsive()
-        return None
 
     def remove_link(self, link: PeerLink) -> bool:
         """Remove a closed connection, and return whether that leaves the peer without a link."""

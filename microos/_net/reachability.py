@@ -133,21 +133,22 @@ class _TcpTest:
         links = self._links
         self._outcome_on_timeout = "stalled"
         await connection.secure_outbound(links.tls_factory, links.clock, links.is_registered)
-        hello = await exchange_hellos(
+        greeting = await exchange_hellos(
             connection, links.label, links.me(), links.user_credential, wire.FLAG_REACHABILITY
         )
 
-        if isinstance(hello, Bye):
-            return TcpResult("secret" if hello.reason in _AUTHENTICATION_FAILURES else "reset")
-        is_expected = self._node_id is None or self._node_id == hello.node_id
-        if not is_expected or links.rejection_reason(hello, connection):
+        if isinstance(greeting, Bye):
+            return TcpResult("secret" if greeting.reason in _AUTHENTICATION_FAILURES else "reset")
+        is_expected = self._node_id is None or self._node_id == greeting.node_id
+        if not is_expected or links.screen_hello(greeting, connection):
             return TcpResult("other_node")
 
         if self._request.padding:
             # Small frames have passed, so a timeout from here on suggests that the network drops
             # large packets, provided that the large frame gets more time than they needed.
-            elapsed = links.clock.now() - self._started_at
-            self._outcome_on_timeout = "mtu" if elapsed < self._timeout / 2 else "slow"
+            small_frames_took = links.clock.now() - self._started_at
+            has_enough_time = small_frames_took < self._timeout / 2
+            self._outcome_on_timeout = "mtu" if has_enough_time else "slow"
         await connection.stream.send_all(link_frame(self._request))
         response = await connection.message()
         if not isinstance(response, PathResponse):
@@ -165,29 +166,39 @@ async def serve_test(
     Args:
         dial_back: Given the tester's `Hello` and source host, returns `PathResponse.dial_back`.
     """
+    try:
+        with links.clock.timeout_at(links.clock.now() + SERVE_TIMEOUT):
+            await _respond_to_tester(links, connection, dial_back)
+    except RemoteProtocolError:
+        links.reports.foreign(connection.stream.peer, "malformed")
+
+
+async def _respond_to_tester(
+    links: LinkManager,
+    connection: HandshakeConnection,
+    dial_back: Callable[[Hello, str], Awaitable[str]],
+) -> None:
+    """Perform the target's side of the exchange in the module docstring."""
     preface = wire.pack_preface(links.label)
     # A dual-stack socket reports an IPv4 peer with this prefix.
     source = connection.stream.peer.host.removeprefix("::ffff:")
-    try:
-        with links.clock.timeout_at(links.clock.now() + SERVE_TIMEOUT):
-            # Admit the tester exactly as we would for a link.
-            hello = await connection.message()
-            if not isinstance(hello, Hello):
-                raise RemoteProtocolError(f"expected Hello, got {type(hello).__name__}")
-            rejection = links.rejection_reason(hello, connection)
-            if rejection:
-                # For a mutual rejection, the tester finds the reason in our own `Hello`.
-                reply = links.me() if rejection in MUTUAL_REJECTIONS else Bye(rejection)
-                await connection.send_and_close(preface + link_frame(reply))
-                return
-            await connection.stream.send_all(preface + link_frame(links.me()))
 
-            request = await connection.message()
-            if not isinstance(request, PathRequest):
-                raise RemoteProtocolError(f"expected PathRequest, got {type(request).__name__}")
-            outcome = await dial_back(hello, source) if request.dial_back else ""
-            # Echo the padding, so that a large frame is tested in both directions.
-            response = PathResponse(source=source, dial_back=outcome, padding=request.padding)
-            await connection.send_and_close(link_frame(response))
-    except RemoteProtocolError:
-        links.reports.foreign(connection.stream.peer, "malformed")
+    # Admit the tester exactly as we would for a link.
+    hello = await connection.message()
+    if not isinstance(hello, Hello):
+        raise RemoteProtocolError(f"expected Hello, got {type(hello).__name__}")
+    rejection = links.screen_hello(hello, connection)
+    if rejection:
+        # For a mutual rejection, the tester finds the reason in our own `Hello`.
+        reply = links.me() if rejection in MUTUAL_REJECTIONS else Bye(rejection)
+        await connection.send_and_close(preface + link_frame(reply))
+        return
+    await connection.stream.send_all(preface + link_frame(links.me()))
+
+    request = await connection.message()
+    if not isinstance(request, PathRequest):
+        raise RemoteProtocolError(f"expected PathRequest, got {type(request).__name__}")
+    outcome = await dial_back(hello, source) if request.dial_back else ""
+    # Echo the padding, so that a large frame is tested in both directions.
+    response = PathResponse(source=source, dial_back=outcome, padding=request.padding)
+    await connection.send_and_close(link_frame(response))

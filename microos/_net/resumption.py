@@ -94,30 +94,37 @@ class ReplayBuffer:
         self.id = id
         """A random number that identifies the connection across replacements."""
 
+        # Output.
         self.sent = 0
         """The number of bytes written since the handshake, which is the offset of the next one."""
         self.acknowledged = 0
         """The highest byte count that the peer has reported in a `LinkKeepalive` or `LinkAck`."""
-        self.received = received
-        """The number of bytes received since the handshake, not counting replayed duplicates."""
-        self.received_at = self.acknowledged_at = now
-        self.ack_due = ACK_AFTER_BYTES
-        """The value of `received` at which an acknowledgment is due."""
-
+        self.acknowledged_at = now
+        """When that report arrived."""
         self.start = 0
         """The offset of the oldest byte that can still be replayed."""
-        self.is_switching = False
-        """Whether input must pass through `skip_replayed`."""
         self._size_max = (
             limits.UNTRUSTED_REPLAY_BYTES if is_untrusted(peer_id) else limits.REPLAY_BYTES
         )
         self._chunks: deque[bytes] = deque()
         """The output from offset `start` up to `sent`, which `record` keeps below `_size_max`."""
-        self._header = b""
+
+        # Input.
+        self.received = received
+        """The number of bytes received since the handshake, not counting replayed duplicates."""
+        self.received_at = now
+        """When any bytes last arrived."""
+        self.ack_due = ACK_AFTER_BYTES
+        """The value of `received` at which an acknowledgment is due."""
+
+        # Switching to a new stream, which starts with an offset and then replays from there.
+        self.is_switching = False
+        """Whether input must pass through `skip_replayed`."""
+        self._offset_prefix = b""
         """As much of the offset at the start of a new stream as has arrived."""
-        self._skipped = 0
+        self._payload_seen = 0
         """The number of replayed bytes that `skip_replayed` has seen on the new stream."""
-        self._replaced: list[ByteStream] = []
+        self._old_streams: list[ByteStream] = []
         """The earlier streams, which stay open until the peer has switched too."""
 
     def record(self, data: bytes) -> None:
@@ -153,12 +160,12 @@ class ReplayBuffer:
         """Return the first bytes to write on the stream that replaces `old`."""
         self._trim(peer_received)
         # Closing the old stream before the peer has switched too would look like a crash.
-        if len(self._replaced) >= limits.REPLACED_STREAMS_MAX:
-            self._replaced.pop(0).abort()
-        self._replaced.append(old)
+        if len(self._old_streams) >= limits.REPLACED_STREAMS_MAX:
+            self._old_streams.pop(0).abort()
+        self._old_streams.append(old)
         self.is_switching = True
-        self._header = b""
-        self._skipped = 0
+        self._offset_prefix = b""
+        self._payload_seen = 0
         # On a slow link, repeating the received part of a large write could take seconds.
         offset = min(max(self.start, peer_received), self.sent)
         return offset.to_bytes(OFFSET_SIZE) + b"".join(self._chunks)[offset - self.start :]
@@ -170,25 +177,25 @@ class ReplayBuffer:
             RemoteProtocolError: If the peer's replay would leave a gap.
         """
         # The stream starts with the offset from which the peer replays, possibly in pieces.
-        header_missing = OFFSET_SIZE - len(self._header)
-        self._header += data[:header_missing]
-        if len(self._header) < OFFSET_SIZE:
+        header_missing = OFFSET_SIZE - len(self._offset_prefix)
+        self._offset_prefix += data[:header_missing]
+        if len(self._offset_prefix) < OFFSET_SIZE:
             return b""
         self.close()  # The peer has evidently switched, so the old streams can go.
 
         payload = data[header_missing:]
-        payload_offset = int.from_bytes(self._header) + self._skipped
+        payload_offset = int.from_bytes(self._offset_prefix) + self._payload_seen
         repeated = self.received - payload_offset
         if repeated < 0:
             raise RemoteProtocolError(f"the resumed stream lacks {-repeated} bytes")
-        self._skipped += len(payload)
+        self._payload_seen += len(payload)
         self.is_switching = len(payload) < repeated
         return payload[repeated:]
 
     def close(self) -> None:
         """Reset the streams that have been replaced."""
-        while self._replaced:
-            self._replaced.pop().abort()
+        while self._old_streams:
+            self._old_streams.pop().abort()
 
 
 class ResumableConnection(Protocol):
@@ -232,7 +239,7 @@ class LinkTable(Protocol):
     @property
     def reports(self) -> RejectionReporter: ...
     def is_linked(self, node_id: NodeId, boot: BootId | None = None) -> bool: ...
-    def rejection_reason(self, hello: Hello, connection: HandshakeConnection) -> str: ...
+    def screen_hello(self, hello: Hello, connection: HandshakeConnection) -> str: ...
 
 
 async def dial_beside_link(
@@ -247,11 +254,7 @@ async def dial_beside_link(
     cleanup.callback(connection.abort)
     await connection.secure_outbound(links.tls_factory, links.clock, links.is_registered)
     hello = await exchange_hellos(connection, links.label, links.me(), links.user_credential)
-    if (
-        isinstance(hello, Bye)
-        or hello.node_id != node_id
-        or links.rejection_reason(hello, connection)
-    ):
+    if isinstance(hello, Bye) or hello.node_id != node_id or links.screen_hello(hello, connection):
         raise ConnectionRefusedError(f"{address} didn't accept a connection to {node_id}")
     return connection, hello
 
@@ -290,7 +293,7 @@ class Watchdogs:
 
     async def accept(
         self, connection: HandshakeConnection, hello: Hello, request: ResumeRequest
-    ) -> bytes:
+    ) -> bytes | None:
         """Hand an authenticated connection to its watchdog, or return the frame that rejects it."""
         # The connection ID alone isn't enough. Any peer that learned it could take over the
         # connection, read its unacknowledged output, and send frames in the other node's name.
@@ -326,52 +329,60 @@ class ConnectionWatchdog:
         self._idle_after = idle_after
 
         # Keepalives.
-        self._awaited: int | None = None
+        self._keepalive_offset: int | None = None
         """The offset of the outstanding keepalive, or None if there is none."""
-        self._opened_at = self._keepalive_at = self._clock.now()
+        self._opened_at = self._clock.now()
+        self._keepalive_at = self._opened_at
+        """When we began to wait for the latest keepalive's acknowledgment."""
         self._round_trip = 0.0
+        """Seconds that the last measured keepalive took to be acknowledged."""
         self._sustained_round_trip = 0.0
         """The shorter of the last two round trips, which a single pause doesn't affect."""
 
         # Dialing a replacement. The attempts are counted anew for each keepalive.
         self._attempts = 0
         self._attempted_at = -inf
-        self._dial_at = inf
-        """When the next dial is due, or infinity if none is scheduled."""
+        """When the last attempt ended. If there was none, that counts as infinitely long ago."""
+        self._dial_at: float | None = None
+        """When the next dial is due, or None if none is scheduled."""
         self._cancel_timer: Callable[[], None] = do_nothing
         self._is_dialing = False
         self._is_requesting = False
         """Whether our own `ResumeRequest` is outstanding."""
 
         # Accepting a replacement, and switching to it.
-        self._accepted: dict[int, HandshakeConnection] = {}
+        self._accepted_replacements: dict[int, HandshakeConnection] = {}
         """The replacements that we have accepted, by generation, until the peer commits to one."""
         self._generation = 0
         """How many times the connection has been replaced."""
         self._previous_stalls: set[tuple[str, int]] = set()
         """The direction and offset of each stall that led to the last replacement we accepted."""
         self._switched_at = -inf
+        """When the connection was last replaced, with the same convention as `_attempted_at`."""
 
         watchdogs.all[self] = None
 
     def stop(self) -> None:
         """Stop watching, because the connection is closed or being closed."""
         self._watchdogs.all.pop(self, None)
-        self._awaited = None
-        self._schedule_dial(inf)
+        self._keepalive_offset = None
+        self._cancel_dial()
 
     # Keepalives.
 
     def is_waiting(self) -> bool:
         """Return whether a keepalive is outstanding, after taking note of any acknowledgment."""
-        if self._awaited is not None and self._replay.acknowledged > self._awaited:
+        if (
+            self._keepalive_offset is not None
+            and self._replay.acknowledged > self._keepalive_offset
+        ):
             if self._switched_at < self._keepalive_at:  # Otherwise, it includes the outage.
                 sample = self._replay.acknowledged_at - self._keepalive_at
                 self._sustained_round_trip = min(sample, self._round_trip)
                 self._round_trip = sample
-            self._awaited = None
-            self._schedule_dial(inf)
-        return self._awaited is not None
+            self._keepalive_offset = None
+            self._cancel_dial()
+        return self._keepalive_offset is not None
 
     def check_alive(self, *, urgent: bool = False) -> None:
         """Request an acknowledgment, and dial a replacement if it doesn't arrive in time.
@@ -391,7 +402,8 @@ class ConnectionWatchdog:
             # its distance from the last attempt, or every frame could trigger a handshake.
             earliest_retry = self._attempted_at + max(8 * base_wait, wait)
             dial_at = max(self._keepalive_at + wait, earliest_retry)
-            if dial_at < self._dial_at and not self._is_dialing:
+            is_sooner = self._dial_at is None or dial_at < self._dial_at
+            if is_sooner and not self._is_dialing:
                 self._schedule_dial(dial_at)
         elif self in self._watchdogs.all:  # Otherwise, `stop` has been called.
             self._send_keepalive(wait)
@@ -399,7 +411,7 @@ class ConnectionWatchdog:
     def _send_keepalive(self, wait: float) -> None:
         """Send a keepalive, and schedule a dial unless it is acknowledged within `wait` seconds."""
         # An acknowledgment beyond this offset proves that the keepalive has arrived.
-        self._awaited = self._replay.sent
+        self._keepalive_offset = self._replay.sent
         self._keepalive_at = self._clock.now()
         self._attempts = 0
         self._attempted_at = -inf
@@ -438,7 +450,12 @@ class ConnectionWatchdog:
     def _schedule_dial(self, at: float) -> None:
         self._cancel_timer()
         self._dial_at = at
-        self._cancel_timer = do_nothing if at == inf else self._clock.call_at(at, self._start_dial)
+        self._cancel_timer = self._clock.call_at(at, self._start_dial)
+
+    def _cancel_dial(self) -> None:
+        self._cancel_timer()
+        self._dial_at = None
+        self._cancel_timer = do_nothing
 
     def _start_dial(self) -> None:
         nursery = self._watchdogs.nursery
@@ -452,17 +469,18 @@ class ConnectionWatchdog:
         # Prefer the node's current address to the one that it had when the connection was opened.
         address = self._links.address_of(connection.node_id) or connection.address
         deadline = self._clock.now() + self._watchdogs.dial_timeout
-        has_dial_failed = False
+        # An error or the deadline may end the attempt at any step, so keep track of how far it got.
+        step = "catch up"
         with suppress(*CONNECTION_ERRORS), self._clock.timeout_at(deadline), ExitStack() as cleanup:
             # The acknowledgment may have arrived, and merely be waiting for the reading thread.
             await connection.catch_up()
             if self.is_waiting():
                 self._links.counters["links.replacements_dialed"] += 1
-                has_dial_failed = True  # This stands if the dial raises or times out.
+                step = "dial"
                 new, hello = await dial_beside_link(
                     self._links, connection.node_id, address, cleanup
                 )
-                has_dial_failed = False
+                step = "request"
                 await self._request(new, hello)
 
         self._is_dialing = False
@@ -470,7 +488,7 @@ class ConnectionWatchdog:
 
         # Even a replaced connection isn't trusted until the keepalive has been acknowledged on it.
         if self.is_waiting():
-            if has_dial_failed:
+            if step == "dial":  # We can't even reach the peer on a new connection.
                 connection.avoid()
             self._schedule_retry()
 
@@ -483,9 +501,9 @@ class ConnectionWatchdog:
 
     async def _request(self, new: HandshakeConnection, hello: Hello) -> None:
         """Ask the peer whether to continue on a new connection, and act on its verdict."""
-        # While we were dialing, the connection may have recovered, or the peer may have offered a
-        # replacement of its own.
-        if not self.is_waiting() or self._accepted:
+        if not self.is_waiting():  # The connection has recovered while we were dialing.
+            return
+        if self._accepted_replacements:  # The peer has offered a replacement of its own.
             return
         if hello.boot != self.connection.boot:  # The peer has restarted.
             self.connection.abort()
@@ -502,23 +520,26 @@ class ConnectionWatchdog:
         )
         await new.stream.send_all(link_frame(request))
         response = await new.message()
-        # If we have switched to the peer's replacement meanwhile, the verdict is out of date.
-        if not isinstance(response, ResumeResponse) or request.generation != self._generation:
+        if not isinstance(response, ResumeResponse):  # For example, the peer has sent `Bye`.
             return
+        if request.generation != self._generation:
+            return  # We have switched to the peer's replacement, so the verdict is out of date.
 
-        # The fourth verdict, `wait`, keeps the old connection, so it needs no action.
-        if response.verdict == "resume":
-            # The peer only switches once it reads this; see `_await_commit`.
-            new.stream.send_nowait(COMMIT)
-            self._switch(new, response.received)
-        elif response.verdict == "stalled":
-            self._abort_stalled()
-        elif response.verdict == "unknown":
-            self._abort_if_forgotten()
+        match response.verdict:
+            case "resume":
+                # The peer only switches once it reads this; see `_await_commit`.
+                new.stream.send_nowait(COMMIT)
+                self._switch(new, response.received)
+            case "stalled":
+                self._abort_stalled()
+            case "unknown":
+                self._abort_if_forgotten()
+            case "wait":
+                pass  # We stay on the old connection, and `_dial` schedules another attempt.
 
     def _abort_if_forgotten(self) -> None:
         """Give up a connection that the peer doesn't know, unless it shows signs of life."""
-        if self._accepted or self._is_receiving():
+        if self._accepted_replacements or self._is_receiving():
             return
         # The peer doesn't know a new link either until its `UseLink` has arrived.
         age = self._clock.now() - self._opened_at
@@ -527,40 +548,53 @@ class ConnectionWatchdog:
 
     # Accepting a replacement.
 
-    async def accept(self, new: HandshakeConnection, request: ResumeRequest) -> bytes:
-        """Take over a new connection and return b"", or return the frame that rejects it."""
+    async def accept(self, new: HandshakeConnection, request: ResumeRequest) -> bytes | None:
+        """Take over a new connection, or return the frame that rejects it."""
         # Our byte counts mean nothing until the reading thread has had a turn. If it is blocked,
         # respond with `wait` before the dialer's own timeout expires.
-        verdict: ResumeVerdict = "wait"
+        verdict: ResumeVerdict | None = "wait"
         with self._clock.timeout_at(self._clock.now() + self._watchdogs.dial_timeout / 2):
             await self.connection.catch_up()
             verdict = self._verdict(request)
 
+        if verdict is None:  # The stream can never be resumed, so both ends must give it up.
+            self.connection.abort()
+            return link_frame(ResumeResponse("unknown", self._replay.received))
+
         response = link_frame(ResumeResponse(verdict, self._replay.received))
+        nursery = self._watchdogs.nursery
+        if verdict == "resume" and nursery is not None:
+            self._take_over(nursery, new, response, request)
+            return None
         if verdict == "stalled":
             self._abort_stalled()
-        if verdict != "resume" or self._watchdogs.nursery is None:
-            return response
+        return response
 
+    def _take_over(
+        self,
+        nursery: trio.Nursery,
+        new: HandshakeConnection,
+        response: bytes,
+        request: ResumeRequest,
+    ) -> None:
+        """Move an accepted replacement to a task of its own, which outlives the handshake."""
         # A dialer makes one attempt at a time, so it has given up any earlier one.
-        abandoned = self._accepted.get(request.generation)
+        abandoned = self._accepted_replacements.get(request.generation)
         if abandoned is not None:
             abandoned.stream.abort()
 
-        # Continue in a task of our own, which sends the response and outlives the handshake.
-        self._accepted[request.generation] = new
+        self._accepted_replacements[request.generation] = new
         new.is_handed_over = True
-        self._watchdogs.nursery.start_soon(self._await_commit, new, response, request)
-        return b""
+        nursery.start_soon(self._await_commit, new, response, request)
 
-    def _verdict(self, request: ResumeRequest) -> ResumeVerdict:
-        """Decide on a `ResumeRequest`, and abort the connection if it can't be resumed."""
+    def _verdict(self, request: ResumeRequest) -> ResumeVerdict | None:
+        """Decide on a `ResumeRequest`, or return None if bytes have been lost irrecoverably."""
         # Both ends should have counted the same number of replacements, but the peer is ahead of us
         # if one was dropped before its `COMMIT` reached us.
         generations_ahead = request.generation - self._generation
         if not 0 <= generations_ahead < limits.REPLACED_STREAMS_MAX:
             # A switch that is under way may still bring the two counts together.
-            is_switch_pending = self._is_requesting or bool(self._accepted)
+            is_switch_pending = self._is_requesting or bool(self._accepted_replacements)
             return "wait" if is_switch_pending else "unknown"
 
         # If both ends have asked, the request of the lower boot ID wins.
@@ -574,8 +608,7 @@ class ConnectionWatchdog:
         # The stream can't be resumed if one end has already discarded bytes that the other lacks.
         has_gap = request.start > self._replay.received or self._replay.start > request.received
         if has_gap:
-            self.connection.abort()
-            return "unknown"
+            return None
 
         if stalls & self._previous_stalls:
             # The last replacement is stuck at the same byte as the stream that it replaced, so
@@ -606,31 +639,37 @@ class ConnectionWatchdog:
         stalls = self._find_stalls(request)
         should_switch = False
         try:
-            deadline = self._clock.now() + 2 * KEEPALIVE_WAIT
-            with suppress(*CONNECTION_ERRORS), self._clock.timeout_at(deadline):
-                await new.stream.send_all(response)
-                is_committed = await new.stream.receive_some(len(COMMIT)) == COMMIT
-                # A later replacement may have overtaken this one.
-                should_switch = is_committed and request.generation >= self._generation
+            is_committed = await self._respond_and_read_commit(new.stream, response)
+            is_overtaken = request.generation < self._generation  # By a later replacement.
+            should_switch = is_committed and not is_overtaken
         finally:
             # A newer attempt of the same generation may have taken our entry.
-            if self._accepted.get(request.generation) is new:
-                del self._accepted[request.generation]
+            if self._accepted_replacements.get(request.generation) is new:
+                del self._accepted_replacements[request.generation]
             if not should_switch:
                 new.stream.abort()
-        if not should_switch:
-            return
 
-        # We may still be waiting for the `COMMIT` of earlier replacements. The dialer has moved on
-        # from those, so drop them.
-        for skipped in range(self._generation, request.generation):
-            dropped = self._accepted.pop(skipped, None)
+        if should_switch:
+            self._skip_to_generation(request.generation)
+            self._previous_stalls = stalls
+            self._switch(new, request.received)
+
+    async def _respond_and_read_commit(self, stream: ByteStream, response: bytes) -> bool:
+        """Return whether the dialer answers our response with `COMMIT` in time."""
+        answer = None
+        deadline = self._clock.now() + 2 * KEEPALIVE_WAIT
+        with suppress(*CONNECTION_ERRORS), self._clock.timeout_at(deadline):
+            await stream.send_all(response)
+            answer = await stream.receive_some(len(COMMIT))
+        return answer == COMMIT
+
+    def _skip_to_generation(self, generation: int) -> None:
+        """Catch up with the dialer, and drop the earlier replacements that it has moved on from."""
+        for skipped in range(self._generation, generation):
+            dropped = self._accepted_replacements.pop(skipped, None)
             if dropped is not None:
                 dropped.stream.abort()
-
-        self._previous_stalls = stalls
-        self._generation = request.generation  # Catch up with the dialer. `_switch` adds one.
-        self._switch(new, request.received)
+        self._generation = generation
 
     # Shared by both ends.
 

@@ -223,22 +223,22 @@ class SystemListener:
                 sock, source = self._sock.accept()
             except BlockingIOError:
                 await trio.lowlevel.wait_readable(self._sock)
-                continue
             except OSError as error:
                 if error.errno in _PROPAGATED_ERRNOS:
                     raise
-                # Either the kernel is short of memory, which takes a moment to pass, or this is a
-                # pending error of the new connection, which Linux reports here; see accept(2).
-                backoff = EXHAUSTED_BACKOFF if error.errno in _EXHAUSTED else 0.0
-                await trio.sleep(backoff)
-                continue
-
-            if self._admit(sock, source):
-                close_in_children(sock, socket.socket.close)
-                return SystemStream(sock, _address(source))
+                if error.errno in _EXHAUSTED:
+                    # The kernel is short of memory, which takes a moment to pass.
+                    await trio.sleep(EXHAUSTED_BACKOFF)
+                else:
+                    # Linux reports a pending error of the new connection here; see accept(2).
+                    await trio.lowlevel.checkpoint()
+            else:
+                if self._admit_or_close(sock, source):
+                    close_in_children(sock, socket.socket.close)
+                    return SystemStream(sock, _address(source))
 
     @staticmethod
-    def _admit(sock: socket.socket, source: object) -> bool:
+    def _admit_or_close(sock: socket.socket, source: object) -> bool:
         """Return whether to serve an accepted socket. If not, or if this raises, it is closed."""
         if sock.family == socket.AF_UNIX:
             # If the user is unknown, the permissions of the socket and its directory suffice.

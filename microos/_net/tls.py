@@ -206,18 +206,20 @@ class OpenSslSession:
 
         # OpenSSL returns one record at a time, and a full-size record is usually followed by more.
         # Collect as many as fit, so that the caller handles bulk data in fewer, larger pieces.
-        parts = [data]
-        size = len(data)
-        while len(data) == RECORD_SIZE and size + RECORD_SIZE <= size_max:
+        records = [data]
+        room = size_max - len(data)
+        while room >= RECORD_SIZE:
             try:
-                data = self._ssl.read(RECORD_SIZE)
+                record = self._ssl.read(RECORD_SIZE)
             except (ssl.SSLError, ValueError):
                 # Usually, the input has run out. Either way, return what we have, and leave it to
                 # the next call to hit the same error.
                 break
-            parts.append(data)
-            size += len(data)
-        return b"".join(parts)
+            records.append(record)
+            if len(record) < RECORD_SIZE:  # A short record ends the sender's write.
+                break
+            room -= RECORD_SIZE
+        return b"".join(records)
 
     def write(self, data: Buffer) -> None:
         """Encrypt data, making it available from `data_to_send`.

@@ -302,7 +302,14 @@ class FrameReader:
         needed = header_size  # The size that the incomplete frame must reach to be worth parsing.
         while (body_start := start + header_size) <= size:
             length, number, flags, checksum = _FRAME.unpack_from(data, start)
-            channel, limit = CHANNELS.get(number) or _unknown_channel(number, flags)
+            channel: Channel | None
+            if number in CHANNELS:
+                channel, limit = CHANNELS[number]
+            elif flags & FLAG_SKIPPABLE:
+                channel = None  # The frame is checked like any other, and then dropped.
+                limit = limits.FRAME_MAX
+            else:
+                raise RemoteProtocolError(f"unknown channel {number}")
             # Check the length before waiting for the body, or a peer could make us buffer 4 GiB.
             if not 0 < length <= limit:
                 raise RemoteProtocolError(
@@ -318,7 +325,7 @@ class FrameReader:
             seed = length << 16 | number << 8 | flags  # Bytes 0–5 of the header.
             if xxh3(body, seed) != checksum:
                 raise RemoteProtocolError("frame checksum mismatch")
-            if channel is not None:  # A skippable frame on an unknown channel is dropped.
+            if channel is not None:
                 frames.append((channel, body))
             start = end
 
@@ -335,14 +342,3 @@ class FrameReader:
             self._needed = header_size
             self.read_size = READ_SIZE
         return frames
-
-
-def _unknown_channel(number: int, flags: int) -> tuple[None, int]:
-    """Return the size limit for a frame on an unknown channel.
-
-    Raises:
-        RemoteProtocolError: If the frame isn't marked as skippable.
-    """
-    if not flags & FLAG_SKIPPABLE:
-        raise RemoteProtocolError(f"unknown channel {number}")
-    return None, limits.FRAME_MAX

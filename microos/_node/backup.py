@@ -96,7 +96,7 @@ _decode_file: Decoder[EventFile] = Decoder(EventFile)
 
 
 async def backup(
-    node: Kernel,
+    kernel: Kernel,
     events: EventLog | None,
     buckets: durable_state_machine.DurableNames,
     *,
@@ -111,35 +111,41 @@ async def backup(
     """
     # Choose the state machines to copy. Durable keys and tasks only exist on nodes that hold the
     # Raft log, which an observer doesn't.
-    has_log = node.log.is_local
-    numbers = list(STATE_MACHINES)
+    has_log = kernel.log.is_local
+    state_machines = list(STATE_MACHINES)
     if events is not None:
-        numbers += EVENT_STATE_MACHINES
+        state_machines += EVENT_STATE_MACHINES
     if has_log:
-        numbers += (*BUCKET_STATE_MACHINES, TaskStateMachine.number)
-    epoch, mark, state = await node.epochs.copy_state(numbers, stale=stale, timeout=timeout)
+        state_machines += (*BUCKET_STATE_MACHINES, TaskStateMachine.number)
+    epoch, position, state_chunks = await kernel.epochs.copy_state(
+        state_machines, stale=stale, timeout=timeout
+    )
     if not has_log:
-        state += _observer_buckets(node, epoch, buckets, stale=stale)
+        state_chunks += _observer_buckets(kernel, epoch, buckets, stale=stale)
         # An observer can't tell whether there are tasks. A restore leaves them as they are.
-        log_event(node.telemetry.emit, "warning", "node.backup_lacks_tasks")
+        log_event(kernel.telemetry.emit, "warning", "node.backup_lacks_tasks")
 
-    chunks = [encode(BackupHeader(epoch=epoch, state=len(state))), *state]
+    chunks = [encode(BackupHeader(epoch=epoch, state=len(state_chunks))), *state_chunks]
     if events is not None:
         room = limits.SNAPSHOT_MAX - sum(map(len, chunks))
         chunks += await _event_files(events, room=room)
+    return await _encode_backup(kernel, position, chunks)
 
+
+async def _encode_backup(kernel: Kernel, position: SnapshotMark, chunks: list[bytes]) -> bytes:
+    """Return the chunks as a snapshot file, which is encrypted if the cluster has a secret."""
     # Encoding and encrypting a large backup would block the event loop.
-    data: bytes = await node.runtime.work(partial(encode_snapshot, mark, chunks))
-    if node.keyring is None:
+    data: bytes = await kernel.runtime.work(partial(encode_snapshot, position, chunks))
+    if kernel.keyring is None:
         return data
-    nonce = node.runtime.entropy(12)
-    encrypt = partial(node.keyring.encrypt_value, data, nonce, _CONTEXT)
-    encrypted: bytes = await node.runtime.work(encrypt)
+    nonce = kernel.runtime.entropy(12)
+    encrypt = partial(kernel.keyring.encrypt_value, data, nonce, _CONTEXT)
+    encrypted: bytes = await kernel.runtime.work(encrypt)
     return encrypted
 
 
 def _observer_buckets(
-    node: Kernel, epoch: int, buckets: durable_state_machine.DurableNames, *, stale: bool
+    kernel: Kernel, epoch: int, buckets: durable_state_machine.DurableNames, *, stale: bool
 ) -> list[bytes]:
     """Return the chunks for the durable buckets on an observer, which only knows their names."""
     if not buckets.names:
@@ -148,12 +154,12 @@ def _observer_buckets(
         return empty.snapshot_only(BUCKET_STATE_MACHINES)
     if not stale:
         raise UnavailableError(
-            f"node {node.name!r} is an observer and doesn't store durable buckets; back up a voter "
-            "instead (`microos status` lists them)"
+            f"node {kernel.name!r} is an observer and doesn't store durable buckets; back up a "
+            "voter instead (`microos status` lists them)"
         )
     # An incomplete backup is the last resort if every Raft log replica has been lost.
     missing = tuple(sorted(buckets.names))
-    log_event(node.telemetry.emit, "warning", "node.backup_incomplete", missing_buckets=missing)
+    log_event(kernel.telemetry.emit, "warning", "node.backup_incomplete", missing_buckets=missing)
     return []
 
 
@@ -176,7 +182,7 @@ async def _event_files(events: EventLog, room: int) -> list[bytes]:
 
 
 async def restore(
-    node: Kernel,
+    kernel: Kernel,
     events: EventLog,
     rejections: RejectionAuditor,
     data: bytes,
@@ -186,32 +192,36 @@ async def restore(
 ) -> None:
     """Replace the cluster's data with that of a backup, in a new epoch. See `Node.restore`."""
     try:
-        decode = partial(_decode_backup, node.keyring, data, allow_unauthenticated)
-        mark, header, chunks = await node.runtime.work(decode)
+        decode = partial(_decode_backup, kernel.keyring, data, allow_unauthenticated)
+        position, header, chunks = await kernel.runtime.work(decode)
 
         # The state machines' chunks come first, and the rest are event files.
         state_chunks = chunks[: header.state]
         files = [_decode_file(chunk) for chunk in chunks[header.state :]]
         data_by_name = {file.name: file.data for file in files}
-        await node.epochs.replace_state(
+        await kernel.epochs.replace_state(
             state_chunks,
             after=header.epoch,
-            time=mark.time,
+            time=position.time,
             on_replaced=lambda: events.state_machine.receive(data_by_name),
             timeout=timeout,
         )
     except (StorageError, RemoteProtocolError) as error:
-        # The snapshot decoder's advice for a damaged file is meant for a member's own snapshots, so
-        # we give our own.
-        problem = str(error)
-        if error.reason == "damaged":
-            problem = "the file is corrupt; use a different backup"
+        problem = _describe_problem(error)
         cause, _, _ = problem.partition(";")  # The audit trail doesn't need the remedy.
         rejections.record("reject backup", "restore", cause)
         raise RejectedError(
             f"the backup cannot be restored; nothing was changed: {problem}",
             reason="unauthenticated" if isinstance(error, DecryptionError) else "bad_request",
         ) from error
+
+
+def _describe_problem(error: StorageError | RemoteProtocolError) -> str:
+    """Return why a backup can't be restored, followed by a semicolon and any remedy."""
+    if error.reason == "damaged":
+        # The snapshot decoder's own advice is meant for a member's snapshots.
+        return "the file is corrupt; use a different backup"
+    return str(error)
 
 
 def _decode_backup(

@@ -5,15 +5,16 @@ from __future__ import annotations
 import math
 from collections.abc import (
     AsyncIterable,
-    Awaitable,
     Callable,
     Coroutine,
     Mapping,
     Sequence,
 )
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar, cast
 
+from microos._cluster.calls.data_path import DataPath
 from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.calls.streams import ItemReceiver
 from microos._cluster.kernel import Kernel
@@ -62,7 +63,6 @@ class CallStarter:
             keywords: The keyword arguments for the handler, without the call's options.
             assumed_options: The names of the keywords that `take_options` assumed to be options.
         """
-        timeout, key, only = options
         front_end = current_front_end.get()
         if front_end is not None and front_end.is_blocking:
             # A thread passes a stream as a plain iterator, but the call needs an async one.
@@ -72,15 +72,15 @@ class CallStarter:
                 keywords = dict(zip(keywords, wrapped, strict=True))
 
         # One argument may be a stream, whose items travel separately from the other values.
-        values, stream = contract.take_stream(arguments, keywords)
+        values, items_to_send = contract.take_stream(arguments, keywords)
         # A contract is shared by all calls to its endpoint, so what is specific to this call goes
         # into a wrapper. A plain positional call is spared that allocation.
         if keywords or assumed_options or self._has_middleware:
             contract = cast(TypedContract, BoundContract(contract, keywords, assumed_options))
 
-        if stream is None and not contract.yields:
-            return self._call_unary(contract, values, timeout, key, only)
-        return self._call_streaming(contract, values, stream, timeout, key, only)
+        if items_to_send is None and not contract.yields:
+            return self._call_unary(contract, values, options)
+        return self._call_streaming(contract, values, items_to_send, options)
 
     def start_json(
         self,
@@ -104,60 +104,58 @@ class CallStarter:
         contract = JsonContract(endpoint, idempotent, yields, keywords=dict(keywords or {}))
         if not yields:
             return self._routing.call(contract, arguments, timeout=timeout, only=only)
-        call = partial(self._routing.call, contract, arguments, timeout=stream_timeout, only=only)
-        scheduler = self._kernel.calls.scheduler
-        return self._stream(scheduler, endpoint, codec_of(bytes, endpoint), call)
+        results = self._receiver(self._kernel.calls.scheduler, endpoint, codec_of(bytes, endpoint))
+        begin = partial(
+            self._routing.call,
+            contract,
+            arguments,
+            timeout=stream_timeout,
+            only=only,
+            streams=CallerStreams(None, results),
+        )
+        return Stream(begin, results)
 
     def _call_streaming(
         self,
         contract: TypedContract,
         values: tuple[Any, ...],
-        stream: AsyncIterable[Any] | None,
-        timeout: float | None,
-        key: str | None,
-        only: InstanceSelector | None,
+        items_to_send: AsyncIterable[Any] | None,
+        options: CallOptions,
     ) -> Any:
         """Start a call that takes a stream, returns one, or both.
 
         Returns:
             A `Stream` if the endpoint yields, and otherwise a coroutine for its single result.
         """
+        timeout, key, selector = options
         if timeout is None and contract.timeout is None:
             timeout = math.inf  # `rpc.timeout` doesn't apply to streams.
         path = self._kernel.paths.for_streams(current_front_end.get())
-        # Without a data path of its own, the stream runs in the node's thread.
+        # Without a data path of its own, the call runs in the node's thread.
         scheduler = cast(TaskScheduler, (path or self._kernel.calls).scheduler)
-
-        def route(
-            callee: Any, arguments: tuple[Any, ...], *, streams: CallerStreams
-        ) -> Coroutine[Any, Any, Any]:
-            return self._routing.call_on(path, callee, arguments, timeout, key, only, streams)
-
-        # If the call takes a stream, `call_with_upload` sends its items while `route` runs.
-        call: Callable[..., Any] = route
-        if stream is not None:
-            encode = contract.encode_item
-            call = partial(call_with_upload, scheduler, contract.name, stream, encode, route)
+        call = _StreamingCall(
+            self._routing, path, scheduler, contract, items_to_send, timeout, key, selector
+        )
         if not contract.yields:
-            return _send_stream(scheduler, contract, values, call, self._has_middleware)
+            return _call_for_one_result(call, values, self._has_middleware)
 
-        # The endpoint yields. The `Stream` will begin the call, and pass `streams` to it.
+        callee: Any
         if self._has_middleware:
             # Middleware operates on decoded values, so leave the encoding to the router.
-            begin = partial(call, contract, values)
+            callee = contract
+            arguments = values
         else:
-            begin = partial(call, contract.encoded, (contract.encode(values),))
-        return self._stream(scheduler, contract.name, contract.result_codec, begin)
+            callee = contract.encoded
+            arguments = (contract.encode(values),)
+        results = self._receiver(scheduler, contract.name, contract.result_codec)
+        begin = partial(call.begin, callee, arguments, CallerStreams(None, results))
+        return Stream(begin, results)
 
     @in_caller
     async def _call_unary(
-        self,
-        contract: TypedContract,
-        arguments: tuple[Any, ...],
-        timeout: float | None,
-        key: str | None,
-        only: InstanceSelector | None,
+        self, contract: TypedContract, arguments: tuple[Any, ...], options: CallOptions
     ) -> Any:
+        timeout, key, only = options
         run = self._kernel.paths.run
         call = self._routing.call_on
         if self._has_middleware:
@@ -167,11 +165,9 @@ class CallStarter:
         response = await run(call, contract.encoded, (body,), timeout, key, only, None)
         return contract.decode(response)
 
-    def _stream(
-        self, scheduler: Scheduler, name: str, codec: Codec[T], call: Callable[..., Awaitable[Any]]
-    ) -> Stream[T]:
-        """Return a stream of the items that `call(streams=...)` produces."""
-        results = ItemReceiver[T](
+    def _receiver(self, scheduler: Scheduler, name: str, codec: Codec[T]) -> ItemReceiver[T]:
+        """Return the caller's end of the items that an endpoint yields."""
+        return ItemReceiver[T](
             name,
             codec.hint,
             scheduler=scheduler,
@@ -179,20 +175,60 @@ class CallStarter:
             at_caller=True,
             decode=codec.decode,
         )
-        begin = partial(call, streams=CallerStreams(None, results))
-        return Stream(begin, results)
+
+
+@dataclass
+class _StreamingCall:
+    """A call that takes a stream, returns one, or both."""
+
+    routing: Routing
+    path: DataPath | None
+    scheduler: TaskScheduler
+    contract: TypedContract
+    items_to_send: AsyncIterable[Any] | None
+    """The argument that is a stream, if there is one."""
+    timeout: float | None
+    key: str | None
+    selector: InstanceSelector | None
+
+    def begin(
+        self, callee: Any, arguments: tuple[Any, ...], streams: CallerStreams | None = None
+    ) -> Coroutine[Any, Any, Any]:
+        """Return the coroutine that makes the call, and meanwhile sends any items.
+
+        Args:
+            callee: The contract, or its `encoded` form if `arguments` are already encoded.
+            streams: Holds the receiver for the results, if the endpoint yields.
+        """
+        if self.items_to_send is None:
+            return self._route(callee, arguments, streams=streams)
+        return call_with_upload(
+            self.scheduler,
+            self.contract.name,
+            self.items_to_send,
+            self.contract.encode_item,
+            self._route,
+            callee,
+            arguments,
+            streams=streams,
+        )
+
+    def _route(
+        self, callee: Any, arguments: tuple[Any, ...], *, streams: CallerStreams | None
+    ) -> Coroutine[Any, Any, Any]:
+        return self.routing.call_on(
+            self.path, callee, arguments, self.timeout, self.key, self.selector, streams
+        )
 
 
 @in_caller
-async def _send_stream(
-    scheduler: TaskScheduler,
-    contract: TypedContract,
-    arguments: tuple[Any, ...],
-    call: Callable[..., Any],
-    has_middleware: bool,
+async def _call_for_one_result(
+    call: _StreamingCall, values: tuple[Any, ...], has_middleware: bool
 ) -> Any:
     """Make a call that takes a stream and returns a single value."""
+    contract = call.contract
     if has_middleware:
-        return await scheduler.enter(call(contract, arguments))
-    body = contract.encode(arguments)
-    return contract.decode(await scheduler.enter(call(contract.encoded, (body,))))
+        return await call.scheduler.enter(call.begin(contract, values))
+    body = contract.encode(values)
+    response = await call.scheduler.enter(call.begin(contract.encoded, (body,)))
+    return contract.decode(response)

@@ -142,13 +142,11 @@ def build_features(
     router = Router(routing)
     calls = CallStarter(kernel, discovery, routing, middleware)
 
-    # Config, locks and accounts, which live in the Raft log. Documents are scoped by the
-    # configured name, because none would match the random suffix of a client's runtime name.
-    scopes = [*service_names, settings.name] if settings.name else service_names
-    resolver = ConfigResolver(kernel, kernel.name, scopes)
-    values = DeclaredValues(kernel, resolver, front_ends.application.run_function)
-    config = Config(kernel, resolver, values)
-    config_edits = ConfigEdits(kernel, resolver, values)
+    # Config, locks and accounts, which live in the Raft log.
+    resolver = ConfigResolver(kernel, kernel.name, _config_scopes(kernel, service_names))
+    declared_values = DeclaredValues(kernel, resolver, front_ends.application.run_function)
+    config = Config(kernel, resolver, declared_values)
+    config_edits = ConfigEdits(kernel, resolver, declared_values)
     routes = Routes(kernel, routing, config)
     locks = LockStateMachine()
     lease_ages = LeaseAges(kernel, locks)
@@ -172,12 +170,7 @@ def build_features(
     task_inspector = TaskInspector(task_store, locks, discovery)
     task_auditor = TaskAuditor(kernel)
     tasks = Tasks(task_store, TaskResults(task_store), task_inspector)
-    assignments = AssignmentFeed(task_store)
-    task_worker = None
-    if host.is_worker:
-        children = _child_processes(kernel, host, front_ends, middleware)
-        task_worker = TaskWorker(task_store, assignments, host.tasks(), children)
-        kernel.tasks.on_serving(task_worker.run)
+    task_worker = _build_worker(kernel, host, task_store, front_ends, middleware)
     if settings.task.schedules:
         leader_tasks.add(schedule_tasks(task_inspector, host.schedules()))
     if not settings.client:
@@ -185,14 +178,9 @@ def build_features(
 
     # Messages and events. A delayed event waits in the task store.
     messages = MessageBus(kernel, catalog, host.message_subscribers())
-    origin = kernel.local.service or kernel.name
-    event_parts = EventParts(kernel, messages, GroupStateMachine(), name=kernel.name, origin=origin)
-    events = Events(kernel, event_parts, DelayedEvents(kernel, task_store))
-    for declared, subscriber in host.event_subscribers():
-        event_parts.add_consumer(declared, subscriber)
-    if not settings.client:
-        kernel.tasks.on_start(DelayedEventPublisher(task_store, event_parts.writer).run)
+    event_parts, events = _build_events(kernel, host, messages, task_store)
 
+    # Tables in external databases.
     db = Databases(
         kernel,
         discovery,
@@ -271,6 +259,14 @@ def build_features(
     )
 
 
+def _config_scopes(kernel: Kernel, service_names: list[str]) -> list[str]:
+    """Return the names for which config documents can have values that apply to this node."""
+    # Use the configured name, because no document would match the random suffix of `kernel.name`
+    # on a client.
+    name = kernel.settings.name
+    return [*service_names, name] if name else service_names
+
+
 def _build_store(kernel: Kernel) -> tuple[Buckets, Kv]:
     """Create the three places where a bucket can live, and the interfaces to them."""
     settings = kernel.settings
@@ -291,6 +287,37 @@ def _build_store(kernel: Kernel) -> tuple[Buckets, Kv]:
     if settings.ring.participate:
         StoreGateway(kernel, ring_store, durable_store).serve()
     return buckets, kv
+
+
+def _build_worker(
+    kernel: Kernel,
+    host: ServiceHost,
+    task_store: TaskStore,
+    front_ends: FrontEnds,
+    middleware: Sequence[Callable[..., Any]],
+) -> TaskWorker | None:
+    """Create the feed of task assignments, and the worker if this node runs tasks."""
+    assignments = AssignmentFeed(task_store)
+    if not host.is_worker:
+        return None
+    children = _child_processes(kernel, host, front_ends, middleware)
+    worker = TaskWorker(task_store, assignments, host.tasks(), children)
+    kernel.tasks.on_serving(worker.run)
+    return worker
+
+
+def _build_events(
+    kernel: Kernel, host: ServiceHost, messages: MessageBus, task_store: TaskStore
+) -> tuple[EventParts, Events]:
+    """Create the durable events, with a consumer for each of the application's subscribers."""
+    origin = kernel.local.service or kernel.name
+    parts = EventParts(kernel, messages, GroupStateMachine(), name=kernel.name, origin=origin)
+    events = Events(kernel, parts, DelayedEvents(kernel, task_store))
+    for declared, subscriber in host.event_subscribers():
+        parts.add_consumer(declared, subscriber)
+    if not kernel.settings.client:
+        kernel.tasks.on_start(DelayedEventPublisher(task_store, parts.writer).run)
+    return parts, events
 
 
 def _register_recorders(

@@ -103,6 +103,14 @@ class _Mailbox:
             self.expired += 1
 
 
+class _MembershipKey(NamedTuple):
+    """Identifies one of this process's subscriptions to a group."""
+
+    group: str
+    shared_mailbox: str
+    """The shared mailbox that it serves, or "" for all of the private ones."""
+
+
 class _Membership(NamedTuple):
     """The local members that one subscription to a group serves."""
 
@@ -139,13 +147,14 @@ class Mailboxes:
         """The tasks that are waiting for a message, by private mailbox."""
         self._fetch_locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         """Lets one task at a time fetch a message for each shared mailbox."""
-        self._memberships: dict[tuple[str, str], _Membership] = {}
-        """The members of each group, under the key from `_membership_key`."""
+        self._memberships: dict[_MembershipKey, _Membership] = {}
+        """The local members of the groups, by the subscription that serves them."""
 
-        self._numbers = count(1)
+        self._request_numbers = count(1)
         self._replies: dict[int, trio.MemorySendChannel[MailboxReply]] = {}
         """Where to deliver the replies to each pending request, by the request's number."""
         self._is_sweeping = False
+        """Whether the task that frees expired messages and memberships is running."""
 
     # Sending.
 
@@ -202,16 +211,25 @@ class Mailboxes:
             await self._bus.require_cluster(action, timeout)
         await self._listen()  # The replies arrive on this process's own topic.
 
-        topic = self._topic("process", address)
-        number = next(self._numbers)
-        request = msgspec.structs.replace(request, sender=self.address, number=number)
-        send_reply, arrivals = trio.open_memory_channel[MailboxReply](inf)
-        self._replies[number] = send_reply
+        replies = await self._exchange(self._topic("process", address), request, action, timeout)
+        for reply in replies:
+            if reply.error:
+                raise RejectedError(f"cannot {action}: {reply.error}")
+        return replies
+
+    async def _exchange(
+        self, topic: str, request: MailboxRequest, action: str, timeout: float
+    ) -> list[MailboxReply]:
+        """Publish a request, and wait until each of its receivers has replied or stopped."""
+        number = next(self._request_numbers)
+        numbered_request = msgspec.structs.replace(request, sender=self.address, number=number)
+        send_channel, receive_channel = trio.open_memory_channel[MailboxReply](inf)
+        self._replies[number] = send_channel
 
         deadline = self._clock.now() + timeout
         replies: list[MailboxReply] = []
         try:
-            expected = await self._bus.publish(topic, encode(request))
+            expected = await self._bus.publish(topic, encode(numbered_request))
             # A process that stops will never reply, so wake up regularly to recount the receivers.
             while len(replies) < min(expected, self._bus.count_receivers(topic)):
                 if self._clock.now() >= deadline:
@@ -221,7 +239,7 @@ class Mailboxes:
                         reason="deadline",
                     )
                 with self._clock.timeout_at(self._clock.now() + LIVENESS_INTERVAL):
-                    replies.append(await arrivals.receive())
+                    replies.append(await receive_channel.receive())
         finally:
             del self._replies[number]
 
@@ -229,9 +247,6 @@ class Mailboxes:
             # A receiver has vanished. If it has stopped, that is fine. If we have lost the cluster
             # instead, it may still be running without having seen the request, so this raises.
             await self._bus.require_cluster(action, max(0.0, deadline - self._clock.now()))
-        for reply in replies:
-            if reply.error:
-                raise RejectedError(f"cannot {action}: {reply.error}")
         return replies
 
     def _topic(self, kind: str, name: str) -> str:
@@ -259,28 +274,44 @@ class Mailboxes:
 
     def _serve(self, request: MailboxRequest) -> None:
         """Carry out a request before the next message is handled, and then reply."""
-        reply = MailboxReply(request.number)  # Plain success, unless a case replaces it.
-        subscription = None
         match request.action:
             case "send":
                 is_full = not self._put(request.mailbox, request.message)
-                reply = MailboxReply(request.number, is_full=is_full)
+                self._reply(request, is_full=is_full)
             case "add":
                 try:
                     subscription = self._add(request.group, request.mailbox)
                 except MicroosError as error:
-                    reply = MailboxReply(request.number, error=str(error))
+                    self._reply(request, error=str(error))
+                else:
+                    # If we replied earlier, `add` could return while some senders still leave the
+                    # new member out of the group's messages.
+                    self._reply(request, once_known=subscription)
             case "discard":
                 self._discard(request.group, request.mailbox)
+                self._reply(request)
             case "clear":
                 self._clear()
+                self._reply(request)
 
-        # Replying has to wait, which this callback can't do, so it happens in a task.
+    def _reply(
+        self,
+        request: MailboxRequest,
+        *,
+        is_full: bool = False,
+        error: str = "",
+        once_known: str | None = None,
+    ) -> None:
+        """Reply from a task, because publishing has to wait, which `_serve` can't do.
+
+        Args:
+            once_known: A subscription that the other processes must have learned of first.
+        """
+        reply = MailboxReply(request.number, is_full=is_full, error=error)
+
         async def send_reply() -> None:
-            if subscription is not None:
-                # If we replied earlier, `add` could return while some senders still leave the new
-                # member out of the group's messages.
-                await self._bus.wait_known(subscription)
+            if once_known is not None:
+                await self._bus.wait_known(once_known)
             await self._bus.publish(self._topic("process", request.sender), encode(reply))
 
         self._spawn(f"reply about channel {request.mailbox}", send_reply)
@@ -311,7 +342,7 @@ class Mailboxes:
         if key not in self._memberships:
             # Several processes may add the same shared mailbox. Their subscriptions form a
             # consumer group, so that only one of them gets each message.
-            _, consumer_group = key
+            consumer_group = key.shared_mailbox
             topic = self._topic("group", group)
             subscription = self._bus.listen(topic, partial(self._fan_out, key), consumer_group)
             self._memberships[key] = _Membership(subscription, {})
@@ -330,24 +361,24 @@ class Mailboxes:
             self._bus.stop_listening(membership.subscription)
             del self._memberships[key]
 
-    def _fan_out(self, key: tuple[str, str], data: bytes) -> None:
+    def _fan_out(self, key: _MembershipKey, data: bytes) -> None:
         """Deliver a group's message to the local members that one subscription serves."""
         message = _decode_group_message(data)
-        group, _ = key
+        group = key.group
         now = self._clock.now()
 
         overflowed = []  # The mailboxes that have only now started to drop messages.
         for name, expires_at in self._memberships[key].expiry_times.items():
             if expires_at <= now:
                 continue  # The membership has expired, and the next sweep will remove it.
-            if not is_private(name):
+            if is_private(name):
+                is_delivered = self._put(name, message)
+                if not is_delivered and self._note_overflow(name):
+                    overflowed.append(name)
+            else:
                 # A shared mailbox lives in a bucket, and writing to that needs a task.
                 action = f"send a message for group {group} to channel {name}"
                 self._spawn(action, partial(self._forward, name, message))
-                continue
-            is_delivered = self._put(name, message)
-            if not is_delivered and self._note_overflow(name):
-                overflowed.append(name)
 
         if overflowed:
             logger.warning(
@@ -474,10 +505,10 @@ class Mailboxes:
 
     def _expire_memberships(self) -> None:
         now = self._clock.now()
-        for (group, _), membership in list(self._memberships.items()):
+        for key, membership in list(self._memberships.items()):
             for name, expires_at in list(membership.expiry_times.items()):
                 if expires_at <= now:
-                    self._discard(group, name)
+                    self._discard(key.group, name)
 
 
 def is_private(name: str) -> bool:
@@ -489,6 +520,5 @@ def address_of(name: str) -> str:
     return name.partition("!")[0][-ADDRESS_LENGTH:]
 
 
-def _membership_key(group: str, name: str) -> tuple[str, str]:
-    """Return a group, and a shared mailbox's name. All private mailboxes have the same key."""
-    return group, "" if is_private(name) else name
+def _membership_key(group: str, name: str) -> _MembershipKey:
+    return _MembershipKey(group, shared_mailbox="" if is_private(name) else name)

@@ -51,6 +51,7 @@ from microos.discovery._discovery import Discovery
 from microos.errors import NoQuorumError, RejectedError
 from microos.event._events import Events
 from microos.event._log import EventLog
+from microos.event._subscriber import ConsumerGroups
 from microos.gossip.members import GossipMember
 from microos.kv._kv import Kv
 from microos.log._logs import Logs
@@ -63,6 +64,7 @@ from microos.router._selection import Fallback
 from microos.service._service import Service
 from microos.sync._lock import Sync
 from microos.task._tasks import Tasks
+from microos.task._worker import TaskWorker
 from microos.trace._traces import TraceExporter, Traces
 
 P = ParamSpec("P")
@@ -126,7 +128,7 @@ class Node(NodeHandle):
         exporters: Sequence[TraceExporter] = (),
     ) -> None:
         self._kernel = kernel
-        self._token = trio.lowlevel.current_trio_token()
+        self._trio_token = trio.lowlevel.current_trio_token()
 
         # The front ends, through which the application's threads and event loop reach the node.
         portal = kernel.tasks.portal
@@ -136,11 +138,10 @@ class Node(NodeHandle):
         adapter = make_adapter(portal, threads)
         super().__init__(portal, adapter, threads)
 
-        # The kernel was built first, so connect it to them now: it watches whether the
-        # application's loop responds, stops waiting for cleanups once a shutdown is overdue, and
-        # reports the portal's queue.
-        kernel.runtime.loop.watch(adapter.ping)
-        kernel.shutdown.leases.overdue.on_reached(portal.abandon_cleanups)
+        # The kernel was built before the front ends, so connect it to them now.
+        kernel.runtime.loop.watch(adapter.ping)  # It notices if the application's loop is blocked.
+        shutdown_overdue = kernel.shutdown.leases.overdue
+        shutdown_overdue.on_reached(portal.abandon_cleanups)
         kernel.telemetry.add_queues(self._portal_queues)
 
         features = build_features(kernel, self._front_ends, services, middleware, exporters)
@@ -470,8 +471,16 @@ class Node(NodeHandle):
             if features.host.has_message_subscribers:
                 await features.messages.wait_handlers_known()
 
-        # The timeout ends the block silently, so find out whether anything essential is missing.
-        # The access token and the message subscriptions are worth a wait, but not an error.
+        # The deadline ends the block silently, so find out whether anything is still missing.
+        self._require_essentials(worker, consumer_groups, timeout)
+
+    def _require_essentials(
+        self, worker: TaskWorker | None, consumer_groups: ConsumerGroups | None, timeout: float
+    ) -> None:
+        """Raise `NoQuorumError` unless the worker, the consumers and the node's data are ready.
+
+        The access token and the message subscriptions are worth a wait, but not an error.
+        """
         not_ready = f"the node is not ready after {timeout:g} s"
         if worker is not None and not worker.has_registered.is_set():
             raise NoQuorumError(
@@ -526,7 +535,7 @@ class Node(NodeHandle):
         hasn't started yet, it is aborted as soon as it starts.
         """
         with suppress(trio.RunFinishedError):
-            self._token.run_sync_soon(self._kernel.shutdown.abort)
+            self._trio_token.run_sync_soon(self._kernel.shutdown.abort)
 
     async def wait_left(self) -> None:
         """Wait until `microos leave` has decommissioned this node, after which you should exit.

@@ -504,6 +504,8 @@ class Authorizer:
     Args:
         source: The name of this process's primary service.
         observe: Called with each `AccessDenied` event.
+        is_known: False if the policy has yet to be loaded from the cluster.
+        has_account: Whether this process's service has an account of its own.
         may_announce: Returns whether a node's join token allows it to run a service. Pass None if
             the cluster doesn't use join tokens.
     """
@@ -521,21 +523,22 @@ class Authorizer:
         self._observe = observe
         self._may_announce = may_announce
         self.authority = TokenAuthority()
+        """Verifies tokens. It knows no accounts until `register_authority` replaces it."""
 
-        # The policy, which `replace` changes.
+        # The policy.
         self._rules: tuple[Rule, ...] = ()
         self.policy = CompiledPolicy()
         self.mode: EnforcementMode = "off"
         self.is_known = is_known
         """Whether this node has loaded the policy. A new node loads it while joining."""
+        self.has_enabled_enforcement = False
+        """Whether this trusted process turned enforcement on, which mustn't lock it out."""
 
         # How this process authenticates itself.
         self.own: Identity | None = None
         """This service's own account, if it has one. Only trusted nodes ever see its token."""
         self.call_token = ""
         """The copy of that token that calls carry, which is bound to this node."""
-        self.has_enabled_enforcement = False
-        """Whether this trusted process turned enforcement on, which mustn't lock it out."""
         self.has_account = has_account
         """Whether an account is configured, even if there is currently no token for it."""
         self.is_token_pending = has_account
@@ -543,19 +546,21 @@ class Authorizer:
         self.token_error = ""
         """Why the last attempt to obtain the account's token failed, if it did."""
 
-        # What has to be kept up to date when the policy or a token changes.
+        # Shortcuts that depend on the policy, and that `replace` keeps up to date.
         self.guards_data = False
         """Whether any rule covers a data operation. Features check this first as a fast path."""
-        self._on_change: list[Callable[[], None]] = []
-        self.streams: dict[Callable[[], None], str] = {}
-        """The token of each running streaming call, keyed by the function that aborts the call."""
         self.admitted: dict[tuple[str, str, str, str], Identity] = {}
         """Recent calls that the current policy allows, by endpoint, sender, source and token.
 
         An entry is valid only while the authority caches the same object for the token.
         """
+
+        # Who must be told when the policy changes, or when a token becomes invalid.
+        self._on_change: list[Callable[[], None]] = []
         self.stream_checks: dict[Callable[[], None], None] = {}
         """Reauthorize the running streaming calls. Any thread may add and remove entries."""
+        self.streams: dict[Callable[[], None], str] = {}
+        """The token of each running streaming call, keyed by the function that aborts the call."""
 
     def on_change(self, callback: Callable[[], None]) -> None:
         """Call `callback` whenever the rules or the mode change."""
@@ -617,7 +622,9 @@ class Authorizer:
         """
         denial = self._scope_denial(operation, scope)
         if denial is not None:
-            self._deny(denial)
+            self._observe(denial.event())
+            if denial.is_enforced:
+                raise denial.error()
 
     def has_scope(self, operation: str, scope: str) -> bool:
         """Like `require_scope`, but for optional parts of a result, so nothing is recorded."""
@@ -636,7 +643,6 @@ class Authorizer:
         if is_administrator and operation in _POLICY_EDITS:
             return None  # No rule can lock an administrator out of the policy.
 
-        # First, the caller needs the operation's scope.
         resource = COMMAND + operation
         if who.kind == "console":  # The node's HTTP token may read everything, and change nothing.
             has_scope = _grants_operation([ADMIN_READ], scope)
@@ -648,19 +654,25 @@ class Authorizer:
                 resource, who.source, identity, scope, token_error, is_enforced=is_enforced
             )
 
-        # Second, the rules can still deny what the scope grants.
+        # The rules can still deny what the scope grants.
+        return self._rule_denial(resource, who.source, identity, scope)
+
+    def _rule_denial(
+        self, resource: str, source: str, identity: Identity | None, scope: str
+    ) -> _Denial | None:
+        """Return why the rules deny an admin operation whose scope the caller has, or None."""
         if self.mode == "off":
             return None
         if identity is None:
-            decision = self.policy.decide(resource, who.source, None, scope=scope)
+            decision = self.policy.decide(resource, source, None, scope=scope)
         else:
             decision = self.policy.decide(
-                resource, who.source, identity.scopes, held=identity.held, scope=scope
+                resource, source, identity.scopes, held=identity.held, scope=scope
             )
         if decision.allowed:
             return None
         is_enforced = self.mode == "enforce"
-        return _Denial(resource, who.source, identity, decision.reason, is_enforced)
+        return _Denial(resource, source, identity, decision.reason, is_enforced)
 
     def _is_exempt_from_scopes(self, who: Actor) -> bool:
         """Return whether a caller may perform any admin operation; see `ActorKind`."""
@@ -803,12 +815,14 @@ class Authorizer:
             # The handler would otherwise access data as an unauthenticated service.
             await in_node(self.authority.wait_for_token(POLICY_LOAD_TIMEOUT))
 
-        # Authenticate the caller. A token that has been verified before, and is meant for this
-        # call, needs no trip to the node's thread.
+        # Authenticate the caller.
         recipient = TokenRecipient(sender, endpoint)
-        identity = self.authority.cached_identity(token)
-        token_error = ""
-        if token and (identity is None or not recipient.accepts(identity)):
+        cached = self.authority.cached_identity(token)
+        is_verified = cached is not None and recipient.accepts(cached)
+        if is_verified or not token:  # We can save the trip to the node's thread.
+            identity = cached
+            token_error = ""
+        else:
             identity, token_error = await in_node(self.identify(token, recipient))
 
         # The node's thread may replace the policy while we decide, and it then replaces the cache
@@ -847,8 +861,10 @@ class Authorizer:
         """
         token_scopes = None if identity is None else identity.scopes
         if scope is not None and (token_scopes is None or scope not in token_scopes):
-            # A declared scope is required in every mode, whatever the rules say, so this raises.
-            self._deny(_Denial.for_scope(resource, source, identity, scope, token_error))
+            # A declared scope is required in every mode, whatever the rules say.
+            scope_denial = _Denial.for_scope(resource, source, identity, scope, token_error)
+            self._observe(scope_denial.event())
+            raise scope_denial.error()
 
         if self.mode == "off":
             return True
@@ -858,17 +874,15 @@ class Authorizer:
         decision = self.policy.decide(
             resource, source, token_scopes, held=account_scopes, scope=scope, public=public
         )
-        if not decision.allowed:
-            is_enforced = self.mode == "enforce"
-            denial = _Denial(resource, source, identity, decision.reason, is_enforced, token_error)
-            self._deny(denial)
-        return decision.allowed
+        if decision.allowed:
+            return True
 
-    def _deny(self, denial: _Denial) -> None:
-        """Report a denial, and raise `UnauthorizedError` if it is enforced."""
+        is_enforced = self.mode == "enforce"
+        denial = _Denial(resource, source, identity, decision.reason, is_enforced, token_error)
         self._observe(denial.event())
-        if denial.is_enforced:
+        if is_enforced:
             raise denial.error()
+        return False
 
     @staticmethod
     def is_token_rejection(endpoint: str, error: MicroosError) -> bool:

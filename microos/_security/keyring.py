@@ -128,19 +128,17 @@ class Keyring:
         from cryptography.hazmat.primitives.hashes import SHA256
         from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-        self._salt = label.encode()
         # The other methods can't see these imports, so keep what they need.
         self._invalid_tag_error = InvalidTag
-        self._cipher: Callable[[bytes], Any] = AESGCM
+        self._new_cipher: Callable[[bytes], Any] = AESGCM
+        self._new_hash = SHA256
+        self._new_hkdf = HKDF
 
-        def derive(key: bytes, info: bytes) -> bytes:
-            hkdf = HKDF(SHA256(), length=limits.KEY_SIZE, salt=self._salt, info=info)
-            return hkdf.derive(key)
-
-        self._derive = derive
-
+        self._salt = label.encode()
         self._keys: dict[int, bytes] = {}
         """The keys by ID, primary key first."""
+        self._exposed: frozenset[int] = frozenset()
+        """The IDs of the keys that a revoked member knows."""
         self._ciphers: dict[tuple[int, BootId], Any] = {}
         """The cached datagram ciphers, by key ID and sender."""
         self.version = 0
@@ -220,7 +218,7 @@ class Keyring:
             context: The value's purpose, followed by its location. It isn't stored, so the caller
                 must pass the same context to `decrypt_value`.
         """
-        cipher = self._cipher(self._derive(self._keys[self.primary_id], _STORED_VALUE_INFO))
+        cipher = self._new_cipher(self._derive(self._keys[self.primary_id], _STORED_VALUE_INFO))
         ciphertext: bytes = cipher.encrypt(nonce, data, encode(context))
         return bytes([self.primary_id]) + nonce + ciphertext
 
@@ -241,7 +239,7 @@ class Keyring:
         if key not in self._keys:
             raise DecryptionError(f"key {key} is not in {self!r}", reason="unknown_key")
         try:
-            cipher = self._cipher(self._derive(self._keys[key], _STORED_VALUE_INFO))
+            cipher = self._new_cipher(self._derive(self._keys[key], _STORED_VALUE_INFO))
             data: bytes = cipher.decrypt(nonce, ciphertext[13:], encode(context))
         except (self._invalid_tag_error, ValueError):
             raise DecryptionError(f"the value failed authentication with key {key}") from None
@@ -257,12 +255,16 @@ class Keyring:
         """Map each key ID to its certificate authority seed, primary key first."""
         return {id: self._derive(key, b"microos ca 1") for id, key in self._keys.items()}
 
+    def _derive(self, key: bytes, info: bytes) -> bytes:
+        hkdf = self._new_hkdf(self._new_hash(), length=limits.KEY_SIZE, salt=self._salt, info=info)
+        return hkdf.derive(key)
+
     def _cipher_of(self, key: int, sender: BootId) -> Any:
         cached = self._ciphers.get((key, sender))
         if cached is not None:
             return cached
         info = b"microos gossip 1" + sender.to_bytes(8, "big")
-        return self._cipher(self._derive(self._keys[key], info))
+        return self._new_cipher(self._derive(self._keys[key], info))
 
     def _remember(self, sender: tuple[int, BootId], cipher: Any) -> None:
         if sender not in self._ciphers and len(self._ciphers) >= limits.SENDERS_MAX:

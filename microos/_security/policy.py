@@ -132,17 +132,12 @@ class CompiledPolicy:
 
         # Note which kinds of operation have any rules. A request that no rule matches is denied if
         # its kind has rules, and allowed otherwise.
-        self._has_call_rules = False
-        self._has_admin_rules = False
-        operations: dict[str, None] = {}
-        for rule in self.rules:
-            operation, slash, _ = rule.resource.partition("/")
-            if slash:  # A data operation, as in `kv.write/carts`.
-                operations[operation] = None
-            elif operation.startswith(COMMAND):
-                self._has_admin_rules = True
-            else:
-                self._has_call_rules = True
+        resources = [rule.resource for rule in self.rules]
+        endpoints = [each for each in resources if "/" not in each]  # Such as `orders.create`.
+        data_resources = [each for each in resources if "/" in each]  # Such as `kv.write/carts`.
+        self._has_admin_rules = any(each.startswith(COMMAND) for each in endpoints)
+        self._has_call_rules = any(not each.startswith(COMMAND) for each in endpoints)
+        operations = dict.fromkeys(each.partition("/")[0] for each in data_resources)
         self._data_operations = [_pattern(operation) for operation in operations]
         """Patterns for the data operations that at least one rule covers."""
 

@@ -54,14 +54,14 @@ def find_cluster(settings: Settings, *, has_services: bool, is_daemon: bool) -> 
         SettingsError: If the settings name two clusters, or `node` is malformed.
     """
     nodes = _named_nodes(settings)
+    is_script = not has_services and not is_daemon
     # A daemon, or a process with a data directory, is meant to store a cluster's data.
     is_meant_as_member = is_daemon or settings.data_dir is not None
-    is_script = not has_services and not is_daemon
 
     # The seeds or the join token name the cluster.
     if settings.seeds or settings.join_token is not None:
         if is_meant_as_member and not settings.client:
-            return Destination(settings)
+            return Destination(settings)  # Such a member ignores `node`.
         # `node` must not contradict them, so its nodes are later asked which cluster they are in.
         witnesses = tuple(node for node in nodes if node not in settings.seeds)
         return Destination(settings, witnesses=witnesses)
@@ -72,10 +72,12 @@ def find_cluster(settings: Settings, *, has_services: bool, is_daemon: bool) -> 
         targets = nodes or _directory(settings) or _named_by_environment()
         return Destination(settings, nodes=targets)
 
-    # `node` names another process, which this one can only join as a client. A client stores
-    # nothing, so a server that is meant to store data must not silently become one.
-    if nodes and not _is_one_of(settings, nodes):
-        if is_meant_as_member and not is_script:
+    # If `node` names another process, this one can only join it as a client.
+    names_another_process = bool(nodes) and not _is_among(settings, nodes)
+    if names_another_process:
+        # A server that is meant to store data must not silently become a client, which stores none.
+        is_storing_server = is_meant_as_member and not is_script
+        if is_storing_server:
             raise SettingsError(
                 [
                     f"node: MICROOS_NODE names {settings.node}, but this process would hold the "
@@ -146,7 +148,7 @@ def _named_by_environment() -> tuple[str, ...]:
     return _named_nodes(named) or _directory(named)
 
 
-def _is_one_of(settings: Settings, nodes: tuple[str, ...]) -> bool:
+def _is_among(settings: Settings, nodes: tuple[str, ...]) -> bool:
     """Return whether a member is itself one of the nodes that MICROOS_NODE names."""
     if settings.bootstrap in ("solo", "tokens"):
         return True  # It has been told to start a cluster.

@@ -68,23 +68,26 @@ def _find_seeds(nodes: Sequence[str], cluster: str) -> tuple[list[str], Path | N
 
     # A directory stands for the node that is running in it, so ask there for the address. The first
     # node that responds becomes the first seed.
-    failure = None
+    last_failure = None
     candidates = nodes or _nearby_nodes(cluster)
-    for path in filter(is_directory, candidates):
+    directories = [each for each in candidates if is_directory(each)]
+    for directory in directories:
         try:
-            with ControlClient(path, cluster=cluster, timeout=TIMEOUT) as control:
+            with ControlClient(directory, cluster=cluster, timeout=TIMEOUT) as control:
                 address = str(control.call("status")["address"])
         except MicroosError as error:
-            failure = error
-        else:
-            seeds = list(dict.fromkeys([address, *addresses]))  # In order, without duplicates.
-            return seeds, Path(path)
+            last_failure = error
+            continue
+        seeds = list(dict.fromkeys([address, *addresses]))  # In order, without duplicates.
+        return seeds, Path(directory)
 
     # No directory has a running node.
     if addresses:
         return addresses, None
     if nodes:  # Falling back to the default node could lead to another project's cluster.
-        raise NoMemberError(f"the client could not find its cluster: {failure}") from failure
+        raise NoMemberError(
+            f"the client could not find its cluster: {last_failure}"
+        ) from last_failure
     if current_test_run():
         raise NoMemberError(
             "the client could not find a cluster: a test joins only the nodes that it has started "
@@ -127,20 +130,10 @@ async def check_witnesses(witnesses: Sequence[str], settings: Settings, cluster_
 
     A witness that doesn't respond contradicts nothing, and mustn't make the seeds less available.
     """
-
-    def cluster_of(node: str) -> str:
-        """Return the ID of a node's cluster, or an empty string if the node doesn't respond."""
-        with (
-            suppress(MicroosError),
-            ControlClient(
-                node, cluster=settings.cluster, timeout=WITNESS_TIMEOUT, secret=settings.secret
-            ) as control,
-        ):
-            return str(control.call("status")["cluster"])
-        return ""
-
     for node in witnesses:
-        their_id = await trio.to_thread.run_sync(cluster_of, node, abandon_on_cancel=True)
+        their_id = await trio.to_thread.run_sync(
+            _cluster_of, node, settings, abandon_on_cancel=True
+        )
         if their_id and their_id != cluster_id:
             raise SettingsError(
                 [
@@ -148,3 +141,14 @@ async def check_witnesses(witnesses: Sequence[str], settings: Settings, cluster_
                     f"seeds {', '.join(settings.seeds)}; unset the one that you didn't mean"
                 ]
             )
+
+
+def _cluster_of(node: str, settings: Settings) -> str | None:
+    """Return the ID of a node's cluster, or None if the node doesn't respond."""
+    try:
+        with ControlClient(
+            node, cluster=settings.cluster, timeout=WITNESS_TIMEOUT, secret=settings.secret
+        ) as control:
+            return str(control.call("status")["cluster"])
+    except MicroosError:
+        return None

@@ -18,7 +18,7 @@ from functools import partial
 from inspect import iscoroutinefunction
 from math import inf
 from queue import SimpleQueue
-from typing import Any, NoReturn, Protocol
+from typing import Any, NamedTuple, NoReturn, Protocol
 
 import trio
 
@@ -124,7 +124,7 @@ class _ThreadJob:
 current_job: ContextVar[_ThreadJob | None] = ContextVar("microos_job", default=None)
 """The job that is running in this thread."""
 
-_abandoned: ContextVar[_ThreadJob | None] = ContextVar("microos_abandoned", default=None)
+_last_abandoned_job: ContextVar[_ThreadJob | None] = ContextVar("microos_abandoned", default=None)
 """The job that this task most recently abandoned."""
 
 
@@ -136,7 +136,7 @@ def is_thread_abandoned() -> bool:
 
 def after_abandoned(function: Callable[[], None]) -> None:
     """Call `function` once this task's abandoned thread finishes, or now if there is none."""
-    job = _abandoned.get()
+    job = _last_abandoned_job.get()
     if job is None or job.ended.is_set():
         function()
     else:
@@ -152,35 +152,36 @@ class _HandlerPool:
         """One limiter per nesting depth, because a handler holds its thread during nested calls."""
         self._observe = observe
         self._abandoned: list[_ThreadJob] = []
-        """Handlers that were still running after their deadline."""
-        self._is_stuck = False
+        """Handlers that were still running after their deadline. Some may have ended since."""
+        self._has_warned = False
+        """Whether we have logged that the threads are stuck, since they last weren't."""
 
     async def run(self, handler: Callable[[], Any]) -> Any:
         """Wait for a free thread, and run a handler in it."""
-        self._check_threads()
+        if len(self._abandoned) >= self._size:  # With fewer, they can't occupy every thread.
+            self._forget_ended_jobs()
+            self._shed_if_stuck()
         limiter = self._threads[call_depth.get()]
         return await _run_in_thread(handler, limiter, self._abandoned.append)
 
-    def _check_threads(self) -> None:
+    def _forget_ended_jobs(self) -> None:
+        # Change the list in place, because the calls in progress hold its `append` method.
+        self._abandoned[:] = [job for job in self._abandoned if not job.ended.is_set()]
+
+    def _shed_if_stuck(self) -> None:
         """Shed a call that would otherwise wait for threads that may never become free.
 
         Raises:
             OverloadedError: If every thread is running a handler whose deadline has long passed.
         """
-        # The list may still include handlers that have ended, so its length is an upper bound.
-        if len(self._abandoned) < self._size:
-            return
-
-        # Prune the list in place, because the calls in progress hold its `append` method.
-        self._abandoned[:] = [job for job in self._abandoned if not job.ended.is_set()]
         cutoff = trio.current_time() - STUCK_AFTER
         stuck_jobs = [job for job in self._abandoned if job.abandoned_at <= cutoff]
         if len(stuck_jobs) < self._size:
-            self._is_stuck = False
+            self._has_warned = False
             return
 
-        if not self._is_stuck:  # Warn once, rather than for every call that is shed.
-            self._is_stuck = True
+        if not self._has_warned:  # Warn once, rather than for every call that is shed.
+            self._has_warned = True
             log_event(
                 self._observe,
                 "warning",
@@ -397,6 +398,7 @@ async def _run_in_thread(
     job = _ThreadJob()
 
     def run() -> tuple[Any, Exception | None]:
+        """Return the function's result and None, or None and its error. Runs in the thread."""
         current_job.set(job)
         try:
             return job.run(partial(_exit_if_forked, function)), None
@@ -411,7 +413,7 @@ async def _run_in_thread(
         value, error = await trio.to_thread.run_sync(run, abandon_on_cancel=True, limiter=limiter)
     except trio.Cancelled:
         job.abandon()
-        _abandoned.set(job)  # This lets `after_abandoned` defer this task's cleanup.
+        _last_abandoned_job.set(job)  # This lets `after_abandoned` defer this task's cleanup.
         on_abandoned(job)
         raise
     finally:
@@ -427,6 +429,15 @@ async def _run_in_thread(
         del error  # Break the reference cycle through its traceback.
 
 
+class _BlockEntry(NamedTuple):
+    """What the node's thread reports once it has entered a context manager."""
+
+    value: Any
+    """The result of `__aenter__`."""
+    end: Callable[[], None]
+    """Makes the node's thread exit the context manager."""
+
+
 class ThreadBlock(HeldBlock):
     """Keeps one of the node's context managers open during a `with` block."""
 
@@ -439,15 +450,13 @@ class ThreadBlock(HeldBlock):
             )
 
         self._process = forks.process
-        self._updates: SimpleQueue[tuple[Any, Callable[[], None]] | None] = SimpleQueue()
-        """Receives the context manager's value and exit function, then None once it has exited."""
-        self._held = self._start(
-            lambda value, end: self._updates.put((value, end)), lambda: self._updates.put(None)
-        )
+        self._updates: SimpleQueue[_BlockEntry | None] = SimpleQueue()
+        """Receives a `_BlockEntry` unless entering fails, and then None once the block is over."""
+        self._held = self._start(self._report_entered, self._report_exited)
 
         job = current_job.get()
-        entered = self._wait_for_entry(job)
-        if entered is None:
+        entry = self._wait_for_entry(job)
+        if entry is None:
             self._held.result()  # This raises whatever kept the context manager from being entered.
             raise AssertionError(
                 "the context manager exited before it was entered, without raising an exception"
@@ -457,10 +466,17 @@ class ThreadBlock(HeldBlock):
             self._updates.get()  # Wait until the context manager has exited.
             raise interruption_error(CANCELLED)
 
-        self._value, self._end = entered
-        return self._convert(self._value)
+        self._value = entry.value
+        self._end = entry.end
+        return self._convert(entry.value)
 
-    def _wait_for_entry(self, job: _ThreadJob | None) -> tuple[Any, Callable[[], None]] | None:
+    def _report_entered(self, value: Any, end: Callable[[], None]) -> None:
+        self._updates.put(_BlockEntry(value, end))
+
+    def _report_exited(self) -> None:
+        self._updates.put(None)
+
+    def _wait_for_entry(self, job: _ThreadJob | None) -> _BlockEntry | None:
         """Return the first item of `_updates`. Until then, abandoning `job` cancels the entry."""
         # The handler's deadline may cancel entry into the context manager, but must not force an
         # early exit. The thread can't be interrupted, so any lock must remain held until the thread
