@@ -107,12 +107,18 @@ def _run_worker(
     try:
         sys.exit(main(link))
     finally:
-        exit_soon()  # Kill the process if the application's threads keep it alive.
-        gc.freeze()  # Skip the garbage collection at exit, which is slower than stopping the node.
-        # Before Python 3.12.4, a fork server's children skip the `atexit` handlers, which must run
-        # after the other threads have ended.
-        threading._shutdown()  # type: ignore[attr-defined]
-        atexit._run_exitfuncs()
+        _prepare_to_exit()
+
+
+def _prepare_to_exit() -> None:
+    """Wait for the application's threads and run its `atexit` handlers, within `EXIT_TIMEOUT`."""
+    exit_soon()
+    gc.freeze()  # Skip the garbage collection at exit, which is slower than stopping the node.
+
+    # Before Python 3.12.4, a fork server's children skip the `atexit` handlers, so we run them
+    # ourselves. Like the interpreter, we first wait for the other threads to end.
+    threading._shutdown()  # type: ignore[attr-defined]
+    atexit._run_exitfuncs()
 
 
 @dataclass(eq=False)
@@ -135,8 +141,15 @@ class Worker:
     is_stopping: bool = False
     restarts: int = 0
     started_at: float = 0.0
-    start_at: float = 0.0
+    start_at: float | None = 0.0
+    """When to start the process, on the monotonic clock, or None if no start is scheduled."""
     kill_at: float = inf
+
+    @property
+    def is_due_to_start(self) -> bool:
+        if self.process is not None or self.start_at is None:
+            return False
+        return self.start_at <= time.monotonic()
 
     def send(self, command: str | int | LogRecord) -> None:
         if self.control is not None:
@@ -145,7 +158,7 @@ class Worker:
 
     def stop(self, *, timeout: float = inf, command: str = "stop") -> None:
         """Stop the process without restarting it, and kill it after `timeout` seconds."""
-        self.start_at = inf
+        self.start_at = None
         self.is_stopping = True
         if self.process is not None:
             self.kill_at = min(self.kill_at, time.monotonic() + timeout)
@@ -233,7 +246,7 @@ class Supervisor:
 
     def _turn(self) -> None:
         for worker in self.workers:
-            if worker.process is None and worker.start_at <= time.monotonic():
+            if worker.is_due_to_start:
                 self._start(worker)
             elif worker.kill_at <= time.monotonic():
                 worker.kill()
@@ -251,7 +264,8 @@ class Supervisor:
         for worker in self.workers:
             sources += [pipe for pipe in (worker.control, worker.output) if pipe]
             if worker.process is None:
-                due = min(due, worker.start_at)
+                if worker.start_at is not None:
+                    due = min(due, worker.start_at)
                 continue
             due = min(due, worker.kill_at)
             if worker.method == "forkserver":  # The fork server's children don't send us SIGCHLD.
@@ -276,10 +290,11 @@ class Supervisor:
         """Start a worker's process, with a control pipe and, optionally, an output pipe."""
         context: Any = multiprocessing.get_context(worker.method)
         worker.control, child_control = context.Pipe()
-        worker.output = None
-        child_output = None
         if self.captures_output:
             worker.output, child_output = context.Pipe(duplex=False)
+        else:
+            worker.output = None
+            child_output = None
         process = context.Process(
             target=_run_worker, args=(worker.main, child_control, child_output)
         )
@@ -298,7 +313,7 @@ class Supervisor:
         worker.process = process
         worker.is_stopping = False
         worker.started_at = time.monotonic()
-        worker.start_at = inf  # No further start is due until `restart` schedules one.
+        worker.start_at = None
 
     def _read_reports(self, worker: Worker, *, is_last: bool) -> None:
         control = worker.control

@@ -100,26 +100,32 @@ class CommandTarget(NamedTuple):
         """
         operation = operations()[name]
         arguments = defaults(name) | arguments
-        show = operation.show or render_by_shape
 
-        not_found_message = operation.not_found(result, arguments) if operation.not_found else None
-        if not_found_message:
-            # Scripts still get the result. Unresponsive nodes are named, because they may have the
-            # item.
-            if self.as_json:
-                print_json(result)
-            if isinstance(result, dict):
-                write(missing_notice(result.get("missing", ())))
-            raise MicroosError(not_found_message)
+        if operation.not_found is not None:
+            message = operation.not_found(result, arguments)
+            if message:
+                self._print_not_found(result)
+                raise MicroosError(message)
 
-        if isinstance(show, str):  # The operation declares a template instead of a renderer.
-            self.show(result, show.format_map(arguments | result))
+        # An operation declares a text template, a function, or neither.
+        renderer = operation.show or render_by_shape
+        if isinstance(renderer, str):
+            text = renderer.format_map(arguments | result)
+            self.show(result, text)
         elif self.as_json:
             print_json(result)
             # Notices go to standard error, so they can't get mixed up with the JSON.
-            write(part for part in show(result, arguments) if isinstance(part, StderrNotice))
+            write(part for part in renderer(result, arguments) if isinstance(part, StderrNotice))
         else:
-            write(show(result, arguments))
+            write(renderer(result, arguments))
+
+    def _print_not_found(self, result: Any) -> None:
+        """Print what is still useful in a result that lacks the requested item."""
+        if self.as_json:
+            print_json(result)
+        if isinstance(result, dict):
+            # Name the nodes that didn't respond, because one of them may have the item.
+            write(missing_notice(result.get("missing", ())))
 
     def keyring(self) -> Keyring | None:
         """Return the keyring for the cluster secret, or None if no secret was given."""
@@ -246,18 +252,9 @@ def global_options(*, inert: bool = False) -> list[click.Option]:
     Args:
         inert: Accept the options but ignore them, for commands that don't connect to a node.
     """
-
-    def option(*names: str, help: str, metavar: str = "", **settings: Any) -> click.Option:
-        if inert:
-            # Drop the type, default and callback too, so that nothing is read or validated.
-            settings = {"expose_value": False}
-        if not metavar:  # An option without a placeholder takes no value.
-            return click.Option(names, is_flag=True, help=help, **settings)
-        return click.Option(names, metavar=metavar, help=help, **settings)
-
-    return [
-        option(
-            "--node",
+    options = [
+        click.Option(
+            ["--node"],
             metavar="HOST:PORT",
             type=address_type,
             default=partial(configured, "node"),
@@ -265,30 +262,42 @@ def global_options(*, inert: bool = False) -> list[click.Option]:
             "to try in order. Default: $MICROOS_NODE, $MICROOS_DATA_DIR or $MICROOS_SEEDS, also "
             f"from microos.toml; otherwise the current project's node, or {DEFAULT_NODE}.",
         ),
-        option(
-            "--cluster",
+        click.Option(
+            ["--cluster"],
             metavar="LABEL",
             default=partial(configured, "cluster", DEFAULT_CLUSTER),
             help="Cluster label. Default: $MICROOS_CLUSTER, the one in microos.toml, or local.",
         ),
-        option(
-            "--timeout",
+        click.Option(
+            ["--timeout"],
             metavar="DURATION",
             type=Duration(min=0.0, max=86_400.0, min_open=True),
             envvar="MICROOS_TIMEOUT",
             default=TIMEOUT,
             help=f"How long to wait for a response. Default: $MICROOS_TIMEOUT, or {TIMEOUT:g}s.",
         ),
-        option(
-            "--secret-file",
+        click.Option(
+            ["--secret-file"],
             metavar="FILE",
             callback=_store_secret,
             expose_value=False,
             is_eager=True,
             help="Read the cluster secret from FILE instead of $MICROOS_SECRET.",
         ),
-        option("--json", "as_json", help="Print JSON, one value per line."),
+        click.Option(["--json", "as_json"], is_flag=True, help="Print JSON, one value per line."),
     ]
+    if inert:
+        return [_inert_copy(option) for option in options]
+    return options
+
+
+def _inert_copy(option: click.Option) -> click.Option:
+    """Copy an option without its type, default and callback, so that nothing is read or checked."""
+    assert option.name is not None
+    names = [*option.opts, option.name]
+    if option.is_flag:
+        return click.Option(names, is_flag=True, help=option.help, expose_value=False)
+    return click.Option(names, metavar=option.metavar, help=option.help, expose_value=False)
 
 
 def confirm(warning: str) -> None:

@@ -81,25 +81,24 @@ def top(target: CommandTarget, *, once: bool) -> None:
 
 def _display(target: CommandTarget, screen: LiveScreen) -> None:
     """Redraw the tables with fresh statistics until `q` is pressed."""
-    sort: int | None = None  # The index of the chosen column, or None for the default order.
+    sort_column: int | None = None  # Each table has its default order until a column is chosen.
     footer = ["", f"q quit   1-{len(SORT_KEYS)} sort by a column"]
-    with _full_screen(screen) as read_key:
+    with _full_screen(screen):
+        refresh_at = time.monotonic() + REFRESH_INTERVAL
+        statistics = fetch_statistics(target)
         while True:
-            refresh_at = time.monotonic() + REFRESH_INTERVAL
-            statistics = fetch_statistics(target)
-            # Redraw the same statistics after each key, until it is time to fetch new ones.
-            while True:
-                width, height = screen.console.size
-                tables = format_tables(statistics, sort, width, height - len(footer))
-                screen.draw([*tables, *footer])
+            width, height = screen.console.size
+            tables = format_tables(statistics, sort_column, width, height - len(footer))
+            screen.draw([*tables, *footer])
 
-                key = read_key(refresh_at - time.monotonic())
-                if key is None:  # No key was pressed before `refresh_at`.
-                    break
-                if key == "q":
-                    return
-                if key in SORT_KEYS:
-                    sort = SORT_KEYS.index(key)
+            key = _read_key(timeout=refresh_at - time.monotonic())
+            if key is None:
+                refresh_at = time.monotonic() + REFRESH_INTERVAL
+                statistics = fetch_statistics(target)
+            elif key in SORT_KEYS:
+                sort_column = SORT_KEYS.index(key)
+            elif key == "q":
+                return
 
 
 # Statistics.
@@ -143,17 +142,21 @@ def _row(name: str, series: CallSeries) -> Row:
 
 
 def format_tables(
-    statistics: dict[str, Any], sort: int | None, width: int, height: int | None = None
+    statistics: dict[str, Any], sort_column: int | None, width: int, height: int | None = None
 ) -> list[str]:
     """Format the service, endpoint and node tables as lines of text.
 
     Args:
-        sort: The index of the column to sort calls by, where 0 is the name. By default, the busiest
-            services and the slowest endpoints come first.
+        sort_column: The index of the column to sort calls by, where 0 is the name. By default, the
+            busiest services and the slowest endpoints come first.
         height: If given, the tables are truncated to fit this many lines.
     """
-    services = _sorted(statistics["services"], RATE_COLUMN if sort is None else sort)
-    endpoints = _sorted(statistics["endpoints"], P99_COLUMN if sort is None else sort)
+    if sort_column is None:
+        services = _sorted(statistics["services"], RATE_COLUMN)
+        endpoints = _sorted(statistics["endpoints"], P99_COLUMN)
+    else:
+        services = _sorted(statistics["services"], sort_column)
+        endpoints = _sorted(statistics["endpoints"], sort_column)
     # Nodes that aren't alive come first, so that truncation doesn't hide them.
     nodes = sorted(statistics["nodes"], key=lambda row: (row["state"] == "alive", row["name"]))
     footer = []
@@ -228,38 +231,42 @@ def _format_column(column: TopColumn, rows: Sequence[Row]) -> list[str]:
 
 
 @contextmanager
-def _full_screen(screen: LiveScreen) -> Iterator[Callable[[float], str | None]]:
-    """Enter full-screen mode with unbuffered key input, and restore the terminal on exit.
-
-    Yields a function that waits for a key press and returns the key, or None on timeout.
-    """
+def _full_screen(screen: LiveScreen) -> Iterator[None]:
+    """Enter full-screen mode with unbuffered key input, and restore the terminal on exit."""
     terminal = sys.stdin.fileno()
     original_mode = termios.tcgetattr(terminal)
-
-    def read_key(timeout: float) -> str | None:
-        readable, _, _ = select.select([terminal], [], [], max(0.0, timeout))
-        if not readable:
-            return None
-        data = os.read(terminal, 1)
-        if not data:
-            return "q"  # The terminal was closed, so quit.
-        return data.decode("ascii", "replace")
 
     # These signals would otherwise terminate the process without restoring the terminal.
     with signal_handlers({signal.SIGTERM: _exit_on_signal, signal.SIGHUP: _exit_on_signal}):
         try:
             tty.setcbreak(terminal)  # Deliver each key immediately, without echoing it.
-            # Disable Ctrl-Z, because a suspended process would leave the alternate screen active.
-            changed = termios.tcgetattr(terminal)
-            changed[tty.CC][termios.VSUSP] = b"\0"
-            termios.tcsetattr(terminal, termios.TCSANOW, changed)
+            _disable_suspend_key(terminal)
             screen.start()
-            yield read_key
+            yield
         finally:
             # Ctrl-C must not interrupt the cleanup, which fails if the terminal has been closed.
             with signal_handlers({signal.SIGINT: signal.SIG_IGN}), suppress(OSError, termios.error):
                 termios.tcsetattr(terminal, termios.TCSADRAIN, original_mode)
                 screen.stop()
+
+
+def _disable_suspend_key(terminal: int) -> None:
+    """Disable Ctrl-Z, because a suspended process would leave the alternate screen active."""
+    mode = termios.tcgetattr(terminal)
+    mode[tty.CC][termios.VSUSP] = b"\0"
+    termios.tcsetattr(terminal, termios.TCSANOW, mode)
+
+
+def _read_key(timeout: float) -> str | None:
+    """Wait for a key press in full-screen mode, and return the key, or None on timeout."""
+    terminal = sys.stdin.fileno()
+    readable, _, _ = select.select([terminal], [], [], max(0.0, timeout))
+    if not readable:
+        return None
+    data = os.read(terminal, 1)
+    if not data:
+        return "q"  # The terminal was closed, so quit.
+    return data.decode("ascii", "replace")
 
 
 def _exit_on_signal(number: int, frame: object) -> None:

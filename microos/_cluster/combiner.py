@@ -316,10 +316,11 @@ class _Batcher(Generic[S]):
         haven't run after `APPLY_MAX` seconds are requeued.
         """
         now = self._scheduler.now
-        until = now() + APPLY_MAX
+        budget_ends = now() + APPLY_MAX
         after = before
         for index, update in enumerate(self._batch):
-            if index > 0 and now() > until:  # The first update always runs, to ensure progress.
+            # The first update always runs, to ensure progress.
+            if index > 0 and now() > budget_ends:
                 self._requeue(start=index)
                 break
             if update.is_abandoned:
@@ -330,20 +331,18 @@ class _Batcher(Generic[S]):
                 changed = await update.run(compute)
             except Exception as error:
                 update.error = error
-                continue
             except BaseException as error:
                 # A function's `CancelledError` or `SystemExit` must not end the others' updates.
                 update.error = self._handler_failure(error)
-                continue
-
-            # The caller may have given up while its function ran, and has then been told that
-            # nothing was written. There must be no `await` between this check and `is_applied`,
-            # which makes a caller that gives up later raise `UncertainError` instead.
-            if update.is_abandoned or now() >= update.deadline:
-                update.error = _not_written_error(update.timeout)
-                continue
-            after = changed
-            update.is_applied = True
+            else:
+                # The caller may have given up while its function ran, and has then been told that
+                # nothing was written. There must be no `await` between this check and `is_applied`,
+                # which makes a caller that gives up later raise `UncertainError` instead.
+                if update.is_abandoned or now() >= update.deadline:
+                    update.error = _not_written_error(update.timeout)
+                else:
+                    after = changed
+                    update.is_applied = True
         return after
 
     def _requeue(self, *, start: int = 0, alone: bool = False) -> None:
@@ -427,7 +426,8 @@ class _UpdateQueue(_Batcher[S]):
         while self._take_batch():
             has_conflict = False  # It stays false if `abandon` cancels the attempt.
             # The scope has no deadline. It only exists for `abandon` to cancel.
-            with scheduler.timeout_at(inf) as self._attempt_scope:
+            with scheduler.timeout_at(inf) as scope:
+                self._attempt_scope = scope
                 has_conflict = await self._attempt()
             self._attempt_scope = None
 
@@ -436,14 +436,14 @@ class _UpdateQueue(_Batcher[S]):
                 delay = CONFLICT_BACKOFF.jittered_delay(conflicts, self._random)
                 await scheduler.sleep_until(scheduler.now() + delay)
                 conflicts += 1
-                continue
-            conflicts = 0
-
-            if self._waiting or len(self._batch) > 1:
-                # Yield, so that the callers' follow-up updates can join the next batch. Once isn't
-                # enough, because this task may be scheduled before the callers that it woke.
-                await scheduler.checkpoint()
-                await scheduler.checkpoint()
+            else:
+                conflicts = 0
+                has_company = bool(self._waiting) or len(self._batch) > 1
+                if has_company:
+                    # Yield, so that the callers' follow-up updates can join the next batch. Once
+                    # isn't enough, because this task may run before the callers that it woke.
+                    await scheduler.checkpoint()
+                    await scheduler.checkpoint()
 
         # Close now rather than when the task has exited, or an update that joined in between would
         # be left behind.

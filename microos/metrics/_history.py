@@ -197,7 +197,7 @@ class History(Handle):
             kernel,
             HISTORY,
             self._handle_request,
-            of=NodeTraffic,
+            response_type=NodeTraffic,
             operation="history",
             scope="microos:node:read",
             attribute=self._attribute,

@@ -126,7 +126,7 @@ class MetricReporter:
             kernel,
             METRICS,
             self._respond,
-            of=Raw,
+            response_type=Raw,
             operation="metrics.cluster",
             scope=READ_SCOPE,
             attribute=self._attribute,

@@ -150,7 +150,7 @@ class HealthReports:
             kernel,
             CHECKS,
             self._handle_checks,
-            of=list[CheckResult],
+            response_type=list[CheckResult],
             operation="health",
             scope="microos:service:read",
             attribute=lambda checks, client: [
@@ -161,7 +161,7 @@ class HealthReports:
             kernel,
             USAGE,
             self._handle_usage,
-            of=ResourceUsage,
+            response_type=ResourceUsage,
             operation="status",
             scope="microos:node:read",
         )
@@ -169,7 +169,7 @@ class HealthReports:
             kernel,
             DENIALS,
             self._handle_denials,
-            of=_CountedDenials,
+            response_type=_CountedDenials,
             operation="policy.denials",
             scope="microos:policy:read",
         )
@@ -178,7 +178,7 @@ class HealthReports:
             kernel,
             REACHABILITY,
             self._handle_reachability,
-            of=dict[str, bytes],
+            response_type=dict[str, bytes],
             operation="doctor",
             scope="microos:node:read",
             attribute=lambda reports, client: {client.name: reports.get(client.name, b"")},
@@ -189,7 +189,7 @@ class HealthReports:
             kernel,
             SYMPTOMS,
             self._handle_symptoms,
-            of=UsageAndSymptoms,
+            response_type=UsageAndSymptoms,
             operation="doctor",
             scope="microos:node:read",
         )

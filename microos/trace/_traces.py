@@ -206,19 +206,24 @@ class Traces(Handle):
             kernel,
             SPANS,
             self._handle_spans,
-            of=list[Span],
+            response_type=list[Span],
             operation="trace",
             scope=READ_SCOPE,
             attribute=self._attribute,
         )
         self._search_query = ClusterQuery[Candidates](
-            kernel, SEARCH, self._handle_search, of=Candidates, operation="traces", scope=READ_SCOPE
+            kernel,
+            SEARCH,
+            self._handle_search,
+            response_type=Candidates,
+            operation="traces",
+            scope=READ_SCOPE,
         )
         self._describe_query = ClusterQuery[list[TraceDigest]](
             kernel,
             DESCRIBE,
             self._handle_describe,
-            of=list[TraceDigest],
+            response_type=list[TraceDigest],
             operation="traces",
             scope=READ_SCOPE,
             attribute=self._attribute_digests,
@@ -227,7 +232,7 @@ class Traces(Handle):
             kernel,
             MATCH_ENDPOINT,
             self._handle_match,
-            of=list[TraceId],
+            response_type=list[TraceId],
             operation="trace",
             scope=READ_SCOPE,
         )

@@ -151,7 +151,7 @@ def test_a_revoked_member_makes_its_clients_fail_over() -> None:
         await join_client(cluster, 3)
         log: Any = cluster[3]._kernel.log
         log.group._next_member = cluster[1].id
-        log.group._following.cancel()
+        log.group._stream_scope.cancel()
         await cluster.sleep(3.0)
         assert log.followed == cluster[1].id
 

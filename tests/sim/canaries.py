@@ -326,7 +326,7 @@ CANARIES = (
         name="finishes-a-command-before-it-is-visible",
         breaks="A client doesn't see its own write.",
         module="microos._cluster.consensus.client.group",
-        text="self._visible >= response.index and ",
+        text="self._visible_index >= response.index and ",
         replacement="",
         scenario="concurrent_writers",
         violates=("safety commands.read_your_writes",),

@@ -281,17 +281,11 @@ class AdmissionController:
                 "unavailable voters first, or wait until they have been replaced"
             )
 
-        current = self.keys.credentials.cluster
-        secrets = current.secrets
-        exposed = current.exposed  # How many of the oldest secrets a revoked member knows.
         if with_secret:
-            secrets = (self._new_key(), *current.secrets)[:KEYS_MAX]  # The newest comes first.
-            if revoked:
-                exposed = len(secrets) - 1  # The member knows every secret but the new one.
-            else:
-                # The limit may have dropped the oldest secret, which then no longer counts.
-                dropped = 1 + len(current.secrets) - len(secrets)
-                exposed = max(0, exposed - dropped)
+            secrets, exposed = self._next_secrets(is_revocation=bool(revoked))
+        else:
+            secrets = self.keys.credentials.cluster.secrets
+            exposed = self.keys.credentials.cluster.exposed
 
         # Each member gets the traffic key under its own public key, and the traffic key in turn
         # unlocks the secrets.
@@ -309,6 +303,20 @@ class AdmissionController:
             secrets=encrypted_secrets,
             revoked=revoked,
         )
+
+    def _next_secrets(self, *, is_revocation: bool) -> tuple[tuple[bytes, ...], int]:
+        """Generate a new secret for stored values.
+
+        Returns:
+            The secrets, newest first, and how many of the oldest ones a revoked member knows.
+        """
+        current = self.keys.credentials.cluster
+        secrets = (self._new_key(), *current.secrets)[:KEYS_MAX]
+        if is_revocation:
+            return secrets, len(secrets) - 1  # The member knows every secret but the new one.
+        # The limit may have dropped the oldest secret, which then no longer counts as exposed.
+        dropped = 1 + len(current.secrets) - len(secrets)
+        return secrets, max(0, current.exposed - dropped)
 
     def _new_key(self) -> bytes:
         """Generate a random key whose ID doesn't collide with any current key."""
@@ -339,7 +347,10 @@ class AdmissionController:
         is_new = registered is None or (bool(request.token) and registered.key != applicant.key)
         if is_new:
             # Validate locally first, so that unauthenticated peers can't flood the Raft log.
-            rejection = self._reason_to_reject(request)
+            if request.token:
+                rejection = self._reason_to_reject_token(request)
+            else:
+                rejection = self._reason_to_reject_rejoin(applicant)
             if rejection:
                 return Bye(rejection)
             command = RegisterMember(self._audit_context(), request.token, applicant)
@@ -368,20 +379,24 @@ class AdmissionController:
             )
         return request
 
-    def _reason_to_reject(self, request: AdmissionRequest) -> str:
-        """Return why the registry would reject a registration, or an empty string."""
-        applicant = request.member
-        if not request.token:
-            # Only a member that has been given a new node ID may register without a token.
-            former_entries = [
-                member
-                for member in self.keys.members.values()
-                if member.key == applicant.key and not member.is_client
-            ]
-            if not former_entries:
-                return "unregistered"
-            return "revoked" if any(entry.revoked for entry in former_entries) else ""
+    def _reason_to_reject_rejoin(self, applicant: RegisteredMember) -> str:
+        """Return why the registry would reject a request without a token, or an empty string.
 
+        Only a member that has been given a new node ID may register without a token.
+        """
+        former_entries = [
+            member
+            for member in self.keys.members.values()
+            if member.key == applicant.key and not member.is_client
+        ]
+        if not former_entries:
+            return "unregistered"
+        if any(entry.revoked for entry in former_entries):
+            return "revoked"
+        return ""
+
+    def _reason_to_reject_token(self, request: AdmissionRequest) -> str:
+        """Return why the registry would reject a request's join token, or an empty string."""
         token = self.registry.tokens.get(hashlib.sha256(request.token).digest())
         if token is None:
             return "token_unknown"
@@ -389,7 +404,7 @@ class AdmissionController:
             return "token_used"
         if token.has_expired(self.registry.time, self._audit_context()):
             return "token_expired"
-        if token.client_only and not applicant.is_client:
+        if token.client_only and not request.member.is_client:
             return "client_only"
         return ""
 
@@ -543,9 +558,17 @@ class AdmissionController:
         trusted = {signing_key(member.key) for member in members if not member.revoked}
         registered = [member.address for member in members if member.node_id != self._node]
         for address in dict.fromkeys([*self._addresses(), *registered]):
-            offered = await self._request_keys(address, trusted)
-            if offered is None:
+            try:
+                offered = await self._request_keys(address, trusted)
+            except UnavailableError:
                 continue
+            except UnauthorizedError as error:
+                # `unauthenticated` means that we don't trust the peer's key yet, which is expected
+                # if the peer joined recently. Any other reason means that this node was rejected.
+                if error.reason != "unauthenticated":
+                    self.keys.admission_error = str(error)
+                continue
+
             current = self.keys.credentials.cluster
             # Compare key numbers too, because a revoked member could have sent us the latest
             # registry while withholding the rotated key.
@@ -558,23 +581,14 @@ class AdmissionController:
 
     async def _request_keys(
         self, address: Address, trusted: Collection[bytes]
-    ) -> AdmissionResponse | None:
-        """Return the keys that the node at `address` holds, or None if it doesn't provide any."""
-        try:
-            return await request_admission(
-                self._runtime,
-                address,
-                label=self._label,
-                private=self.keys.credentials.private,
-                request=AdmissionRequest(self._me),  # A registered key needs no token.
-                trusted=trusted,
-                timeout=POLL_INTERVAL / 2,
-            )
-        except UnauthorizedError as error:
-            # `unauthenticated` means that we don't trust the peer's key yet, which is expected if
-            # the peer joined recently. Any other reason means that this node was rejected.
-            if error.reason != "unauthenticated":
-                self.keys.admission_error = str(error)
-            return None
-        except UnavailableError:
-            return None
+    ) -> AdmissionResponse:
+        """Return the keys that the node at `address` holds. Raises as `request_admission` does."""
+        return await request_admission(
+            self._runtime,
+            address,
+            label=self._label,
+            private=self.keys.credentials.private,
+            request=AdmissionRequest(self._me),  # A registered key needs no token.
+            trusted=trusted,
+            timeout=POLL_INTERVAL / 2,
+        )

@@ -96,6 +96,10 @@ class MemberCredentials(msgspec.Struct, frozen=True, array_like=True):
     )
     """The cluster's keys. Their `number` is 0 until the node has been admitted."""
 
+    @property
+    def is_admitted(self) -> bool:
+        return self.cluster.number != 0  # A cluster numbers its traffic keys from 1.
+
     def own_entry(self) -> RegisteredMember:
         """Return this machine's registry entry, as last saved."""
         public = _public_key(self.private)
@@ -134,16 +138,15 @@ async def obtain_credentials(
     """
     data = await read_small(runtime.disk, FILE)
     if data is None:
-        saved = MemberCredentials(private=runtime.entropy(32))  # Not admitted, and not saved yet.
+        credentials = MemberCredentials(private=runtime.entropy(32))
     else:
-        saved = _decode_credentials(data)
+        credentials = _decode_credentials(data)
 
     # A data directory stays in the admission mode with which it was first used.
-    is_admitted = saved.cluster.number != 0  # A cluster numbers its traffic keys from 1.
-    if is_admitted:
+    if credentials.is_admitted:
         if settings.secret is not None and not uses_tokens(settings):
             raise _mode_mismatch("that uses join tokens", "remove the secret")
-        return saved
+        return credentials
     if not uses_tokens(settings):
         return None
     if is_member:
@@ -152,24 +155,26 @@ async def obtain_credentials(
         )
 
     # Persist the private key first, so that a retry after a lost response uses the same key.
-    await write_small(runtime.disk, FILE, encode(saved))
-    me = RegisteredMember(node_id, name, _public_key(saved.private), address)
-    # A client is registered by machine, because all of its worker processes share the key.
+    await write_small(runtime.disk, FILE, encode(credentials))
+    private = credentials.private
+    public = _public_key(private)
+
     if settings.client:
-        me = msgspec.structs.replace(
-            me, node_id=machine_id_of(me.key), is_client=True, is_ephemeral=is_ephemeral
+        # A client is registered by machine, because all of its worker processes share the key.
+        me = RegisteredMember(
+            machine_id_of(public), name, public, address, is_client=True, is_ephemeral=is_ephemeral
         )
+    else:
+        me = RegisteredMember(node_id, name, public, address)
 
     if settings.join_token is None:  # With bootstrap=tokens, this node creates the cluster.
         cluster = _generate_cluster_keys(runtime, settings, me)
     else:
-        cluster = await _redeem_token(
-            runtime, settings.join_token, settings.cluster, saved.private, me
-        )
+        cluster = await _redeem_token(runtime, settings.join_token, settings.cluster, private, me)
 
-    credentials = MemberCredentials(saved.private, cluster)
-    await write_small(runtime.disk, FILE, encode(credentials))
-    return credentials
+    admitted = MemberCredentials(private, cluster)
+    await write_small(runtime.disk, FILE, encode(admitted))
+    return admitted
 
 
 def _generate_cluster_keys(
@@ -229,7 +234,7 @@ async def request_admission(
         UnavailableError: If the node doesn't respond.
     """
     connection = None
-    response: LinkMessage | None = None
+    response: LinkMessage | None = None  # It stays None if the exchange times out.
     try:
         with runtime.clock.timeout_at(runtime.clock.now() + timeout):
             connection = HandshakeConnection(await runtime.network.dial(address))
@@ -255,17 +260,25 @@ async def request_admission(
         if connection is not None:
             connection.stream.abort()
 
+    return _check_response(response, address, is_client=request.member.is_client)
+
+
+def _check_response(
+    response: LinkMessage | None, address: Address, *, is_client: bool
+) -> AdmissionResponse:
+    """Return a response that admits this machine, or raise the error that it amounts to."""
     match response:
-        case AdmissionResponse(secrets=()) if request.member.is_client:
+        case AdmissionResponse(secrets=()) if is_client:
             return response  # A client is admitted without any of the cluster's keys.
-        case AdmissionResponse(secrets, exposed=exposed) if are_usable_secrets(secrets, exposed):
+        case AdmissionResponse() if are_usable_secrets(response.secrets, response.exposed):
             return response
         case Bye(reason) if reason in REJECTIONS:
             raise UnauthorizedError(f"{address}: {REJECTIONS[reason]}", reason=reason)
-    # The exchange timed out, the node has no quorum, or its response makes no sense.
-    raise UnavailableError(
-        f"the node at {address} is not ready to admit new members; try again later"
-    )
+        case _:
+            # The exchange timed out, the node has no quorum, or its response makes no sense.
+            raise UnavailableError(
+                f"the node at {address} is not ready to admit new members; try again later"
+            )
 
 
 def admission_tls(

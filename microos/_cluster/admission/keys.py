@@ -7,6 +7,7 @@ rotation is implemented in `admission.py`.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import partial
 
 import msgspec
 
@@ -187,7 +188,7 @@ class ClusterKeys(RegisteredKeys):
         is_rotated = self.registry.key_number > self.credentials.cluster.number
         if is_rotated and self._node in self.registry.copies:
             try:
-                self._replace_key(self._decrypt_rotated_keys())
+                self._replace_keys(self._decrypt_rotated_keys())
             except DecryptionError:
                 # A faulty member wrote the entry, which must not stop this node.
                 self._runtime.counters["admission.unreadable_key"] += 1
@@ -207,38 +208,47 @@ class ClusterKeys(RegisteredKeys):
 
     def adopt(self, cluster: AdmissionResponse) -> None:
         """Adopt the keys and the member list from another member's admission response."""
-        self._replace_key(cluster)
+        self._replace_keys(cluster)
         self._learn_members()
 
-    def _replace_key(self, cluster: AdmissionResponse) -> None:
-        """Phase in a new traffic key or, after a revocation, switch to it immediately."""
+    def _replace_keys(self, cluster: AdmissionResponse) -> None:
+        """Adopt new secrets and a new traffic key."""
         old = self.credentials.cluster.traffic
         new = cluster.traffic
-
-        # This node may have been offline during a revocation, so infer it from the secrets. Each
-        # revocation marks all existing secrets as exposed, which are the last ones in the list. If
-        # the secret that we have been using isn't among the others, a member has been revoked.
-        unexposed = cluster.secrets[: len(cluster.secrets) - cluster.exposed]
-        is_revocation = self.secrets.first not in unexposed
+        is_revocation = self._reveals_revocation(cluster)
 
         if cluster.secrets != self.credentials.cluster.secrets:
             self.secrets.replace(cluster.secrets, cluster.exposed)
         self.credentials = msgspec.structs.replace(self.credentials, cluster=cluster)
 
-        # The revoked member knows the old key, so it must stop working now. Nor can a keyring hold
+        # A revoked member knows the old key, so it must stop working now. Nor can a keyring hold
         # two keys with the same ID.
         if is_revocation or key_id(old) == key_id(new):
             self.traffic.replace((new,))
-            return
+        else:
+            self._phase_in(old, new)
 
-        # A keyring encrypts with its first key and accepts all of them. Each node accepts the new
-        # key before anyone uses it, and the old one for a while after, so no datagram is lost.
+    def _reveals_revocation(self, cluster: AdmissionResponse) -> bool:
+        """Return whether a member was revoked between our current keys and those in `cluster`."""
+        # This node may have been offline during the revocation, so infer it from the secrets. Each
+        # revocation marks all existing secrets as exposed, which are the last ones in the list.
+        unexposed = cluster.secrets[: len(cluster.secrets) - cluster.exposed]
+        return self.secrets.first not in unexposed
+
+    def _phase_in(self, old: bytes, new: bytes) -> None:
+        """Replace the traffic key in three steps, so that no datagram is lost.
+
+        A keyring encrypts with its first key and accepts all of them. Each node accepts the new key
+        before anyone uses it, and the old one for a while after.
+        """
         self.traffic.replace((old, new))
-
-        def use(*keys: bytes) -> None:
-            if self.credentials.cluster.traffic == new:  # Otherwise, a later rotation has begun.
-                self.traffic.replace(keys)
-
         now = self._clock.now()
-        self._clock.call_at(now + SWITCH_AFTER, lambda: use(new, old))
-        self._clock.call_at(now + OLD_KEY_RETENTION, lambda: use(new))
+        self._clock.call_at(
+            now + SWITCH_AFTER, partial(self._encrypt_with, new, also_accept=(old,))
+        )
+        self._clock.call_at(now + OLD_KEY_RETENTION, partial(self._encrypt_with, new))
+
+    def _encrypt_with(self, key: bytes, also_accept: tuple[bytes, ...] = ()) -> None:
+        """Switch to a traffic key, unless a later rotation has already superseded it."""
+        if self.credentials.cluster.traffic == key:
+            self.traffic.replace((key, *also_accept))

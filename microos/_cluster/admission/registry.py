@@ -288,31 +288,36 @@ class MemberRegistry(TypedStateMachine[RegistryCommand, RegistryCommandApplied, 
 
     def _join(self, command: RegisterMember, now: int) -> None:
         """Admit a machine in exchange for one use of its join token."""
-        member = command.member
+        applicant = command.member
         digest = hashlib.sha256(command.secret).digest()
-        registered = self.members.get(member.node_id)
+        registered = self.members.get(applicant.node_id)
         if registered is not None:
             if registered.revoked:
-                raise _denial("revoked", f"node {member.node_id} was revoked")
-            if registered.key == member.key and registered.token == digest:
+                raise _denial("revoked", f"node {applicant.node_id} was revoked")
+            if registered.key == applicant.key and registered.token == digest:
                 return  # This is a retry of a request that already succeeded.
 
-        # If the ID is registered in any other way, `_add` rejects it below.
-        token = self.tokens.get(digest)
-        if token is None:
-            raise _denial("token_unknown", "the join token is unknown to this cluster")
-        if token.has_expired(now, command.about):
-            raise _denial("token_expired", "the join token has expired")
-        if token.uses == 0:
-            raise _denial("token_used", "the join token has already been used")
-        if token.client_only and not member.is_client:
+        token = self._valid_token(digest, now, command.about)
+        if token.client_only and not applicant.is_client:
             raise _denial("client_only", "the join token only admits clients")
 
         # The token decides which services are allowed, whatever the machine has asked for.
-        member = msgspec.structs.replace(member, services=token.services, token=digest)
+        member = msgspec.structs.replace(applicant, services=token.services, token=digest)
+        # Spend the token only afterward, because `_add` can still fail, as it does for a taken ID.
         self._add(member, command.about)
         self.tokens[digest] = msgspec.structs.replace(token, uses=token.uses - 1)
         self._log(command.about, "admit machine", member.name, str(member.address))
+
+    def _valid_token(self, digest: bytes, now: int, about: AuditContext) -> JoinTokenRecord:
+        """Return a join token that can still be used, or raise `UnauthorizedError`."""
+        token = self.tokens.get(digest)
+        if token is None:
+            raise _denial("token_unknown", "the join token is unknown to this cluster")
+        if token.has_expired(now, about):
+            raise _denial("token_expired", "the join token has expired")
+        if token.uses == 0:
+            raise _denial("token_used", "the join token has already been used")
+        return token
 
     def _add(self, member: RegisteredMember, about: AuditContext) -> None:
         """Register a machine, evicting revoked ones if necessary, or else change nothing."""
@@ -347,24 +352,25 @@ class MemberRegistry(TypedStateMachine[RegistryCommand, RegistryCommandApplied, 
         if not (covers_members and is_next_key):
             raise ConflictError("the cluster membership changed concurrently; retry the operation")
 
-        about = command.about
         if command.revoked:
-            self.tokens.clear()  # The revoked member may have issued tokens for itself.
-            name = self.members[NodeId(command.revoked)].name
-            self._log(about, "revoke machine", name, command.revoked)
+            self._revoke_member(NodeId(command.revoked), command.about)
         else:
-            self._log(about, "replace keys")
-
-        # The revoked machine may be registered under several node IDs, and `remaining` omits all
-        # of them.
-        for node_id, member in self.members.items():
-            if _holds_keys(member) and node_id not in remaining:
-                self.members[node_id] = msgspec.structs.replace(member, revoked=_unix_time(about))
+            self._log(command.about, "replace keys")
 
         self.key_number = command.number
-        self.key_time = _unix_time(about)
+        self.key_time = _unix_time(command.about)
         self.copies = command.copies
         self.secrets = command.secrets
+
+    def _revoke_member(self, node_id: NodeId, about: AuditContext) -> None:
+        machine = self.members[node_id]
+        self.tokens.clear()  # The revoked member may have issued tokens for itself.
+        self._log(about, "revoke machine", machine.name, node_id)
+
+        # The machine may be registered under several node IDs, which all have its public key.
+        for entry_id, entry in self.members.items():
+            if _holds_keys(entry) and entry.key == machine.key:
+                self.members[entry_id] = msgspec.structs.replace(entry, revoked=_unix_time(about))
 
     def _log(self, about: AuditContext, action: str, target: str = "", details: str = "") -> None:
         self.audit.append(about.record(self._revision, action, target, details))

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
-from functools import partial
 from typing import Any, Generic, TypeVar
 
 import trio
@@ -42,7 +41,7 @@ class ClusterQuery(Generic[T]):
     """An endpoint on which every node reports its own telemetry to authorized callers.
 
     Args:
-        of: The response type.
+        handler: Returns this node's encoded response.
         operation, scope: What a caller needs, as for `Authorizer.require_scope`.
         attribute: Rewrites an untrusted client's response so that it only describes that client.
         redact: Strips a request of what an untrusted client may neither read nor claim.
@@ -54,7 +53,7 @@ class ClusterQuery(Generic[T]):
         kernel: Kernel,
         endpoint: str,
         handler: Handler,
-        of: Any,
+        response_type: Any,
         operation: str,
         scope: str,
         *,
@@ -65,8 +64,9 @@ class ClusterQuery(Generic[T]):
         self._kernel = kernel
         self._endpoint = endpoint
         self._handler = handler
-        self._of = of
-        self._permission = operation, scope
+        self._response_type = response_type
+        self._operation = operation
+        self._scope = scope
         self._attribute = attribute
         self._redact = redact
 
@@ -77,7 +77,7 @@ class ClusterQuery(Generic[T]):
 
     def authorize(self) -> None:
         """Raise `UnauthorizedError` unless the current actor may run the query."""
-        self._kernel.access.require_scope(*self._permission)
+        self._kernel.access.require_scope(self._operation, self._scope)
 
     async def ask(
         self, body: bytes, timeout: float, *, nodes: Collection[str] | None = None
@@ -89,7 +89,7 @@ class ClusterQuery(Generic[T]):
         targets = None if nodes is None else sorted(nodes)
         request = encode((body, targets))
         response = await ask_member(self._kernel, self._endpoint, request, timeout + GATEWAY_MARGIN)
-        decode: Decoder[Any] = Decoder(tuple[dict[str, self._of], tuple[str, ...]])  # type: ignore[name-defined]
+        decode: Decoder[Any] = Decoder(tuple[dict[str, self._response_type], tuple[str, ...]])  # type: ignore[name-defined]
         responses, missing = decode(response)
         return responses, missing
 
@@ -97,27 +97,30 @@ class ClusterQuery(Generic[T]):
         self, body: bytes, timeout: float, *, nodes: Collection[str] | None = None
     ) -> tuple[dict[str, T], tuple[str, ...]]:
         """Like `ask`, but for a trusted node's own background work."""
-        decode: Decoder[T] = Decoder(self._of)
+        decode: Decoder[T] = Decoder(self._response_type)
+        calls = self._kernel.calls
+        endpoint = self._endpoint
 
         who = actor.get()
-        is_command = who is not None and who.is_command and who.kind != "exempt"
+        is_admin_command = who is not None and who.is_command and who.kind != "exempt"
         flags = command_flags()
         token = self._kernel.access.request_token()
 
-        async def call(member: GossipMember, deadline: float) -> T:
-            attempt = partial(self._kernel.calls.attempt, member.node_id, self._endpoint)
-            if is_untrusted(member.node_id):
+        async def ask_node(node: GossipMember, deadline: float) -> T:
+            if is_untrusted(node.node_id):
                 # Such a client may neither see the whole request, nor speak for other nodes.
-                response = await attempt(self._redact(body), deadline)
-                return self._attribute(decode(response.body), member)
-            # Members authorize an admin command again, so they need its token. Clients don't.
-            if is_command and not member.is_client:
-                response = await attempt(body, deadline, flags=flags, token=token)
+                response = await calls.attempt(node.node_id, endpoint, self._redact(body), deadline)
+                return self._attribute(decode(response.body), node)
+            if is_admin_command and not node.is_client:
+                # Members authorize the command again, so they need its token. Clients don't.
+                response = await calls.attempt(
+                    node.node_id, endpoint, body, deadline, flags=flags, token=token
+                )
             else:
-                response = await attempt(body, deadline)
+                response = await calls.attempt(node.node_id, endpoint, body, deadline)
             return decode(response.body)
 
-        return await scatter_gather(self._kernel, call, timeout, nodes)
+        return await scatter_gather(self._kernel, ask_node, timeout, nodes)
 
     async def _serve(self, call: IncomingCall) -> bytes | HandlerResponse:
         # Logs matter most during an outage, so a node that has no policy yet doesn't wait for one.
@@ -155,7 +158,7 @@ async def call_all(
     kernel: Kernel,
     endpoint: str,
     body: bytes,
-    of: Any,
+    response_type: Any,
     timeout: float,
     *,
     nodes: Collection[str] | None = None,
@@ -163,14 +166,13 @@ async def call_all(
     """Call an endpoint on every node concurrently.
 
     Args:
-        of: The response type.
         timeout: Seconds to wait for the responses.
         nodes: The IDs of the nodes to call, or None to call them all.
 
     Returns:
         The responses keyed by node name, and the names of the nodes that failed to respond.
     """
-    decode: Decoder[Any] = Decoder(of)
+    decode: Decoder[Any] = Decoder(response_type)
 
     async def call(member: GossipMember, deadline: float) -> Any:
         response = await kernel.calls.attempt(member.node_id, endpoint, body, deadline)

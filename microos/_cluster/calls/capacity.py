@@ -58,23 +58,30 @@ class WeightedSemaphore:
         try:
             with self._clock.timeout_at(deadline):
                 await granted.wait(do_nothing)
-            # Units that are granted at the deadline come too late to be of any use.
-            if not granted.is_settled or self._clock.now() >= deadline:
-                self._timeouts += 1
-                raise OverloadedError(
-                    "the operation was not started: its deadline expired in this node's "
-                    f"{self._name} queue; reduce concurrency or increase the timeout",
-                    reason="pending",
-                )
-        except BaseException:
-            # Both a timeout and a cancellation end up here.
-            self._waiting.pop(granted, None)
-            if granted.is_settled:
-                self.release(units)
-            else:
-                # Smaller requests may fit now that this one is no longer ahead of them.
-                self._grant_waiting()
+        except BaseException:  # The caller was cancelled.
+            self._withdraw(granted, units)
             raise
+
+        # Units that are granted at the deadline come too late to be of any use.
+        if granted.is_settled and self._clock.now() < deadline:
+            return
+
+        self._timeouts += 1
+        self._withdraw(granted, units)
+        raise OverloadedError(
+            "the operation was not started: its deadline expired in this node's "
+            f"{self._name} queue; reduce concurrency or increase the timeout",
+            reason="pending",
+        )
+
+    def _withdraw(self, granted: Waiter[None], units: int) -> None:
+        """Leave the queue, and give back the units if they have been granted in the meantime."""
+        self._waiting.pop(granted, None)
+        if granted.is_settled:
+            self.release(units)
+        else:
+            # Smaller requests may fit now that this one is no longer ahead of them.
+            self._grant_waiting()
 
     def release(self, units: int = 1) -> None:
         """Release `units`, and wake waiting callers in FIFO order."""

@@ -11,10 +11,9 @@ anyway.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import closing
 from functools import partial
-from math import inf
 from typing import Any
 
 import msgspec
@@ -35,6 +34,7 @@ from microos._cluster.tasks import NodeTasks
 from microos._execution.scheduler import Scheduler, TrioScheduler
 from microos._net.data_connection import DataConnection
 from microos._net.links import LinkManager
+from microos._net.wire import Channel
 from microos.errors import MicroosError, NoQuorumError, UncertainError
 from microos.ring.core import RingRequestFailed, SendRingRequest
 from microos.rpc.messages import INTERNAL_PREFIX, ResponseFrame
@@ -44,6 +44,9 @@ DIAL_INTERVAL = 1.0
 
 DIAL_BACKOFF = 10.0
 """Seconds for which calls to a node are made in the node's thread after a failed dial."""
+
+DialTarget = tuple[NodeId, bool]
+"""A node, and whether it is dialed for its internal endpoints rather than its application's."""
 
 
 class PeerConnections(msgspec.Struct):
@@ -72,24 +75,24 @@ class PathCallDriver(CallDriver):
     """Sends and serves calls in an application's event loop or thread.
 
     Args:
-        node: The node's own driver.
+        node_driver: The driver that runs in the node's thread.
         spawn: Starts a task in the node's thread.
     """
 
     def __init__(
         self,
         scheduler: Scheduler,
-        node: CallDriver,
+        node_driver: CallDriver,
         links: LinkManager,
         spawn: Callable[[Any], object],
         on_error: Callable[[str, Exception], None],
     ) -> None:
         super().__init__(
             scheduler=scheduler,
-            send=lambda *_: 0,  # A path has no links, so none of the frames would be accepted.
+            send=_accept_no_frames,
             on_error=on_error,
-            name_of=node.name_of,
-            request_token=node.request_token,
+            name_of=node_driver.name_of,
+            request_token=node_driver.request_token,
         )
 
         # Replace the parts of the base class that assume the node's own thread.
@@ -97,21 +100,21 @@ class PathCallDriver(CallDriver):
             scheduler, lambda: self._next_deadline, self._wake, scheduler.catch_up_max
         )
         self._attempt_streaming = self._stream_here_or_in_node
-        self._arriving = node._arriving  # The limit applies to the whole node.
+        self._reassembly = node_driver._reassembly  # The limit applies to the whole node.
 
-        self._node = node
+        self._node_driver = node_driver
         self._links = links
         self._spawn = spawn
         self._connections: dict[NodeId, PeerConnections] = {}
         self._calls_in_node: dict[NodeThreadCall, Callable[[Outcome], None]] = {}
         """The calls that the node's thread is making for this path, with their callbacks."""
         self._store_requests_in_node = 0
-        self._dial_at: dict[tuple[NodeId, bool], float] = {}
-        """When a node may next be dialed for internal (True) or application endpoints.
-
-        Only the node's thread uses this attribute.
-        """
         self._is_closed = False
+
+        # Only the node's thread uses these two attributes.
+        self._dialing: set[DialTarget] = set()
+        self._dial_at: dict[DialTarget, float] = {}
+        """The earliest time for the next dial, for the targets that were dialed recently."""
 
     def open(self, me: NodeId, service: str = "") -> None:
         super().open(me, service)
@@ -142,32 +145,45 @@ class PathCallDriver(CallDriver):
             done(_not_sent_error())
             return do_nothing
 
-        scheduler = self.scheduler
-        # Whoever removes this entry ends the call: `deliver`, `cancel` or `close`. All three run
-        # in the path's thread, so `done` is called at most once.
+        if options["metadata"]:
+            # The node's thread reads it later, by which time the caller may have changed it.
+            options["metadata"] = dict(options["metadata"])
+
+        # Whoever removes this entry ends the call: `_deliver_from_node`, `_cancel_in_node` or
+        # `close`. All three run in the path's thread, so `done` is called at most once.
         call = NodeThreadCall()
         self._calls_in_node[call] = done
+        self.scheduler.call_in_node(
+            partial(self._start_in_node, call, node_id, endpoint, body, deadline, options)
+        )
+        return partial(self._cancel_in_node, call)
 
-        # These two functions run in the node's thread, and the two after them in the path's.
-        def start_in_node() -> None:
-            call.cancel = self._node.post(
-                node_id, endpoint, body, deadline, ended_in_node, **options
-            )
+    def _start_in_node(
+        self,
+        call: NodeThreadCall,
+        node_id: NodeId,
+        endpoint: str,
+        body: bytes,
+        deadline: float,
+        options: dict[str, Any],
+    ) -> None:
+        """Send a call over the link. Called in the node's thread."""
 
-        def ended_in_node(outcome: Outcome) -> None:
-            scheduler.call_threadsafe(partial(deliver, outcome))
+        def ended(outcome: Outcome) -> None:
+            self.scheduler.call_threadsafe(partial(self._deliver_from_node, call, outcome))
             self._dial_soon(node_id, endpoint)
 
-        def deliver(outcome: Outcome) -> None:
-            if self._calls_in_node.pop(call, None) is not None:
-                done(outcome)
+        call.cancel = self._node_driver.post(node_id, endpoint, body, deadline, ended, **options)
 
-        def cancel() -> None:
-            if self._calls_in_node.pop(call, None) is not None:
-                scheduler.call_in_node(partial(_cancel, call))
+    def _deliver_from_node(self, call: NodeThreadCall, outcome: Outcome) -> None:
+        done = self._calls_in_node.pop(call, None)
+        if done is not None:
+            done(outcome)
 
-        scheduler.call_in_node(start_in_node)
-        return cancel
+    def _cancel_in_node(self, call: NodeThreadCall) -> None:
+        """Have the node's thread cancel a call, unless it has already ended."""
+        if self._calls_in_node.pop(call, None) is not None:
+            self.scheduler.call_in_node(partial(_cancel, call))
 
     def send_store_request_in_node(self, send: SendRingRequest, done: RequestCallback) -> None:
         if self._is_closed:
@@ -181,7 +197,7 @@ class PathCallDriver(CallDriver):
             self.scheduler.call_threadsafe(partial(self._store_request_ended, done, outcome))
             self._dial_soon(send.owner.node_id, STORE)
 
-        self._node.store.send([send], ended)
+        self._node_driver.store.send([send], ended)
 
     def _store_request_ended(self, done: RequestCallback, outcome: RequestOutcome) -> None:
         self._store_requests_in_node -= 1
@@ -189,13 +205,19 @@ class PathCallDriver(CallDriver):
             done(outcome)
 
     async def _stream_here_or_in_node(
-        self, streams: CallerStreams, node_id: NodeId, endpoint: str, *call: Any, **options: Any
+        self,
+        streams: CallerStreams,
+        node_id: NodeId,
+        endpoint: str,
+        body: bytes,
+        deadline: float,
+        **options: Any,
     ) -> ResponseFrame:
         """Make a streaming call on a data connection, or else through the node's thread."""
         peer = self.peer_for(node_id, endpoint)
         if peer is not None:
             return await self._streams.attempt(
-                streams, node_id, endpoint, *call, peer=peer, **options
+                streams, node_id, endpoint, body, deadline, peer=peer, **options
             )
         if self._is_closed:
             raise _not_sent_error()
@@ -204,43 +226,60 @@ class PathCallDriver(CallDriver):
         bridge = StreamBridge(self.scheduler, streams)
         if options["metadata"]:
             options["metadata"] = dict(options["metadata"])  # Another thread will read it.
-
-        async def attempt() -> ResponseFrame:
-            self._dial_soon(node_id, endpoint)  # Don't make later calls wait for this one to end.
-            try:
-                return await self._node._attempt_streaming(
-                    bridge.streams, node_id, endpoint, *call, **options
-                )
-            finally:
-                # The first dial is skipped if there is no link yet, but now there may be one.
-                self._dial_soon(node_id, endpoint)
-
         with closing(bridge):
-            return await self.scheduler.in_node(attempt())
+            return await self.scheduler.in_node(
+                self._stream_over_link(bridge, node_id, endpoint, body, deadline, options)
+            )
+
+    async def _stream_over_link(
+        self,
+        bridge: StreamBridge,
+        node_id: NodeId,
+        endpoint: str,
+        body: bytes,
+        deadline: float,
+        options: dict[str, Any],
+    ) -> ResponseFrame:
+        """Make a streaming call with the node's own driver. Runs in the node's thread."""
+        self._dial_soon(node_id, endpoint)  # Don't make later calls wait for this one to end.
+        try:
+            return await self._node_driver._attempt_streaming(
+                bridge.streams, node_id, endpoint, body, deadline, **options
+            )
+        finally:
+            # The first dial is skipped if there is no link yet, but now there may be one.
+            self._dial_soon(node_id, endpoint)
 
     def _dial_soon(self, node_id: NodeId, endpoint: str) -> None:
         """Start dialing a node, unless that is pointless for now. Called in the node's thread."""
         now = self.scheduler.now()
-        key = (node_id, endpoint.startswith(INTERNAL_PREFIX))
-        is_too_early = now < self._dial_at.get(key, now)
-        # Data connections are only dialed to nodes with which this node already has a link.
-        if is_too_early or not self._links.is_linked(node_id):
+        is_internal = endpoint.startswith(INTERNAL_PREFIX)
+        target = (node_id, is_internal)
+        if target in self._dialing:
             return
+        if target in self._dial_at and now < self._dial_at[target]:
+            return
+        if not self._links.is_linked(node_id):
+            return  # Data connections are only dialed to nodes with which there is a link.
         if self._is_closed or self.peer_for(node_id, endpoint) is not None:
             return
 
         # Drop the delays that are over, or the table would keep every node that was ever dialed.
         self._dial_at = {each: until for each, until in self._dial_at.items() if now < until}
-        self._dial_at[key] = inf  # No other dial starts until this one has ended.
+        self._dialing.add(target)
+        self._spawn(partial(self._dial, target, endpoint))
 
-        async def dial() -> None:
-            dialed = await self._links.data.dial(node_id, endpoint, self.scheduler)
-            delay = DIAL_BACKOFF if dialed is None else DIAL_INTERVAL
-            self._dial_at[key] = self.scheduler.now() + delay
-            if dialed is not None:
-                self.scheduler.call_threadsafe(partial(self._use, endpoint, *dialed))
-
-        self._spawn(dial)
+    async def _dial(self, target: DialTarget, endpoint: str) -> None:
+        """Dial a data connection in the node's thread, and hand it to the path's."""
+        node_id, _ = target
+        dialed = await self._links.data.dial(node_id, endpoint, self.scheduler)
+        self._dialing.remove(target)
+        if dialed is None:
+            self._dial_at[target] = self.scheduler.now() + DIAL_BACKOFF
+        else:
+            self._dial_at[target] = self.scheduler.now() + DIAL_INTERVAL
+            data, loop_endpoints = dialed
+            self.scheduler.call_threadsafe(partial(self._use, endpoint, data, loop_endpoints))
 
     def _use(self, endpoint: str, data: DataConnection, loop_endpoints: Collection[str]) -> None:
         """Send future calls to a node over a connection that was dialed for `endpoint`."""
@@ -355,6 +394,11 @@ async def run_simulated_path(path: DataPath, scheduler: TrioScheduler) -> None:
             await scheduler.run()
         finally:
             path.close()
+
+
+def _accept_no_frames(node_id: NodeId, channel: Channel, frames: Sequence[bytes]) -> int:
+    """Stand in for the links, which only the node's thread can use."""
+    return 0
 
 
 def _cancel(call: NodeThreadCall) -> None:

@@ -118,14 +118,17 @@ class CallDriver:
 
         self._ids = count(1)
         """The source of IDs for calls and store requests, which all peers share."""
-        self._arriving = ReassemblyTotal()
+        self._reassembly = ReassemblyTotal()
         """Accounts for the partly received messages of all peers together."""
         self._peers: dict[NodeId, CallPeer] = {}
+        """The peers that are reached over the links, and this node itself."""
         self._attached: dict[CallPeer, None] = {}
         """The peers of data connections."""
 
         self._handlers: dict[str, Handler] = {}
+        """The handlers that run in worker tasks, by endpoint."""
         self._inline: dict[str, InlineHandler] = {}
+        """The handlers that run in the task that reads the link, by endpoint."""
         self.untrusted_handlers: dict[str, Handler] = {}
         """The only handlers that untrusted clients can reach."""
         self._application_endpoints: dict[str, None] = {}
@@ -134,7 +137,8 @@ class CallDriver:
         self._streams = CallStreams(scheduler, self.post, self._pump)
         self._attempt_streaming: Callable[..., Awaitable[ResponseFrame]] = self._streams.attempt
         """Makes a streaming call. A data path replaces this, because it may lack a connection."""
-        nobody = CallPeer(NodeId(""), self._ids, self._arriving)  # For handlers without a caller.
+        # A handler that runs outside any call still needs a peer, so it gets an unconnected one.
+        nobody = CallPeer(NodeId(""), self._ids, self._reassembly)
         self.handlers = HandlerSupervisor(
             scheduler, self._streams, self._pump_soon, on_error, nobody
         )
@@ -146,18 +150,18 @@ class CallDriver:
         self._queue_timeouts = 0
         """The number of calls that failed while they were still queued, for the statistics."""
 
-        # The consumers of streams pull their items from these two endpoints.
-        self.serve_inline(items.ENDPOINT, self._streams.send_items)
-        self.serve_inline(items.INTERNAL_ENDPOINT, self._streams.send_items)
+        # The consumers of streams pull their items from these endpoints.
+        for endpoint in _STREAM_ENDPOINTS:
+            self.serve_inline(endpoint, self._streams.send_items)
 
     def open(self, me: NodeId, service: str = "") -> None:
         """Set this node's ID and primary service, and create the loopback connection."""
-        here = CallPeer(me, self._ids, self._arriving)
-        there = CallPeer(me, self._ids, self._arriving)
+        here = CallPeer(me, self._ids, self._reassembly)
+        there = CallPeer(me, self._ids, self._reassembly)
         here.other = there
         there.other = here
         for end in (here, there):
-            end.connection = RpcConnection(self._ids, self._arriving, same_clock=True)
+            end.connection = RpcConnection(self._ids, self._reassembly, same_clock=True)
             end.service = service
             end.linked = True
             end.is_untrusted = False  # Even an untrusted client trusts itself.
@@ -243,6 +247,7 @@ class CallDriver:
             deadline: The deadline on this node's clock, in seconds.
             done: Called once with the response or the error, unless the attempt is cancelled. It
                 may be called before `post` returns.
+            attempt, metadata, flags, span, token: Passed on to the handler. See `IncomingCall`.
             gather: Under load, batch the call with others from the same event loop iteration.
             peer: The callee's `CallPeer`, if the caller has already looked it up.
             on_start: Called with the peer and the call ID before the call is sent.
@@ -253,16 +258,16 @@ class CallDriver:
         # Calls of each nesting depth have their own concurrency limit. With a shared one, a
         # handler's call could wait forever for the permit that the call to that handler holds.
         flags |= call_depth.get() << DEPTH_SHIFT
-        if self.request_token is not None and not token and endpoint.startswith(INTERNAL_PREFIX):
-            # This node is an untrusted client, so members need its token to authorize the request.
-            # Another untrusted client doesn't get the token, which it could replay.
-            token = "" if is_untrusted(node_id) else self.request_token()
+
+        # Only an untrusted client has `request_token`. Members need the token to authorize its
+        # internal requests, but another untrusted client must not get it, or it could replay it.
+        if self.request_token is not None and not token:
+            is_internal = endpoint.startswith(INTERNAL_PREFIX)
+            if is_internal and not is_untrusted(node_id):
+                token = self.request_token()
 
         if peer is None:
-            # This is a data path without a connection to the callee, so the node's thread makes the
-            # call. It reads the metadata later, by which time the caller may have changed it.
-            if metadata:
-                metadata = dict(metadata)
+            # This is a data path that has no connection to the callee yet.
             return self._post_in_node(
                 node_id,
                 endpoint,
@@ -277,6 +282,7 @@ class CallDriver:
                 gather=gather,
                 fail_if_peer_dead=fail_if_peer_dead,
             )
+
         try:
             id = peer.connection.call(
                 endpoint,
@@ -314,7 +320,7 @@ class CallDriver:
         """Return the connection for a call, or None to pass the call to `_post_in_node`."""
         peer = self._peers.get(node_id)
         if peer is None:
-            peer = self._peers[node_id] = CallPeer(node_id, self._ids, self._arriving)
+            peer = self._peers[node_id] = CallPeer(node_id, self._ids, self._reassembly)
         return peer
 
     _post_in_node: Callable[..., Callable[[], None]]
@@ -406,7 +412,7 @@ class CallDriver:
 
     def attach(self, data: DataConnection) -> CallPeer:
         """Start exchanging frames on a data connection, and return the peer that represents it."""
-        peer = CallPeer(data.node_id, self._ids, self._arriving)
+        peer = CallPeer(data.node_id, self._ids, self._reassembly)
         peer.boot = data.boot
         peer.service = data.service
         peer.data = data
@@ -506,7 +512,7 @@ class CallDriver:
             self._fail_all(peer)
             peer = self._peers.get(node_id)
         if peer is None:
-            peer = self._peers[node_id] = CallPeer(node_id, self._ids, self._arriving)
+            peer = self._peers[node_id] = CallPeer(node_id, self._ids, self._reassembly)
         peer.boot = boot
         return peer
 
@@ -526,25 +532,24 @@ class CallDriver:
         try:
             while True:
                 # Effects are frames to send and events to deliver, and either may cause more.
-                effects = connection.take()
-                if effects is NO_EFFECTS:
-                    # We are done, unless backpressure has paused work that can now go on.
-                    is_paused = connection.is_blocked or peer.deferred
-                    if is_paused and self._resume(peer):
-                        continue  # Resuming may have produced more effects.
-                    break
-                try:
-                    if effects.frames:
-                        self._forward(peer, effects.frames)
-                except Exception as error:
-                    self._on_error("calls", error)
-                    connection.end()  # We can't tell which frames were sent.
-
-                for event in effects.events:
+                while (effects := connection.take()) is not NO_EFFECTS:
                     try:
-                        self._deliver(peer, event)
+                        if effects.frames:
+                            self._forward(peer, effects.frames)
                     except Exception as error:
                         self._on_error("calls", error)
+                        connection.end()  # We can't tell which frames were sent.
+
+                    for event in effects.events:
+                        try:
+                            self._deliver(peer, event)
+                        except Exception as error:
+                            self._on_error("calls", error)
+
+                # Go around again only if work that backpressure had paused can now go on.
+                has_paused_work = connection.is_blocked or peer.deferred
+                if not has_paused_work or not self._resume(peer):
+                    break
         finally:
             peer.pumping = False
             peer.gathered = 0
@@ -598,13 +603,15 @@ class CallDriver:
                 if pending is not None:
                     pending.done(event)
             case CallArrived():
-                # A local call is delivered in the caller's context. Clear the actor so that the
-                # handler doesn't inherit the privileges of an admin operation in progress.
-                reset_token = None if actor.get() is None else actor.set(None)
-                try:
+                if actor.get() is None:
                     self._arrived(peer, event)
-                finally:
-                    if reset_token is not None:
+                else:
+                    # A local call is delivered in the caller's context. Clear the actor, or the
+                    # handler would inherit the privileges of an admin operation in progress.
+                    reset_token = actor.set(None)
+                    try:
+                        self._arrived(peer, event)
+                    finally:
                         actor.reset(reset_token)
             case CallFailed():
                 if event.was_queued:
@@ -615,18 +622,23 @@ class CallDriver:
                     pending.done(event.error)
             case CallSent():
                 # A streaming call has left the queue, so its results can now be pulled.
-                peer.on_sent.pop(event.id, do_nothing)()
+                start_pulling = peer.on_sent.pop(event.id, None)
+                if start_pulling is not None:
+                    start_pulling()
             case CallCancelled():
-                # An incoming call is no longer wanted. It may be deferred or running, and removing
-                # its entry from `scopes` also keeps a handler that hasn't started from doing so.
-                peer.deferred.pop(event.id, None)
-                scope = peer.scopes.pop(event.id, None)
-                if scope is not None:
-                    scope.cancel()
-                reader = peer.readers.pop(event.id, None)
-                if reader is not None:
-                    # Shielded handlers aren't cancelled, so fail the input stream explicitly.
-                    reader.end(_caller_disconnected(event.id))
+                self._cancel_incoming(peer, event.id)
+
+    def _cancel_incoming(self, peer: CallPeer, id: int) -> None:
+        """Stop serving a call, whether it is deferred, about to start or running."""
+        peer.deferred.pop(id, None)
+        # A handler that hasn't started yet gives up when it finds its entry missing.
+        scope = peer.scopes.pop(id, None)
+        if scope is not None:
+            scope.cancel()
+        reader = peer.readers.pop(id, None)
+        if reader is not None:
+            # Shielded handlers aren't cancelled, so fail the input stream explicitly.
+            reader.end(_caller_disconnected(id))
 
     def _pump_soon(self, peer: CallPeer) -> None:
         """Pump the connection now or, under load, at the end of this event loop iteration."""
@@ -680,40 +692,32 @@ class CallDriver:
         if call.flags & APPLICATION and endpoint not in self._application_endpoints:
             # The caller's application chose this name, so it must not reach our own endpoints.
             self._deny(peer, call, "is internal to microos and cannot be called directly")
-            return
-
-        # Untrusted clients have a table of their own, so an endpoint is closed to them by default.
-        # They share only the endpoints from which the items of a stream are pulled.
-        if peer.is_untrusted and endpoint not in _STREAM_ENDPOINTS:
-            handler = self.untrusted_handlers.get(endpoint)
-            if handler is None:
+        elif peer.is_untrusted and endpoint not in _STREAM_ENDPOINTS:
+            # Untrusted clients have their own table, so an endpoint is closed to them by default.
+            if endpoint in self.untrusted_handlers:
+                self.handlers.accept(peer, call, self.untrusted_handlers[endpoint])
+            else:
                 self._deny(peer, call, "can only be called by members")
+        elif endpoint not in self._inline:
+            # An ordinary handler may block, so it runs in a worker task.
+            if endpoint in self._handlers:
+                self.handlers.accept(peer, call, self._handlers[endpoint])
             else:
-                self.handlers.accept(peer, call, handler)
-            return
-
-        # An ordinary handler may block, so it runs in a worker task.
-        inline = self._inline.get(endpoint)
-        if inline is None:
-            handler = self._handlers.get(endpoint)
-            if handler is None:
                 connection.fail(call.id, _unknown_endpoint(endpoint), None)
-            else:
-                self.handlers.accept(peer, call, handler)
-            return
-
-        # An inline handler runs right here, in the task that reads the link.
-        if connection.is_blocked and connection.is_congested(call.id):
-            # Another response would only add to the backlog. `_resume` delivers the call again.
+        elif connection.is_blocked and connection.is_congested(call.id):
+            # An inline response would only add to the backlog. `_resume` delivers the call again.
             peer.deferred[call.id] = call
-            return
-        try:
-            body = inline(call.body, peer.node_id, DeferredResponder(self._pump, peer, call.id))
-        except Exception as error:
-            connection.fail(call.id, self._inline_error(endpoint, error), None)
         else:
-            if body is not None:  # Otherwise, the handler responds later.
-                connection.respond(call.id, body, None)
+            # An inline handler runs right here, in the task that reads the link.
+            handler = self._inline[endpoint]
+            responder = DeferredResponder(self._pump, peer, call.id)
+            try:
+                body = handler(call.body, peer.node_id, responder)
+            except Exception as error:
+                connection.fail(call.id, self._inline_error(endpoint, error), None)
+            else:
+                if body is not None:  # Otherwise, the handler uses `responder` later.
+                    connection.respond(call.id, body, None)
 
     def _deny(self, peer: CallPeer, call: CallArrived, problem: str) -> None:
         """Fail a call that its caller may not make, as unknown if the endpoint doesn't exist."""

@@ -116,14 +116,14 @@ class HandlerSupervisor:
         """Run one handler, and send its result or exception to the caller."""
         started = self._scheduler.now()
         has_streams = call.flags & STREAMS
-        # Give up if the call is no longer due to run. A handler from `start` has no call to check.
-        if call.id != _NO_CALL and not self._take_over(scope, peer, call, started):
+        is_call = call.id != _NO_CALL  # A handler from `start` has no caller, and always runs.
+        if is_call and not self._try_to_begin(scope, peer, call, started):
             return
 
-        # Count the handler for the load reports, and record whether a shutdown must wait for it.
         service = call.endpoint.rpartition(".")[0]
         self._running[service] += 1
-        self.scopes[scope] = call.endpoint not in self.undrained
+        delays_shutdown = call.endpoint not in self.undrained
+        self.scopes[scope] = delays_shutdown
 
         result: HandlerResult | None = None  # It stays None if the handler is cancelled.
         try:
@@ -133,21 +133,20 @@ class HandlerSupervisor:
             is_command = call.flags & COMMAND and not peer.is_untrusted
             source = "" if is_command else peer.service
             # The arguments are positional because this runs for every call.
-            result = await handler(
-                IncomingCall(
-                    call.endpoint,
-                    call.body,
-                    peer.node_id,
-                    call.deadline,
-                    call.attempt,
-                    call.metadata or NO_METADATA,
-                    call.flags & _WITHOUT_DEPTH,
-                    call.span,
-                    streams,
-                    source,
-                    call.token,
-                )
+            incoming = IncomingCall(
+                call.endpoint,
+                call.body,
+                peer.node_id,
+                call.deadline,
+                call.attempt,
+                call.metadata or NO_METADATA,
+                call.flags & _WITHOUT_DEPTH,
+                call.span,
+                streams,
+                source,
+                call.token,
             )
+            result = await handler(incoming)
         except MicroosError as error:
             result = error
         except Exception as error:
@@ -171,7 +170,9 @@ class HandlerSupervisor:
                 if self.draining:
                     self.progressed.set()
 
-    def _take_over(self, scope: Cancellable, peer: CallPeer, call: CallArrived, now: float) -> bool:
+    def _try_to_begin(
+        self, scope: Cancellable, peer: CallPeer, call: CallArrived, now: float
+    ) -> bool:
         """Tie an accepted call to the current task, or return False if its handler mustn't run."""
         # The call may have been cancelled since `accept`. Check its deadline as well, because after
         # the process has stalled, this task can run before the deadline's timer does.

@@ -34,7 +34,7 @@ class PendingCall(msgspec.Struct):
 class CallPeer:
     """The connection to one process, with its in-flight calls, handlers and store requests."""
 
-    def __init__(self, node_id: NodeId, ids: count[int], arriving: ReassemblyTotal) -> None:
+    def __init__(self, node_id: NodeId, ids: count[int], reassembly: ReassemblyTotal) -> None:
         self.node_id = node_id
         self.is_untrusted = is_untrusted(node_id)
         """Whether the peer may only call the endpoints that are open to untrusted clients."""
@@ -43,7 +43,7 @@ class CallPeer:
         self.service = ""
         """The peer's primary service."""
 
-        self.connection = RpcConnection(ids, arriving)
+        self.connection = RpcConnection(ids, reassembly)
         self.linked = False
         """Whether the link or data connection to the peer is established."""
         self.early: list[bytes] = []

@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
-from heapq import heappop, heappush
+from heapq import heappop, heappush, heapreplace
 from math import inf
 from typing import Protocol
 
@@ -108,6 +108,14 @@ class QueuedEnvelope(msgspec.Struct, gc=False):
     """How much of a large message has been sent."""
 
 
+class WaitingRequest(msgspec.Struct, gc=False):
+    """A request from the peer that won't be served until the peer has read earlier responses."""
+
+    envelope: RequestEnvelope
+    deadline: float
+    size: int
+
+
 class StoreConnection:
     """The state of the store's requests between two processes, until their link is lost.
 
@@ -139,8 +147,7 @@ class StoreConnection:
         """The number of queued requests that have failed since the queues were last swept."""
 
         # Requests from the peer.
-        self._waiting: deque[tuple[RequestEnvelope, float, int]] = deque()
-        """The requests that wait for the peer to read its responses, with deadlines and sizes."""
+        self._waiting: deque[WaitingRequest] = deque()
         self._waiting_bytes = 0
         self.unanswered = 0
         """The number of responses that the server has deferred. Read-only."""
@@ -262,18 +269,18 @@ class StoreConnection:
         overdue = []
         next_deadline = inf
         while heap:
-            deadline, id = heap[0]
-            if deadline > now and id in self.pending:
-                next_deadline = deadline
-                break
-            heappop(heap)
+            recorded_deadline, id = heap[0]
             pending = self.pending.get(id)
-            if pending is None:
-                continue  # It has finished since it entered the heap.
-            if pending.deadline <= now:
+            if pending is None:  # It has finished since it entered the heap.
+                heappop(heap)
+            elif recorded_deadline > now:
+                next_deadline = recorded_deadline
+                break
+            elif pending.deadline > now:  # It got more time, because its response is arriving.
+                heapreplace(heap, (pending.deadline, id))
+            else:
+                heappop(heap)
                 overdue.append(id)
-            else:  # Its deadline has moved, because its response has started to arrive.
-                heappush(heap, (pending.deadline, id))
 
         # Set the next wake-up before failing anything, because the callbacks may start requests
         # with earlier deadlines, which we would otherwise overwrite.
@@ -311,15 +318,15 @@ class StoreConnection:
         if self._waiting_bytes >= 2 * limits.KV_BACKLOG_BYTES:
             raise RemoteProtocolError("the peer sends store requests without reading the responses")
         size = length + OVERHEAD
-        self._waiting.append((envelope, deadline, size))
+        self._waiting.append(WaitingRequest(envelope, deadline, size))
         self._waiting_bytes += size
 
     def _serve_waiting(self, now: float) -> None:
         while self._waiting and self.response_bytes < limits.RPC_BACKLOG:
-            envelope, deadline, size = self._waiting.popleft()
-            self._waiting_bytes -= size
-            if now < deadline:
-                self._serve(envelope, deadline)
+            request = self._waiting.popleft()
+            self._waiting_bytes -= request.size
+            if now < request.deadline:
+                self._serve(request.envelope, request.deadline)
 
     def _serve(self, envelope: RequestEnvelope, deadline: float) -> None:
         """Pass a request to the server. If that fails, tell the peer by responding with None."""
@@ -485,7 +492,7 @@ class StoreConnection:
         assert self._queued_requests.keys() <= self.pending.keys()
         assert self._pending_bytes == sum(each.size for each in self.pending.values())
         assert self.response_bytes == sum(len(each.data) + OVERHEAD for each in responses)
-        assert self._waiting_bytes == sum(size for _, _, size in self._waiting)
+        assert self._waiting_bytes == sum(each.size for each in self._waiting)
         assert all(self.deadline <= each.deadline + TICK for each in self.pending.values())
         assert responses or not self._waiting
         assert self.unanswered >= 0

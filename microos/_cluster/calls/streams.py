@@ -206,7 +206,7 @@ class ItemSender:
             respond(self._next_batch())
 
     def pull(self, position: int, respond: Callable[[bytes], None]) -> bytes | None:
-        """Return the next batch, or None if it will be passed to `respond` later.
+        """Return the next batch, or None if there is none yet. A later one is passed to `respond`.
 
         Raises:
             RemoteProtocolError: If `position` is invalid.
@@ -223,13 +223,7 @@ class ItemSender:
                 f"expected stream position {self._position} or {next_position}, got {position}"
             )
 
-        # The consumer has acknowledged the previous batch.
-        self._position = position
-        self._sent = []
-        if self._end_is_sent:
-            self._end_is_sent = False
-            self._end_is_acknowledged = True
-            self._changed.unpark_all()
+        self._acknowledge(position)
         if self._end_is_acknowledged:
             # The stream is complete; only the call's final response remains to be sent.
             return None
@@ -237,10 +231,19 @@ class ItemSender:
         # Leave `respond` for `_flush` before checking for items. `offer`, which may run in another
         # thread, adds its item before checking for `respond`, so no item can be missed.
         self._respond = respond
-        if not (self._waiting or self._has_ended):
-            return None
-        self._respond = None
-        return self._next_batch()
+        if self._waiting or self._has_ended:
+            self._respond = None  # There is no need to wait after all.
+            return self._next_batch()
+        return None
+
+    def _acknowledge(self, position: int) -> None:
+        """Forget the previous batch, which has brought the consumer to `position`."""
+        self._position = position
+        self._sent = []
+        if self._end_is_sent:
+            self._end_is_sent = False
+            self._end_is_acknowledged = True
+            self._changed.unpark_all()
 
     def _next_batch(self) -> bytes:
         """Move the next items from `_waiting` to `_sent`, and return them encoded."""
@@ -286,7 +289,6 @@ class ItemReceiver(Handle, Generic[T]):
 
     Args:
         endpoint: The main call's endpoint, for error messages.
-        of: The item type.
         decode: Decodes one item in the reader's thread. Defaults to the protocol's decoder.
         idle: Seconds that buffered items may remain unread before the stream fails.
         at_caller: Whether the receiver is on the caller's side. If so, the stream ends when the
@@ -297,7 +299,7 @@ class ItemReceiver(Handle, Generic[T]):
     def __init__(
         self,
         endpoint: str,
-        of: Any,
+        item_type: Any,
         *,
         scheduler: Scheduler,
         idle: float,
@@ -305,24 +307,26 @@ class ItemReceiver(Handle, Generic[T]):
         decode: Callable[[Any], T] | None = None,
     ) -> None:
         self._endpoint = endpoint
-        self._of = of
-        self._decode: Callable[[Any], T] = decode or Decoder(of)
-        self._decoded = 0
+        self._item_type = item_type
+        self._decode: Callable[[Any], T] = decode or Decoder(item_type)
+        self._decoded_count = 0
         """The number of items passed to `decode`, so that an error can say which was invalid."""
         self.scheduler = cast(TaskScheduler, scheduler)
         self._slice_ends = 0.0
         """When the reader must next pass through the event loop. See `TIME_SLICE`."""
-        self._idle = idle
+        self._idle_timeout = idle
         self._at_caller = at_caller
 
         self.received_at: Callable[[], float] = lambda: -inf
         """Returns when a part of a large batch last arrived on a stream from the same producer."""
-        self._timeouts = 0
+        self._timeout_count = 0
         """The number of pull requests that have timed out since the last response."""
         self._pull: PullFunction | None = None
         """The function that sends pull requests, or None if the main call isn't in flight."""
         self._end_call: Callable[[MicroosError], None] = do_nothing
+        """Fails the main call with an error from this stream."""
         self._is_pulling = False
+        """Whether a pull request is waiting for its outcome."""
         self._cancel_request: Callable[[], None] = do_nothing
         """Cancels the outstanding pull request, or the timer for its retry."""
         self._stop_timer: Callable[[], None] = do_nothing
@@ -339,6 +343,7 @@ class ItemReceiver(Handle, Generic[T]):
         """Whether the last batch has arrived."""
         self._error: Exception | None = None
         """The error to raise after the last item."""
+
         self._last_progress = (0, 0)
         """The position and the amount of unread data at the last progress check."""
         self._progressed_at = 0.0
@@ -410,11 +415,11 @@ class ItemReceiver(Handle, Generic[T]):
 
     def decode(self, item: msgspec.Raw) -> T:
         """Decode the next item in the reader's thread. An invalid item ends the stream."""
-        self._decoded += 1
+        self._decoded_count += 1
         try:
             return self._decode(item)
         except (InvalidValueError, MicroosError) as cause:
-            error = self._wrong_type(self._decoded, cause)
+            error = self._wrong_type(self._decoded_count, cause)
             self.scheduler.enter_now(partial(self._abort, error))
             raise error from cause
 
@@ -470,7 +475,7 @@ class ItemReceiver(Handle, Generic[T]):
         self._error = error  # `end` does nothing if the stream was already over.
 
     def _wrong_type(self, number: int, error: Exception) -> MicroosError:
-        declared = type_name(self._of)
+        declared = type_name(self._item_type)
         if self._at_caller:
             return RemoteProtocolError(
                 f"{self._endpoint}: stream item {number} does not match the declared type "
@@ -497,7 +502,9 @@ class ItemReceiver(Handle, Generic[T]):
         if self._pull is not None:
             self._cancel_request = do_nothing
             self._is_pulling = True
-            cancel = self._pull(self._position, PULL_TIMEOUT.delay(self._timeouts), self._received)
+            cancel = self._pull(
+                self._position, PULL_TIMEOUT.delay(self._timeout_count), self._received
+            )
             # If the request has already failed, `_cancel_request` now belongs to the retry's timer.
             if self._is_pulling:
                 self._cancel_request = cancel
@@ -507,7 +514,7 @@ class ItemReceiver(Handle, Generic[T]):
         self._is_pulling = False
         self._cancel_request = do_nothing
         if isinstance(outcome, ResponseFrame):
-            self._timeouts = 0
+            self._timeout_count = 0
             self._batch = outcome.body
             self._changed.unpark_all()
         elif isinstance(outcome, RejectedError):
@@ -518,10 +525,12 @@ class ItemReceiver(Handle, Generic[T]):
                 reason="connection_lost",
             )
             self._fail(error)
-        elif self._pull is not None:
+        elif self._pull is None:
+            pass  # The main call has finished, so there is nothing left to pull.
+        else:
             # The main call is still in flight, so try again. After a timeout, allow more time.
             if outcome.reason == "deadline":
-                self._timeouts += 1
+                self._timeout_count += 1
             self._cancel_request = self.scheduler.call_at(
                 self.scheduler.now() + RETRY_DELAY, self._request
             )
@@ -541,15 +550,18 @@ class ItemReceiver(Handle, Generic[T]):
         if progress != self._last_progress or is_waiting_for_producer:
             self._last_progress = progress
             self._progressed_at = now
-        elif now - self._progressed_at >= self._idle:
+        elif now - self._progressed_at >= self._idle_timeout:
             reader = "caller" if self._at_caller else "handler"
             error = UncertainError(
                 f"{self._endpoint}: the call was aborted because the {reader} has not read from "
-                f"the stream for {self._idle:g} s; consume items faster or increase rpc.idle",
+                f"the stream for {self._idle_timeout:g} s; consume items faster or increase "
+                "rpc.idle",
                 reason="idle",
             )
             self._end_call(error)
             return
 
         # Progress is sampled rather than recorded on each read, so check several times per timeout.
-        self._stop_timer = self.scheduler.call_at(now + self._idle / 4, self._check_progress)
+        self._stop_timer = self.scheduler.call_at(
+            now + self._idle_timeout / 4, self._check_progress
+        )

@@ -141,10 +141,12 @@ class BatchWriter(Generic[T, R]):
         try:
             self._requests[request] = None
             is_thread = front_end is not None and front_end.is_blocking
-            if is_thread and len(self._requests) == 1:
+            is_only_request = len(self._requests) == 1
+            if is_thread and is_only_request:
                 # A lone thread has nobody to share a command with, so it needs no queue.
                 await target.commit([request])
             else:
+                # A queue needs an event loop, so a thread's request moves to the node's.
                 await kernel.paths.run(self._submit_on, target, request, needs_loop=True)
         finally:
             self._requests.pop(request, None)
@@ -180,18 +182,16 @@ class BatchWriter(Generic[T, R]):
         try:
             if not self._linger:
                 await _yield_once(scheduler)  # Let the rest of a burst arrive.
-            is_alone = queue.is_empty
-            if is_alone:
+            if queue.is_empty:
                 await target.commit([request])
-            else:
-                # Others have arrived, so join their batch. Awaiting it here would hang, because
-                # nothing is committed before `queue.start`.
-                done = queue.wait(request, is_first=True)
+                return
+            # Others have arrived, so join their batch. Awaiting it here would hang, because nothing
+            # is committed before `queue.start`.
+            committed = queue.wait(request, is_first=True)
         finally:
             # Even if this caller is cancelled, those behind it must be served.
             queue.start()
-        if not is_alone:
-            await done
+        await committed
 
     def _statistics(self) -> tuple[QueueStatistics, ...]:
         size = len(self._requests)
@@ -217,14 +217,14 @@ class _BatchTarget(msgspec.Struct, Generic[T, R]):
         except Exception as error:
             if len(requests) == 1:
                 requests[0].outcome = error
-                return
-            # A rejection proves that nothing was applied, so each request can be retried alone, and
-            # only the culprit fails. After any other error, a retry could apply it twice.
-            for request in requests:
-                if isinstance(error, RejectedError):
+            elif isinstance(error, RejectedError):
+                # Nothing was applied, so retry each request alone, and only the culprit will fail.
+                for request in requests:
                     await self.commit([request])
-                else:
-                    # Raising an exception changes its traceback, so callers must not share one.
+            else:
+                # A retry could apply the requests twice, so they all fail. Each needs its own copy,
+                # because raising an exception changes its traceback.
+                for request in requests:
                     request.outcome = copy_error(error)
         else:
             for request, result in zip(requests, results, strict=True):
@@ -287,41 +287,47 @@ class _RequestQueue(Generic[T, R]):
 
     async def _run(self) -> None:
         """Commit the waiting requests, one batch at a time, until there are none left."""
-        scheduler = self._scheduler
         while self._waiting:
-            started = scheduler.now()
+            started = self._scheduler.now()
             # Take as many of the oldest requests as fit into one command.
             batch = next(in_batches(self._waiting, lambda request: request.encoded))
-            self._sent = {request: self._waiting.pop(request) for request in batch}
-
-            # The scope has no deadline. It only lets `_remove` cancel the command.
-            with scheduler.timeout_at(inf) as self._sending:
-                await self._target.commit(batch)
-            self._sending = None
-
-            # `commit` has set the outcomes, so wake the callers that are still waiting.
-            for waiter in self._sent.values():
-                waiter.settle(None)
-            self._sent = {}
-
-            backlog = len(self._waiting)
-            if backlog or len(batch) > 1:
-                # Yield, so that the callers' follow-up requests can join the next batch. Once isn't
-                # enough, because this task may be scheduled before the callers that it woke.
-                await scheduler.checkpoint()
-                await scheduler.checkpoint()
-
-            # Delaying the next batch makes it larger if requests trickle in independently. If most
-            # callers came straight back, or the batch is already full, it would only slow them.
-            follow_ups = len(self._waiting) - backlog
-            most_came_back = follow_ups >= len(batch) / 2
-            is_partly_filled = 0 < backlog < limits.EVENT_BATCH_SIZE
-            if self._linger and is_partly_filled and not most_came_back:
-                await scheduler.sleep_until(started + self._linger)
+            await self._commit(batch)
+            await self._let_next_batch_fill(len(batch), started)
 
         # Close now rather than when the task has exited, or a request that joined in between would
         # be left behind.
         self._close()
+
+    async def _commit(self, batch: list[_BatchedRequest[T, R]]) -> None:
+        """Commit some of the waiting requests, and wake the callers that haven't given up."""
+        self._sent = {request: self._waiting.pop(request) for request in batch}
+
+        # The scope has no deadline. It only lets `_remove` cancel the command.
+        with self._scheduler.timeout_at(inf) as scope:
+            self._sending = scope
+            await self._target.commit(batch)
+        self._sending = None
+
+        for waiter in self._sent.values():
+            waiter.settle(None)
+        self._sent = {}
+
+    async def _let_next_batch_fill(self, last_size: int, last_started: float) -> None:
+        """Pause after a batch, if that is likely to make the next one larger."""
+        backlog = len(self._waiting)
+        if backlog or last_size > 1:
+            # Yield, so that the callers' follow-up requests can join the next batch. Once isn't
+            # enough, because this task may be scheduled before the callers that it woke.
+            await self._scheduler.checkpoint()
+            await self._scheduler.checkpoint()
+
+        # Lingering helps if requests trickle in independently. If most callers came straight back,
+        # or the batch is already full, it would only slow them.
+        follow_ups = len(self._waiting) - backlog
+        most_came_back = follow_ups >= last_size / 2
+        is_partly_filled = 0 < backlog < limits.EVENT_BATCH_SIZE
+        if self._linger and is_partly_filled and not most_came_back:
+            await self._scheduler.sleep_until(last_started + self._linger)
 
     def _remove(self, request: _BatchedRequest[T, R]) -> None:
         """Forget a request, and cancel its command if nobody else is waiting for it."""

@@ -90,7 +90,7 @@ class MemberAsker:
         self._writes = writes
         # Cutting an attempt short only helps if another one may follow.
         self._timeouts = timeouts if idempotent else UNTIL_DEADLINE
-        self._wait = wait
+        self._long_poll_wait = wait
         self._delays = delays
         self._waits_for_join = waits_for_join
         self._members_max = members_max
@@ -118,18 +118,17 @@ class MemberAsker:
             UncertainError: If a member may have carried out a request that changes something.
         """
         excluded: set[NodeId] = set()  # With `members_max`, the members that have had their try.
-        failure_count = 0
-        timeout_count = 0  # The failed attempts that used up all of their time.
+        failure_count = 0  # Selects the delay before the next attempt.
+        timeout_count = 0  # The attempts that ran out of time, which selects the next timeout.
 
-        # After an attempt that may have taken effect, our error must not claim that nothing has
-        # changed. Setting `change.progress` makes this block raise `UncertainError` instead.
         with MultiStepChange() as change:
             while True:
                 if self._waits_for_join:
                     await self._kernel.log.wait_joined(deadline)
                 member = self._choose(prefer, excluded)
-                timeout = self._wait + self._timeouts.delay(timeout_count)
+                timeout = self._long_poll_wait + self._timeouts.delay(timeout_count)
                 attempt_deadline = min(deadline, self._clock.now() + timeout)
+
                 try:
                     if member is None:
                         # Handle this like a failed attempt, because a member may yet appear.
@@ -139,10 +138,14 @@ class MemberAsker:
                     if not self._may_retry(error):
                         raise
                     if self._writes and isinstance(error, UncertainError):
+                        # From now on, our error must not claim that nothing has changed. This makes
+                        # the `with` block raise `UncertainError` instead.
                         change.progress = f"a member may have carried out {self._endpoint}"
 
                     if member is not None:
-                        self._avoid(member, excluded)
+                        self._chooser.report_failure(member)
+                        if self._members_max is not None:
+                            excluded.add(member)
 
                     retry_at = self._clock.now() + self._delays.delay(failure_count)
                     if retry_at >= deadline or self._has_tried_enough(prefer, excluded):
@@ -152,12 +155,6 @@ class MemberAsker:
                 if self._clock.now() >= attempt_deadline:
                     timeout_count += 1
                 await self._clock.sleep_until(retry_at)
-
-    def _avoid(self, member: NodeId, excluded: set[NodeId]) -> None:
-        """Record a member's failure for later requests and, if each gets one try, for this one."""
-        self._chooser.report_failure(member)
-        if self._members_max is not None:
-            excluded.add(member)
 
     def _may_retry(self, error: MicroosError) -> bool:
         if isinstance(error, UncertainError) and not self._is_idempotent:

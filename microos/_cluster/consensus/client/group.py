@@ -118,6 +118,9 @@ LOG_RETRY_DELAY = 10.0
 full snapshot.
 """
 
+_DECLINE_ENTRIES = Index(0)
+"""The value of `CommitRequest.applied` that asks for a response without entries."""
+
 
 @dataclass
 class ProjectionTokens:
@@ -174,12 +177,29 @@ class _IncomingSnapshot:
     started_at: float = inf
 
 
+@dataclass
+class _OpenFeed:
+    """One member's feed, and what the client must remember in order to apply its messages."""
+
+    member: NodeId
+    messages: ItemReceiver[FeedResponse]
+    access_token: str
+    """On an untrusted client, the token for which the member computes the projections."""
+    checked_at: float
+    """When the freshness check that preceded the stream started."""
+    read_index: Index
+    """The result of that check, which covers everything that had been committed by then."""
+    snapshot: _IncomingSnapshot = field(default_factory=_IncomingSnapshot)
+    projections: dict[int, bytes] = field(default_factory=dict)
+    """Each state machine's last projection, against which the next one is a delta."""
+
+
 @dataclass(eq=False, slots=True)
 class RemoteCommit:
     """The attempts to commit one batch through a member."""
 
     batch: CommandBatch
-    following: trio.CancelScope
+    stream_scope: trio.CancelScope
     """The scope of the stream that was current during the latest attempt."""
     piggyback: Callable[[Sequence[RaftEntry]], None] = do_nothing
     member: NodeId | None = None
@@ -223,8 +243,7 @@ class ClientGroup:
         )
         self._parts = parts
         self._calls = parts.transport.calls
-        registry = parts.state_machines
-        self._registry = registry
+        self._registry = parts.state_machines
 
         # An observer follows like a client until it is added to the group, and then creates a log.
         self._begin_log = begin_log
@@ -232,19 +251,21 @@ class ClientGroup:
         """The full snapshot that this node's log will start from."""
         self._begin_log_after = -inf
         """The earliest time at which this node may try to create a log."""
-        self._has_ended = False
+        self._has_become_member = False
         """Whether this node has become a member of the group, so that waiters must give up."""
 
         # The replicated state, and the stream that feeds it.
         self._origin = StateOrigin(parts, on_cluster)
-        replicated = [each for each in registry.all if each.number not in registry.members_only]
+        members_only = self._registry.members_only
+        replicated = [each for each in self._registry.all if each.number not in members_only]
         self.state_machines = CompositeStateMachine(epoch=1, state_machines=replicated)
         self.leader: NodeId | None = None
         self.source: NodeId | None = None
         """The member that this client follows."""
-        self._following = trio.CancelScope()
+        self._stream_scope = trio.CancelScope()
         """The scope of the current stream. Cancelling it makes the client fail over or move."""
         self.stream = StreamActivity(self._clock, parts.transport.links.timeouts.failover)
+        """What has arrived on the current stream, and when."""
         self.freshness = Freshness(self._clock, FRESHNESS_INTERVAL, self.stream.timeout)
         self._piggyback: Callable[[Sequence[RaftEntry]], None] = do_nothing
         """Applies entries that the current stream's member sent with a response."""
@@ -267,12 +288,16 @@ class ClientGroup:
 
         # Waiting for progress.
         self._has_state = trio.Event()
+        """Set once the first snapshot has been loaded."""
         self._applied_moved = trio.lowlevel.ParkingLot()
         """The tasks that wait for more entries to be applied."""
         self._members_changed = trio.Event()
+        """Set to wake `run` while it has no member to follow."""
+
+        # Committing and reading.
         self._has_other_members = len(parts.members.with_log()) > 1
         """Whether there is a choice of members to follow. Any thread may read this."""
-        self._visible = Index(0)
+        self._visible_index = Index(0)
         """The last index whose effects other threads can rely on. `applied` may be ahead."""
         self._in_flight: dict[object, None] = {}
         """The calls to the member, from any thread."""
@@ -288,28 +313,32 @@ class ClientGroup:
         """Follow members, failing over as needed, until cancelled or added to the group."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.sessions.run)
-            followed_at = -inf  # When the last stream that delivered entries ended.
-            while True:
-                self._members_changed = trio.Event()
-                member = self._chooser.choose(self._parts.members.with_log())
-                is_lost = member is None or self._clock.now() >= followed_at + CLUSTER_TIMEOUT
-                if is_lost:
-                    # The cluster's members may have lost their data and bootstrapped a new cluster.
-                    # Stop insisting on the old cluster's ID.
-                    self._origin.unpin()
-                if member is None:
-                    await self._members_changed.wait()
-                    continue
-
-                await self._follow_until_failover(member)
-                if self.source is not None:  # The member got as far as sending entries.
-                    followed_at = self._clock.now()
-                self._forget_stream()
-
-                if await self._try_to_begin_log():
-                    break  # This observer has become a member of the group.
-                await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+            await self._follow_until_log_begins()
             nursery.cancel_scope.cancel()
+
+    async def _follow_until_log_begins(self) -> None:
+        """Follow one member after another. Only an observer that joins the group ever returns."""
+        # The cluster's members may have lost their data and bootstrapped a new cluster. If none of
+        # them has sent entries for a while, or none is left, we therefore accept any cluster's ID.
+        insist_on_cluster_until = -inf
+        while True:
+            self._members_changed = trio.Event()
+            member = self._chooser.choose(self._parts.members.with_log())
+            if member is None:
+                self._origin.unpin()
+                await self._members_changed.wait()
+                continue
+            if self._clock.now() >= insist_on_cluster_until:
+                self._origin.unpin()
+
+            await self._follow_until_failover(member)
+            if self.source is not None:  # The member got as far as sending entries.
+                insist_on_cluster_until = self._clock.now() + CLUSTER_TIMEOUT
+            self._forget_stream()
+
+            if await self._try_to_begin_log():
+                return
+            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
 
     async def _follow_until_failover(self, member: NodeId) -> None:
         """Follow a member, and any that this client moves to, until the last stream ends."""
@@ -332,7 +361,7 @@ class ClientGroup:
         self.stream = StreamActivity(self._clock, self.stream.timeout)
         self.freshness.reset()
         # A node that is joining the Raft group still needs the leader's ID for session keep-alives.
-        if not self._is_added:
+        if not self._must_begin_log:
             self.leader = None
 
     async def _try_to_begin_log(self) -> bool:
@@ -347,7 +376,7 @@ class ClientGroup:
         return False
 
     @property
-    def _is_added(self) -> bool:
+    def _must_begin_log(self) -> bool:
         """Whether this observer has been added to the group, and should now create a log."""
         members = self.state_machines.configuration.members()
         may_begin = self._begin_log is not None and self._clock.now() >= self._begin_log_after
@@ -362,7 +391,7 @@ class ClientGroup:
 
     def end(self) -> None:
         """Wake all waiters, because this node has become a member of the group."""
-        self._has_ended = True
+        self._has_become_member = True
         self._applied_moved.unpark_all()
 
     async def _follow(self, member: NodeId) -> None:
@@ -378,79 +407,83 @@ class ClientGroup:
         reply = await self._calls.attempt(member, FRESHNESS, b"", checked_at + self.stream.timeout)
         read_index = decode_index(reply.body)
 
-        feed = ItemReceiver[FeedResponse](
+        messages = ItemReceiver[FeedResponse](
             FEED,
             FeedResponse,
             scheduler=self._calls.scheduler,
             idle=self._parts.local.settings.rpc.idle,
             at_caller=True,
         )
+        feed = _OpenFeed(member, messages, self._tokens.current, checked_at, read_index)
 
         # Ask the member to resume after our last entry, unless we need a snapshot. An observer that
         # has been added to the group needs a full one, from which it starts its log.
         position = position_of(self._origin.cluster, self.state_machines)
-        request = replace(position, needs_all=self._is_added, needs_snapshot=self._needs_snapshot)
+        request = replace(
+            position, needs_all=self._must_begin_log, needs_snapshot=self._needs_snapshot
+        )
 
-        # Record the stream's token, so that `_wait_applied` can restart it when the token changes.
-        token = self._tokens.current
-        self._tokens.requested = token
+        self._tokens.requested = feed.access_token  # A new token will need a new stream.
         self.stream = StreamActivity(
             self._clock,
             self.stream.timeout,
             member=member,
-            _feed=feed,
+            _feed=messages,
             is_lagging=self.stream.is_lagging,
         )
+        await self._run_stream(feed, request)
+
+    async def _run_stream(self, feed: _OpenFeed, request: FeedRequest) -> None:
+        """Request a feed and apply its messages, while checking that they keep up."""
         context = copy_context()  # Event handlers must not inherit a caller's span or account.
 
         # The error is raised outside the nursery, which would wrap it in an exception group.
         failure: MicroosError | None = None
         async with trio.open_nursery() as nursery:
-            self._following = nursery.cancel_scope
-            self._piggyback = partial(self._apply_piggybacked, feed, nursery.cancel_scope, context)
-            nursery.start_soon(self._request_feed, member, request, token, feed)
-            nursery.start_soon(self._keep_checking_freshness, member, feed)
+            scope = nursery.cancel_scope
+            self._stream_scope = scope
+            self._piggyback = partial(self._apply_piggybacked, feed.messages, scope, context)
+            nursery.start_soon(self._request_feed, feed, request)
+            nursery.start_soon(self._keep_checking_freshness, feed.member, feed.messages)
             try:
                 # The other two tasks stop this one by ending the feed or cancelling the scope.
-                await self._apply(feed, member, token, checked_at, read_index)
+                await self._apply_feed(feed)
             except MicroosError as error:
                 failure = error
-            nursery.cancel_scope.cancel()
+            scope.cancel()
         if failure is not None:
             raise failure
 
-    async def _request_feed(
-        self, member: NodeId, request: FeedRequest, token: str, feed: ItemReceiver[FeedResponse]
-    ) -> None:
+    async def _request_feed(self, feed: _OpenFeed, request: FeedRequest) -> None:
         """Make the call that fills `feed`, and end the feed with the call's outcome."""
-        streams = CallerStreams(None, feed)
+        streams = CallerStreams(None, feed.messages)
         try:
             await self._calls.attempt(
-                member, FEED, encode(request), inf, token=token, streams=streams
+                feed.member, FEED, encode(request), inf, token=feed.access_token, streams=streams
             )
         except MicroosError as error:
-            feed.end(error)
+            feed.messages.end(error)
         else:
-            feed.end(None)
+            feed.messages.end(None)
 
     def _apply_piggybacked(
         self,
-        feed: ItemReceiver[FeedResponse],
-        following: trio.CancelScope,
+        messages: ItemReceiver[FeedResponse],
+        stream_scope: trio.CancelScope,
         context: Context,
         entries: Sequence[RaftEntry],
     ) -> None:
         """Apply the entries that came with a response, unless their member's stream has ended."""
-        if following.cancel_called or self._needs_snapshot:
+        if stream_scope.cancel_called or self._needs_snapshot:
             return
         try:
             context.run(self._apply_entries, entries)
         except MicroosError as error:
-            feed.end(error)
+            messages.end(error)
         self._report_applied()
 
     async def _keep_checking_freshness(
-        self, member: NodeId, feed: ItemReceiver[FeedResponse]
+        self, member: NodeId, messages: ItemReceiver[FeedResponse]
     ) -> None:
         """End the feed as soon as the member fails to confirm that our state is up to date."""
         while True:
@@ -462,20 +495,23 @@ class ClientGroup:
                 # A snapshot is still being transferred, so the state is already marked stale.
                 continue
             try:
-                # Late entries aren't yet a reason to fail over. `_catch_up` only raises if the
-                # member has failed, or if we keep falling further behind.
-                if self.stream.is_lagging or not await self._check_freshness(member):
+                is_up_to_date = not self.stream.is_lagging and await self._check_freshness(member)
+                if not is_up_to_date:
+                    # Late entries aren't yet a reason to fail over. This only raises if the member
+                    # has failed, or if we keep falling further behind.
                     await self._catch_up(member)
             except MicroosError as error:
-                feed.end(UnavailableError(str(error)))
+                messages.end(UnavailableError(str(error)))
                 return
+            await self._move_to_leader_if_busy(member)
 
-            # A busy client moves to the leader, which saves two messages per command.
-            is_busy = self._recent_command_count >= BUSY_COMMANDS
-            self._recent_command_count = 0
-            may_move = is_busy and self._checked_at >= self._move_after
-            if may_move and self.leader is not None and self.leader != member:
-                await self._move_to(self.leader)
+    async def _move_to_leader_if_busy(self, member: NodeId) -> None:
+        """Leave `member` for the leader, if enough commands were sent since the last check."""
+        is_busy = self._recent_command_count >= BUSY_COMMANDS
+        self._recent_command_count = 0
+        may_move = is_busy and self._checked_at >= self._move_after
+        if may_move and self.leader is not None and self.leader != member:
+            await self._move_to(self.leader)
 
     async def _check_freshness(self, member: NodeId) -> bool:
         """Return whether the state is up to date, or False if it is still arriving.
@@ -487,8 +523,9 @@ class ClientGroup:
         deadline = started + self.stream.timeout
         try:
             reply = await self._calls.attempt(member, FRESHNESS, b"", deadline)
+            index = decode_index(reply.body)
             # The origin's number lags behind the registry's until the new snapshot is loaded.
-            if await self._wait_applied(decode_index(reply.body), deadline, self._origin.history):
+            if await self._wait_applied_or_fail_over(index, deadline, self._origin.history):
                 self.freshness.confirm(started)
                 return True
             raise UnavailableError("the state stream from the member is lagging")
@@ -510,32 +547,38 @@ class ClientGroup:
         self.freshness.reset()
 
         # Repeat the check until one completes within the usual timeout.
-        lag = inf  # How many seconds the latest check's index took to arrive.
+        lag = await self._time_slow_check(member, stream)
         setbacks = 0  # How many times in a row the lag has grown.
-        while lag > self.stream.timeout:
+        while lag > stream.timeout:
             if setbacks == SETBACKS_MAX:
                 raise UnavailableError(f"this node keeps falling behind; {SLOW_LINK}")
-
-            started = self._clock.now()
-            self._checked_at = started
-            try:
-                reply = await self._calls.attempt(member, FRESHNESS, b"", started + STALL_TIMEOUT)
-            except MicroosError:
-                has_timed_out = self._clock.now() >= started + STALL_TIMEOUT
-                if has_timed_out and stream.is_receiving:
-                    continue  # The response is queued behind a very large entry.
-                raise
-            await self._wait_applied_unless_stalled(decode_index(reply.body), stream, started)
-            self.freshness.confirm(started)
-
             previous_lag = lag
-            lag = self._clock.now() - started
-            setbacks = setbacks + 1 if lag > previous_lag else 0
+            lag = await self._time_slow_check(member, stream)
+            if lag > previous_lag:
+                setbacks += 1
+            else:
+                setbacks = 0
 
         # We have caught up, so report the leader again, and tell the sessions about it.
         stream.is_lagging = False
         self.leader = stream.leader
         self.sessions.notify()
+
+    async def _time_slow_check(self, member: NodeId, stream: StreamActivity) -> float:
+        """Complete a freshness check while data keeps arriving, and return the seconds it took."""
+        while True:
+            started = self._clock.now()
+            self._checked_at = started
+            deadline = started + STALL_TIMEOUT
+            try:
+                reply = await self._calls.attempt(member, FRESHNESS, b"", deadline)
+            except MicroosError:
+                if self._clock.now() >= deadline and stream.is_receiving:
+                    continue  # The response is queued behind a very large entry, so ask again.
+                raise
+            await self._wait_applied_unless_stalled(decode_index(reply.body), stream, started)
+            self.freshness.confirm(started)
+            return self._clock.now() - started
 
     async def _wait_applied_unless_stalled(
         self, index: Index, stream: StreamActivity, started: float
@@ -557,60 +600,55 @@ class ClientGroup:
                 self._next_member = leader
                 # Don't oscillate if the leader's stream turns out not to work.
                 self._move_after = self._clock.now() + FAILED_MEMBER_BACKOFF
-                self._following.cancel()
+                self._stream_scope.cancel()
 
-    async def _apply(
-        self,
-        feed: ItemReceiver[FeedResponse],
-        member: NodeId,
-        token: str,
-        checked_at: float,
-        read_index: Index,
-    ) -> None:
-        """Apply a stream's messages, given the time and result of the check that preceded it."""
-        snapshot = _IncomingSnapshot()
-        # Each projection is a delta against the previous one on the same stream.
-        previous_projections: dict[int, bytes] = {}
-        expand = partial(expand_projection, previous_projections)
-
-        async for message in feed:
+    async def _apply_feed(self, feed: _OpenFeed) -> None:
+        """Apply a feed's messages until it ends, or until this observer must create its log."""
+        async for message in feed.messages:
             self._check_cluster_version()
             self.stream.message_at = self._clock.now()
             match message:
                 case FeedHistoryReplaced():
                     self._abandon_history(message)
+                    self._report_applied()
                 case FeedSnapshotChunk(is_last=False):
-                    self._add_chunk(snapshot, message.data)
-                case FeedSnapshotChunk():  # The last chunk.
-                    self._add_chunk(snapshot, message.data)
-                    if message.mark is not None:
-                        # A mark identifies the full snapshot that an observer gets once it has been
-                        # added to the group. Its new log starts from that, so don't load it here.
-                        self._check_full_snapshot(message.mark, snapshot.chunks)
-                        self._full_snapshot = message, snapshot.chunks
-                        return  # `run` creates the log.
-                    if self._has_overtaken(message):
-                        snapshot = _IncomingSnapshot()
-                        continue  # Loading it would take the state backward.
-                    self._load_snapshot(message, snapshot.chunks, token, expand)
-                    snapshot = _IncomingSnapshot()
+                    self._add_chunk(feed.snapshot, message.data)
+                    self._report_applied()
+                case FeedSnapshotChunk(mark=SnapshotMark() as mark):
+                    # This completes the full snapshot that an observer gets once it has been added
+                    # to the group. It isn't loaded here, because `run` starts the log from it.
+                    self._add_chunk(feed.snapshot, message.data)
+                    self._check_full_snapshot(mark, feed.snapshot.chunks)
+                    self._full_snapshot = message, feed.snapshot.chunks
+                    return
+                case FeedSnapshotChunk():
+                    self._finish_snapshot(feed, message)
                 case FeedEntries():
-                    self._accept_source(member)
-                    self._apply_entries(message.entries)
-                    # `read_index` covers everything that had been committed at `checked_at`.
-                    if self.state_machines.applied >= read_index:
-                        self.freshness.confirm(checked_at)
-                    self._update_leader(message.leader or None)  # An empty ID means no leader.
-                    if self._is_added:
-                        self._report_applied()
+                    self._receive_entries(feed, message)
+                    self._report_applied()
+                    if self._must_begin_log:
                         return  # The next stream asks for a full snapshot.
+
+    def _finish_snapshot(self, feed: _OpenFeed, last_chunk: FeedSnapshotChunk) -> None:
+        """Load the snapshot that a chunk completes, unless that would take the state backward."""
+        self._add_chunk(feed.snapshot, last_chunk.data)
+        if not self._has_overtaken(last_chunk):
+            self._load_snapshot(feed, last_chunk)
             self._report_applied()
+        feed.snapshot = _IncomingSnapshot()
+
+    def _receive_entries(self, feed: _OpenFeed, message: FeedEntries) -> None:
+        self._accept_source(feed.member)
+        self._apply_entries(message.entries)
+        if self.state_machines.applied >= feed.read_index:
+            self.freshness.confirm(feed.checked_at)
+        self._update_leader(message.leader or None)  # An empty ID means no leader.
 
     def _add_chunk(self, snapshot: _IncomingSnapshot, data: bytes) -> None:
         now = self._clock.now()
         if not snapshot.chunks:
             snapshot.started_at = now
-        elif now > snapshot.started_at + self.stream.timeout and not self._is_added:
+        elif now > snapshot.started_at + self.stream.timeout and not self._must_begin_log:
             # The transfer is so slow that the snapshot will be outdated by the time it is complete.
             self.stream.is_lagging = True
             self.leader = None
@@ -621,7 +659,7 @@ class ClientGroup:
 
     def _check_full_snapshot(self, mark: SnapshotMark, chunks: list[bytes]) -> None:
         """Raise `RemoteProtocolError` unless this node can start its log from a snapshot."""
-        if not self._is_added or mark.index < self.state_machines.applied:
+        if not self._must_begin_log or mark.index < self.state_machines.applied:
             raise RemoteProtocolError("received an unexpected full snapshot")
         CompositeStateMachine(1, self._registry.all).check_snapshot(mark, chunks)
 
@@ -636,23 +674,18 @@ class ClientGroup:
             and last_chunk.index <= self.state_machines.applied
         )
 
-    def _load_snapshot(
-        self,
-        last_chunk: FeedSnapshotChunk,
-        chunks: list[bytes],
-        token: str,
-        expand: Callable[[int, bytes], bytes],
-    ) -> None:
+    def _load_snapshot(self, feed: _OpenFeed, last_chunk: FeedSnapshotChunk) -> None:
         """Replace the state with a snapshot or, on an untrusted client, with new projections."""
         self.state_machines.epoch = last_chunk.epoch
 
         # If loading fails halfway, the next stream must not resume from what is left.
         self._needs_snapshot = True
         if self._parts.local.is_untrusted:
-            events = self.state_machines.load_projections(chunks, expand)
-            self._tokens.loaded = token
+            expand = partial(expand_projection, feed.projections)
+            events = self.state_machines.load_projections(feed.snapshot.chunks, expand)
+            self._tokens.loaded = feed.access_token
         else:
-            self.state_machines.restore(chunks)
+            self.state_machines.restore(feed.snapshot.chunks)
             events = self.state_machines.restored()
         self._needs_snapshot = False
 
@@ -674,13 +707,13 @@ class ClientGroup:
     def _update_leader(self, leader: NodeId | None) -> None:
         self.stream.leader = leader
         # A lagging client reports no leader until `_catch_up` has finished.
-        hides_leader = self.stream.is_lagging and not self._is_added
+        hides_leader = self.stream.is_lagging and not self._must_begin_log
         if leader != self.leader and not hides_leader:
             self.leader = leader
             self.sessions.notify()
 
     def _report_applied(self) -> None:
-        self._visible = Index(0) if self._needs_snapshot else self.state_machines.applied
+        self._visible_index = Index(0) if self._needs_snapshot else self.state_machines.applied
         self._applied_moved.unpark_all()
 
     def _abandon_history(self, notice: FeedHistoryReplaced) -> None:
@@ -733,7 +766,7 @@ class ClientGroup:
     def post(self, batch: CommandBatch) -> Callable[[], None]:
         """Commit a batch through the member that this node follows. See `LogAccess.post`."""
         self._recent_command_count += len(batch.commands)
-        commit = RemoteCommit(batch, self._following)
+        commit = RemoteCommit(batch, self._stream_scope)
         self._attempt(commit)
         return partial(self._cancel, commit)
 
@@ -746,30 +779,33 @@ class ClientGroup:
         while True:
             started = self._clock.now()
             # An index only has a meaning within one history, so note which one we ask about.
-            history = self._registry.history
+            history_number = self._registry.history
             try:
                 index = decode_index(await self._request_read_index(deadline))
             except (UnavailableError, UncertainError) as error:
-                # Try again, perhaps with another member, unless there is no time or no point.
-                if self._clock.now() + RETRY_DELAY >= deadline or self._has_ended:
+                is_out_of_time = self._clock.now() + RETRY_DELAY >= deadline
+                if is_out_of_time or self._has_become_member:
                     raise NoQuorumError(
                         f"timed out waiting for a quorum to confirm the read: {error}"
                     ) from error
             else:
-                if await self._wait_applied(index, deadline, history):
+                if await self._wait_applied_or_fail_over(index, deadline, history_number):
                     self.freshness.confirm(started)
                     return index
-                if history == self._registry.history:
+                is_history_replaced = history_number != self._registry.history
+                if not is_history_replaced:
                     raise NoQuorumError(
                         "timed out waiting for this node to catch up with the cluster state"
                     )
-                # The index belongs to a history that has been replaced, so ask for a new one.
+
+            # Either the member has failed, or its index belongs to a history that has since been
+            # replaced. Ask again, perhaps with another member.
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
 
     async def _request_read_index(self, deadline: float) -> bytes:
         if self.source is None:
             raise UnavailableError(self.reason())
-        following = self._following
+        stream_scope = self._stream_scope
         give_up_at = self._clock.now() + self.stream.timeout
         call = object()
         self._in_flight[call] = None
@@ -778,50 +814,58 @@ class ClientGroup:
             reply = await self._calls.attempt(self.source, BARRIER, b"", until)
             return reply.body
         except MicroosError as error:
-            self._fail_over_if_silent(following, give_up_at, error)
+            self._fail_over_if_silent(stream_scope, give_up_at, error)
             raise
         finally:
             del self._in_flight[call]
 
     def _fail_over_if_silent(
-        self, following: trio.CancelScope, give_up_at: float, error: MicroosError
+        self, stream_scope: trio.CancelScope, give_up_at: float, error: MicroosError
     ) -> None:
         # Don't fail over if the call timed out in the local send queue.
         is_late = self._clock.now() >= give_up_at and not isinstance(error, OverloadedError)
         if is_late and not self.stream.is_receiving:
-            following.cancel()
+            stream_scope.cancel()
 
-    async def _wait_applied(self, index: Index, deadline: float, history: int) -> bool:
-        """Wait until an entry is visible to local reads.
+    async def _wait_applied_or_fail_over(
+        self, index: Index, deadline: float, history_number: int
+    ) -> bool:
+        """Wait until an entry is visible to local reads, and replace a stream that can't bring it.
+
+        Args:
+            history_number: The value of `StateMachineRegistry.history` that `index` belongs to.
 
         Returns:
-            False if the deadline expires, or if the `history` that has the entry is replaced.
+            False if the deadline expires, that history is replaced, or this node becomes a member.
         """
         tokens = self._tokens
         # If the entry is late, we cancel the stream that we began to wait for. By then,
-        # `self._following` may belong to another member, which isn't to blame.
-        original_stream = self._following
-        fail_over_at = self._clock.now() + self.stream.timeout
+        # `self._stream_scope` may belong to another member, which isn't to blame.
+        original_scope = self._stream_scope
+        wake_at = min(deadline, self._clock.now() + self.stream.timeout)
 
         # An untrusted client's reads also need the projections for its current token.
         while self.state_machines.applied < index or tokens.loaded != tokens.current:
-            if self._has_ended or history != self._registry.history:
+            if self._has_become_member or history_number != self._registry.history:
                 return False
             if tokens.requested != tokens.current and self.source is not None:
-                # Restart the stream from the same member, with the new token.
-                self._next_member = self.source
-                tokens.requested = tokens.current
-                self._following.cancel()
+                self._restart_stream_with_current_token()
 
-            with self._clock.timeout_at(min(deadline, fail_over_at)) as scope:
+            with self._clock.timeout_at(wake_at) as timeout:
                 await self._applied_moved.park()
-            if scope.cancelled_caught:
+            if timeout.cancelled_caught:
                 if self._clock.now() >= deadline:
                     return False
                 if not self.stream.is_receiving:
-                    original_stream.cancel()  # The member is lagging, so fail over to another.
-                fail_over_at = inf  # Each wait causes at most one failover.
-        return history == self._registry.history
+                    original_scope.cancel()  # The member is lagging, so fail over to another.
+                wake_at = deadline  # Each wait causes at most one failover.
+        return history_number == self._registry.history
+
+    def _restart_stream_with_current_token(self) -> None:
+        """Ask the same member for a new stream, so that the projections match the new token."""
+        self._next_member = self.source
+        self._tokens.requested = self._tokens.current  # Other waiters needn't restart it again.
+        self._stream_scope.cancel()
 
     # Committing. These methods run in the sender's thread, which may not be the node's. They only
     # read the stream's state, and leave any changes to `call_in_node`.
@@ -834,13 +878,13 @@ class ClientGroup:
         # follows a new member, so a command of the old history can never be sent to that member.
         member = self.source
         commit.member = member
-        commit.following = self._following
+        commit.stream_scope = self._stream_scope
         commit.piggyback = self._piggyback
 
         if batch.history != self._registry.history:
-            # The new history may have given the session's ID to another session, so a batch that
-            # uses one must fail. A command that opens a session has no ID yet.
-            if batch.commands[0].session:
+            uses_session = bool(batch.commands[0].session)
+            if uses_session:
+                # The new history may have given the session's ID to another session.
                 error = _replaced_after_sending() if commit.is_sent else abandoned_error()
                 batch.finish(error)
                 return
@@ -849,11 +893,12 @@ class ClientGroup:
             self._retry(commit)
             return
 
-        # Telling the member what we have applied makes it send the later entries with its response,
-        # and 0 declines them. Concurrent responses would all carry the same entries, so the stream
-        # is cheaper. A data path couldn't apply them at all.
-        wants_entries = not (self._in_flight or batch.is_on_path)
-        applied = self.state_machines.applied if wants_entries else Index(0)
+        if self._in_flight or batch.is_on_path:
+            # Concurrent responses would all carry the same entries, so the stream is cheaper. A
+            # data path couldn't apply them at all.
+            applied = _DECLINE_ENTRIES
+        else:
+            applied = self.state_machines.applied  # The response brings the entries after this.
         body = encode(CommitRequest([encode(each) for each in batch.commands], applied))
 
         commit.give_up_at = self._clock.now() + self.stream.timeout
@@ -862,12 +907,13 @@ class ClientGroup:
         done = partial(self._attempt_ended, commit)
         # On an untrusted client, `post` attaches the current actor's token. We may be in a
         # callback, outside the submitter's context, so set the batch's actor explicitly.
-        previous_actor = actor.set(batch.actor)
+        reset_token = actor.set(batch.actor)
         try:
             cancel = batch.calls.post(member, COMMIT, body, until, done)
         finally:
-            actor.reset(previous_actor)
-        if commit in self._in_flight:  # Otherwise the attempt has already ended.
+            actor.reset(reset_token)
+        # If the call has already failed, `cancel_step` may belong to the timer for its retry.
+        if commit in self._in_flight:
             commit.cancel_step = cancel
 
     def _cancel(self, commit: RemoteCommit) -> None:
@@ -892,7 +938,7 @@ class ClientGroup:
         """Retry a batch after a failed call, unless the error is the member's final response."""
         batch = commit.batch
         batch.call_in_node(
-            partial(self._fail_over_if_silent, commit.following, commit.give_up_at, error)
+            partial(self._fail_over_if_silent, commit.stream_scope, commit.give_up_at, error)
         )
         if isinstance(error, UncertainError):
             commit.is_sent = True
@@ -900,7 +946,7 @@ class ClientGroup:
             is_newly_full = error.reason == "quota" and commit.member not in commit.full
             if is_newly_full and self._has_other_members:
                 commit.full.append(commit.member)
-                batch.call_in_node(commit.following.cancel)  # Fail over to a disk with room.
+                batch.call_in_node(commit.stream_scope.cancel)  # Fail over to a disk with room.
             elif not commit.is_sent:  # An earlier attempt that was sent may still commit.
                 batch.finish(error)
                 return
@@ -912,7 +958,7 @@ class ClientGroup:
     def _retry(self, commit: RemoteCommit) -> None:
         batch = commit.batch
         retry_at = self._clock.now() + RETRY_DELAY
-        if retry_at < batch.deadline and not self._has_ended:
+        if retry_at < batch.deadline and not self._has_become_member:
             retry = partial(self._attempt, commit)
             commit.cancel_step = batch.calls.scheduler.call_at(retry_at, retry)
         elif commit.is_sent:
@@ -929,7 +975,9 @@ class ClientGroup:
         batch = commit.batch
         if response.entries and not batch.is_on_path:
             commit.piggyback(response.entries)
-        is_visible = self._visible >= response.index and self._tokens.loaded == self._tokens.current
+        is_visible = (
+            self._visible_index >= response.index and self._tokens.loaded == self._tokens.current
+        )
         if is_visible and batch.history == self._registry.history:
             batch.finish(response.results)
         else:
@@ -937,7 +985,7 @@ class ClientGroup:
 
     def _spawn_wait(self, batch: CommandBatch, response: CommitResponse) -> None:
         async def finish_when_applied() -> None:
-            if await self._wait_applied(response.index, batch.deadline, batch.history):
+            if await self._wait_applied_or_fail_over(response.index, batch.deadline, batch.history):
                 batch.finish_from_node(response.results)
             elif batch.history != self._registry.history:
                 batch.finish_from_node(_replaced_after_sending())
