@@ -41,6 +41,9 @@ FieldValue = str | int | float | bool | datetime
 NEVER = (1 << 63) - 1
 """The expiry time of a row that has no TTL."""
 
+MUST_NOT_EXIST = 0
+"""The `RowWrite.version` of a write that inserts a new row."""
+
 
 def index_value(value: FieldValue | None) -> Any:
     """Convert a value to a portable form: datetimes become microseconds, and -0.0 becomes 0.0."""

@@ -32,29 +32,35 @@ def translate(
         secrets: Strings to remove from the driver's message.
         is_check: Whether this is a check of the connection, as at startup, rather than a request.
     """
-    problem = _summarize(error)
-    for secret in filter(None, secrets):
-        problem = problem.replace(secret, "(secret)")
+    problem = _redact(_summarize(error), secrets)
 
-    # Only this wrapper means that a record may have changed, so it overrides `kind`.
     if isinstance(error, UncertainWriteError):
         return connection_error(where, problem, may_have_written=True)
+
+    # Any other error is safe to retry (see `UncertainWriteError`), whatever its kind.
     if kind is None:
         # The backend doesn't know this exception, so its type is part of the explanation.
         return connection_error(where, f"{type(error).__name__}: {problem}")
-    if kind is UnauthorizedError:
-        # The URL is at fault, which a check reports as permanent so that startup fails.
+    elif kind is UnauthorizedError:
         text = (
             f"{where}: {problem}; check the user, the password, the database name and the TLS "
             f"options in {argument}"
         )
         if is_check:
-            return RejectedError(text)
+            return RejectedError(text)  # The URL is at fault, so startup must fail, not wait.
         # A request may yet succeed on another node, or after the password has been updated.
         return UnavailableError(text, reason="connection_lost")
-    if issubclass(kind, RejectedError):
+    elif issubclass(kind, RejectedError):
         return kind(f"{where}: {problem}")
-    return connection_error(where, problem)
+    else:
+        return connection_error(where, problem)  # This is an outage.
+
+
+def _redact(text: str, secrets: Iterable[str]) -> str:
+    for secret in secrets:
+        if secret:  # An empty string would match everywhere.
+            text = text.replace(secret, "(secret)")
+    return text
 
 
 def _summarize(error: Exception) -> str:

@@ -84,15 +84,14 @@ class IndexedFields:
         for field, value in zip(self.kinds, decoded, strict=True):
             if value is None:
                 continue
-            if self.kinds[field] == "text" and not isinstance(value, str):
-                value = self._as_text(field, value)
-            if isinstance(value, float) and isnan(value):
-                continue  # No condition can match NaN.
-            value = self._normalize(field, value)
-            if isinstance(value, str):
+            if self.kinds[field] == "text":
+                text = value if isinstance(value, str) else self._as_text(field, value)
                 # Only a prefix is indexed. The record itself keeps the whole string.
-                value = value[: limits.DB_STRING_LENGTH]
-            values[field] = value
+                values[field] = self._normalize(field, text)[: limits.DB_STRING_LENGTH]
+            elif isinstance(value, float) and isnan(value):
+                continue  # No condition can match NaN, so it is indexed as null.
+            else:
+                values[field] = self._normalize(field, value)
         return values
 
     def _as_text(self, field: str, value: object) -> str:

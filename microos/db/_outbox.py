@@ -28,7 +28,7 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.codec import encode
 from microos._base.hashing import u64
-from microos.db._backend import NEVER, FieldCondition, RowQuery, RowWrite, StoredRow
+from microos.db._backend import MUST_NOT_EXIST, NEVER, FieldCondition, RowQuery, RowWrite, StoredRow
 from microos.db._messages import TableDefinition
 from microos.errors import MicroosError, RejectedError, RemoteProtocolError, UncertainError
 from microos.event._record import EventRecord, decode_record
@@ -68,6 +68,29 @@ class OutboxStore(Protocol):
         """Delete rows whose events have been published."""
 
 
+class _RejectedTopics:
+    """The topics that a relay skips for now, because one of their events was rejected."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.errors: dict[str, MicroosError] = {}
+        """The reason for each topic's rejection."""
+        self._clock = clock
+        self._retry_at = clock.now()
+        self._report_at = clock.now() + REPORT_INTERVAL
+
+    def retry_or_raise(self) -> None:
+        """Give the topics another chance if it is time to, or raise an error that is due."""
+        if self._clock.now() < self._retry_at:
+            return
+        # The node only logs a rejection if we raise it. It then starts a new relay, so a rejection
+        # is logged at most once per `REPORT_INTERVAL`.
+        if self.errors and self._clock.now() > self._report_at:
+            first_error = next(iter(self.errors.values()))
+            raise first_error
+        self.errors.clear()
+        self._retry_at = self._clock.now() + SLOW_POLL_INTERVAL
+
+
 async def relay(store: OutboxStore, writer: EventWriter, clock: Clock) -> None:
     """Move events from an outbox to the event log, until cancelled.
 
@@ -75,21 +98,10 @@ async def relay(store: OutboxStore, writer: EventWriter, clock: Clock) -> None:
         MicroosError: If the database or the event log is unavailable, or a topic is rejected for
             too long. The node logs the error and restarts the relay.
     """
-    rejected: dict[str, MicroosError] = {}  # The topics to skip until `retry_at`, and the reasons.
-    retry_at = clock.now()
-    report_at = clock.now() + REPORT_INTERVAL
+    rejected = _RejectedTopics(clock)
     while True:
-        # Give the rejected topics another chance now and then.
-        if clock.now() >= retry_at:
-            # The node only logs a rejection if we raise it. That also restarts the relay, and with
-            # it `report_at`, so a rejection is logged at most once per `REPORT_INTERVAL`.
-            if rejected and clock.now() > report_at:
-                first_error = next(iter(rejected.values()))
-                raise first_error
-            rejected.clear()
-            retry_at = clock.now() + SLOW_POLL_INTERVAL
-
-        rows = await store.oldest(skipped=tuple(rejected))
+        rejected.retry_or_raise()
+        rows = await store.oldest(skipped=tuple(rejected.errors))
         if not rows:
             await clock.sleep_until(clock.now() + POLL_INTERVAL)
             continue
@@ -100,28 +112,28 @@ async def relay(store: OutboxStore, writer: EventWriter, clock: Clock) -> None:
             # A single row may be to blame. Publishing the others again is harmless, because they
             # keep their IDs.
             await _relay_one_by_one(store, writer, rows, rejected)
-            continue
-        # Delete the rows only now, so that a crash repeats their events rather than losing them.
-        await store.remove(rows)
-        if len(rows) < limits.DB_PAGE_MAX:
-            # Let rows accumulate, because a page costs nearly the same however full it is.
-            await clock.sleep_until(clock.now() + POLL_INTERVAL / 2)
+        else:
+            # Delete the rows only now, so that a crash repeats their events instead of losing them.
+            await store.remove(rows)
+            if len(rows) < limits.DB_PAGE_MAX:
+                # Let rows accumulate, because a page costs nearly the same however full it is.
+                await clock.sleep_until(clock.now() + POLL_INTERVAL / 2)
 
 
 async def _relay_one_by_one(
     store: OutboxStore,
     writer: EventWriter,
     rows: Sequence[OutboxRow],
-    rejected: dict[str, MicroosError],
+    rejected: _RejectedTopics,
 ) -> None:
     """Find the topics that made a batch fail, add them to `rejected`, and relay the other rows."""
     for row in rows:
-        if row.topic in rejected:
+        if row.topic in rejected.errors:
             continue  # This event must not overtake the one that was rejected.
         try:
             await _publish(writer, [row])
         except (RejectedError, RemoteProtocolError) as error:
-            rejected[row.topic] = RejectedError(
+            rejected.errors[row.topic] = RejectedError(
                 f"the outbox row with the ID {row.id!r} is holding up its topic; "
                 f"resolve this error, or delete the row: {error}"
             )
@@ -152,7 +164,7 @@ def writes(table: str, row: StoredRow, events: Sequence[EventRecord]) -> Iterato
         topic = event.topic[: limits.DB_STRING_LENGTH]
         data = msgspec.json.encode(_StoredEvent(topic, encode(event))).decode()
         stored = StoredRow(id, row.version, row.version, NEVER, data)
-        yield RowWrite(SCHEMA.name, stored, {"topic": topic}, version=0)
+        yield RowWrite(SCHEMA.name, stored, {"topic": topic}, version=MUST_NOT_EXIST)
 
 
 class ServedOutbox:

@@ -63,7 +63,11 @@ def outbox_table(metadata: sa.MetaData, name: str = "microos_event_outbox") -> s
 
 
 class ApplicationOutbox:
-    """The `OutboxStore` for a table in the application's database."""
+    """The `OutboxStore` for a table in the application's database.
+
+    Args:
+        sqlalchemy_engine: The application's `Engine`, or just its URL. Only the URL is used.
+    """
 
     def __init__(self, kernel: Kernel, sqlalchemy_engine: Any, table: sa.Table) -> None:
         url = getattr(sqlalchemy_engine, "url", sqlalchemy_engine)
@@ -76,6 +80,7 @@ class ApplicationOutbox:
 
         self._kernel = kernel
         self._is_restarted_member = kernel.local.recovered_log is not None
+        """Whether this node has held the Raft log before, and so may be needed for a quorum."""
         self._clock = kernel.runtime.clock
         self._table = table
 
@@ -88,7 +93,7 @@ class ApplicationOutbox:
                 "connection of its own; use a file, as in sqlite:///shop.db"
             )
 
-        self._workers = DatabaseThreadPool(1)
+        self._workers = DatabaseThreadPool(threads=1)
         self.url = self._connections.url.render_as_string()
         """The URL for display, with its password masked."""
         self.name = f"outbox-{xxh3(self._location().encode()):016x}"

@@ -63,6 +63,9 @@ CHECK_TIMEOUT = 5.0
 CLAIM_TIMEOUT = 5.0
 """Seconds to wait for a read or write of the cluster config."""
 
+REPLACED_REASON = "version"
+"""The `ConflictError.reason` if a name belongs to a database that this very node served before."""
+
 PLACEHOLDER = r"\{([^{}]+)\}"
 
 
@@ -104,19 +107,21 @@ class ServedDatabase:
     ) -> None:
         self.name = name
         self.service = f"db.{name}"
+        """The name of the RPC service."""
         self.access = kernel.access
         self.name_of = kernel.calls.name_of
+        """Returns the name of a node, given its ID."""
         self._kernel = kernel
         self._discovery = discovery
         self._config = config
         self._assignments = assignments(config)
-        self._node = node
+        self._node_name = node
         self._url_template = url
         self._threads = threads
 
-        self._workers = DatabaseThreadPool(threads)
-        self._checks = DatabaseThreadPool(1)
-        """A thread for health checks, so that they never queue behind slow requests."""
+        self._request_pool = DatabaseThreadPool(threads)
+        self._maintenance_pool = DatabaseThreadPool(threads=1)
+        """Connects, runs health checks and closes, so that these never queue behind requests."""
 
         self._url = ""
         """The URL in use, with its secrets filled in."""
@@ -130,12 +135,15 @@ class ServedDatabase:
         This is None if the database uses the local clock.
         """
 
+        # A database is *verified* once the cluster has accepted its ID for this name.
         self._id = ""
-        """The ID of the database, or an empty string until it has responded."""
-        self._unusable: MicroosError | None = UnavailableError("the database has not responded yet")
-        """The error that blocks access, if the database is unverified or has the wrong ID.
+        """The ID that was last verified, or an empty string if there is none yet."""
+        self._blocked_by: MicroosError | None = UnavailableError(
+            "the database has not responded yet"
+        )
+        """Why requests are turned away, or None if the database is verified.
 
-        Once the database has been verified, later outages don't set this attribute.
+        An outage doesn't undo the verification. Only a different ID does.
         """
         self._has_responded = False
         """Whether the database has ever reported its ID, even one that was then rejected."""
@@ -156,47 +164,62 @@ class ServedDatabase:
             UncertainError: If a write may have been applied.
             RejectedError: If the database rejected the request.
         """
-        if self._unusable is not None:
+        if self._blocked_by is not None:
             raise UnavailableError(
-                f"node {self._node!r} cannot use the database {self.name!r} yet: {self._unusable}",
+                f"node {self._node_name!r} cannot use the database {self.name!r} yet: "
+                f"{self._blocked_by}",
                 reason="connection_lost",
             )
-        assert self._database is not None
-        return await self._run(self._database, function, self._workers, writes=writes, item=item)
-
-    async def _run(
-        self,
-        database: Database,
-        function: Callable[[Database], R],
-        workers: DatabaseThreadPool,
-        *,
-        writes: bool = False,
-        item: object = None,
-    ) -> R:
-        """Like `use`, but with any database and pool. This translates the driver's exceptions."""
+        database = self._database
+        assert database is not None
         try:
             if not database.backend.blocks:
                 # An in-memory database never waits, so a thread would only add latency.
                 return function(database)
-            can_batch = item is not None and database.has_batches
-            if not can_batch:
-                return await workers.run(partial(function, database))
-            # The pool calls `batch` instead of `function` if similar requests are waiting.
-            batch = database.write_batch if writes else database.read_batch
-            return await workers.run(partial(function, database), batch, item)
+            if item is not None and database.has_batches:
+                # The pool calls `batch` instead of `function` if similar requests are waiting.
+                batch = database.write_batch if writes else database.read_batch
+                return await self._request_pool.run(partial(function, database), batch, item)
+            return await self._request_pool.run(partial(function, database))
         except MicroosError:
             raise
         except Exception as error:
-            # The driver's message may quote the password, with or without percent-encoding.
-            password = urlsplit(self._url).password or ""
-            raise translate(
-                error,
-                database.backend.classify_error(error),
-                where=f"database {self.name!r}",
-                argument="the `url` argument of db.serve, or in --db",
-                secrets=(*self._config_values, unquote(password), password),
-                is_check=workers is self._checks,
-            ) from error
+            raise self._translate(error, database, is_check=False) from error
+
+    async def write(self, request: WriteRequest) -> int:
+        """Write a record, possibly in a batch with others, and return its new version."""
+
+        def write_alone(database: Database) -> int:
+            return database.write(*request)
+
+        version = await self.use(write_alone, writes=True, item=request)
+        if request.events:
+            self.announce_outbox()
+        return version
+
+    async def _maintain(self, database: Database, function: Callable[[Database], R]) -> R:
+        """Like `use`, but in the maintenance thread, and the database needn't be verified."""
+        try:
+            if not database.backend.blocks:
+                return function(database)
+            return await self._maintenance_pool.run(partial(function, database))
+        except MicroosError:
+            raise
+        except Exception as error:
+            raise self._translate(error, database, is_check=True) from error
+
+    def _translate(self, error: Exception, database: Database, *, is_check: bool) -> MicroosError:
+        """Return the error to raise in place of a driver's exception."""
+        # The driver's message may quote the password, with or without percent-encoding.
+        password = urlsplit(self._url).password or ""
+        return translate(
+            error,
+            database.backend.classify_error(error),
+            where=f"database {self.name!r}",
+            argument="the `url` argument of db.serve, or in --db",
+            secrets=(*self._config_values, unquote(password), password),
+            is_check=is_check,
+        )
 
     # Health checks.
 
@@ -210,7 +233,7 @@ class ServedDatabase:
         database = await self.connect()
         if self._id != previous_id:
             self.announce()
-        await self._run(database, Database.purge, self._checks)
+        await self._maintain(database, Database.purge)
 
     async def start(self) -> None:
         """Connect for the first time. Problems that may resolve themselves are left to `check`.
@@ -226,14 +249,10 @@ class ServedDatabase:
         while True:
             try:
                 await self.connect()
-                return
             except ConflictError as error:
-                # If the database has been replaced since this node last served it, keep running so
-                # that the operator can run `microos db deregister`.
-                # `_require_replaceable` reports that case with the reason "version".
-                if error.reason == "version":
-                    return
-                raise
+                if error.reason != REPLACED_REASON:
+                    raise
+                return  # Keep running, so that the operator can run `microos db deregister`.
             except RejectedError:
                 raise  # The URL is at fault, so waiting would not help.
             except MicroosError:
@@ -242,6 +261,8 @@ class ServedDatabase:
                 if clock.now() >= deadline:
                     raise
                 await clock.sleep_until(clock.now() + STARTUP_RETRY_DELAY)
+            else:
+                return
 
     def _must_respond_at_startup(self) -> bool:
         """Return whether a failure to connect should keep this node from starting."""
@@ -260,18 +281,18 @@ class ServedDatabase:
         try:
             database = await self._open()
             proposed = self._kernel.runtime.entropy(16).hex()
-            id = await self._run(database, partial(self._identify, proposed), self._checks)
+            id = await self._maintain(database, partial(self._identify, proposed))
             self._has_responded = True
             await self._claim(id, is_persistent=database.backend.blocks)
         except MicroosError as error:
             # Once the database has been verified, only a different ID blocks access to it. After an
             # outage, requests then succeed again without waiting for the next health check.
-            is_verified = self._unusable is None
+            is_verified = self._blocked_by is None
             if not is_verified or isinstance(error, ConflictError):
-                self._unusable = error
+                self._blocked_by = error
             raise
         self._id = id
-        self._unusable = None
+        self._blocked_by = None
         return database
 
     def _identify(self, proposed: str, database: Database) -> str:
@@ -343,7 +364,7 @@ class ServedDatabase:
         self._config_values = config_values
         self._database = Database(self.name, backend, self._time)
         if previous is not None:
-            await self._run(previous, _close_backend, self._checks)
+            await self._maintain(previous, _close_backend)
         return self._database
 
     async def _resolve_url(self) -> tuple[str, list[str]]:
@@ -382,14 +403,15 @@ class ServedDatabase:
                 if existing.id == id:
                     return current  # Another node has already made the same assignment.
                 self._require_replaceable(existing, is_persistent=is_persistent)
-            return {**current, self.name: DatabaseAssignment(id, self._node)}
+            return {**current, self.name: DatabaseAssignment(id, self._node_name)}
 
         try:
             await update_unchecked(self._assignments, assign, CLAIM_TIMEOUT)
         except UnauthorizedError as error:
             raise UnauthorizedError(
-                f"node {self._node!r} is not authorized to register the database {self.name!r}; "
-                "give its account (auth.client_id) the scope 'microos:db:write' for its first start"
+                f"node {self._node_name!r} is not authorized to register the database "
+                f"{self.name!r}; give its account (auth.client_id) the scope 'microos:db:write' "
+                "for its first start"
             ) from error
 
     def _require_replaceable(self, existing: DatabaseAssignment, *, is_persistent: bool) -> None:
@@ -400,28 +422,28 @@ class ServedDatabase:
         serving = [
             instance.name
             for instance in self._discovery.instances(self.service)
-            if instance.labels.get("id") == existing.id and instance.name != self._node
+            if instance.labels.get("id") == existing.id and instance.name != self._node_name
         ]
         owner = serving[0] if serving else existing.node
-        is_own = owner == self._node
+        is_own = owner == self._node_name
         if is_own and not is_persistent:
             return
         other = "before" if is_own else f"the one on node {owner!r}"
         raise ConflictError(
-            f"node {self._node!r} cannot serve the database {self.name!r}: the URL points to a "
-            f"different database than {other}; use that database's URL or another name. If the "
+            f"node {self._node_name!r} cannot serve the database {self.name!r}: the URL points to "
+            f"a different database than {other}; use that database's URL or another name. If the "
             f"other database is permanently lost, run `microos db deregister {self.name}`",
-            reason="version" if is_own else "exists",
+            reason=REPLACED_REASON if is_own else "exists",
         )
 
     def queues(self) -> tuple[QueueStatistics, ...]:
         """Return the request queue's statistics for `node.statistics()`."""
-        return (self._workers.statistics(self.service),)
+        return (self._request_pool.statistics(self.service),)
 
     async def close(self) -> None:
         """Close the database connections."""
         if self._database is not None:
-            await self._run(self._database, _close_backend, self._checks)
+            await self._maintain(self._database, _close_backend)
 
     async def discard(self) -> None:
         """Close the connections of a database that was never served, ignoring driver errors."""
@@ -457,7 +479,7 @@ class _TableGuard:
         self,
         operation: str,
         schema: TableDefinition,
-        run: Callable[[Database, TableDefinition], R],
+        read: Callable[[Database, TableDefinition], R],
         *,
         empty: R,
         item: object = None,
@@ -465,6 +487,7 @@ class _TableGuard:
         """Read from a table. Only a caller with write access may create it or add fields to it.
 
         Args:
+            read: Performs the operation, after creating any declared fields that are missing.
             empty: The result if the table doesn't exist, and the caller may not create it.
             item: As for `ServedDatabase.use`.
         """
@@ -472,17 +495,26 @@ class _TableGuard:
 
         resource = f"{self._served.name}.{schema.name}"
         is_writer = not _is_internal(schema.name) and self._access.may_see("db.write", resource)
-        is_untyped = schema.fields is None  # Such a request never changes the schema.
-        if is_writer or is_untyped:
-            return await self._served.use(lambda database: run(database, schema), item=item)
+        declares_fields = schema.fields is not None
+        if declares_fields and not is_writer:
+            return await self._read_without_creating(schema.name, read, empty)
 
-        # Drop the declared fields, because `Database` would create any that are missing.
-        def run_untyped(database: Database) -> R:
-            if not database.has_table(schema.name):
+        def read_as_declared(database: Database) -> R:
+            return read(database, schema)
+
+        return await self._served.use(read_as_declared, item=item)
+
+    async def _read_without_creating(
+        self, table: str, read: Callable[[Database, TableDefinition], R], empty: R
+    ) -> R:
+        """Read from a table without declaring any fields, so that its schema stays as it is."""
+
+        def read_if_present(database: Database) -> R:
+            if not database.has_table(table):
                 return empty
-            return run(database, TableDefinition(schema.name))
+            return read(database, TableDefinition(table))
 
-        return await self._served.use(run_untyped)
+        return await self._served.use(read_if_present)
 
     def require(self, permission: str, operation: str, schema: TableDefinition) -> None:
         """Raise `UnauthorizedError` unless the caller may read or write a table."""
@@ -531,18 +563,19 @@ def build_database_service(served: ServedDatabase, writer: EventWriter) -> Servi
 
     @service.rpc(idempotent=True, internal=True, public=True)
     async def read(schema: TableDefinition, id: Id) -> StoredRow | None:
-        run = partial(Database.read, id=id)
-        return await guard.query("read", schema, run, empty=None, item=(schema, id))
+        read_row = partial(Database.read, id=id)
+        return await guard.query("read", schema, read_row, empty=None, item=(schema, id))
 
     @service.rpc(idempotent=True, internal=True, public=True)
     async def search(schema: TableDefinition, search: SearchRequest) -> SearchResponse:
-        run = partial(Database.search, search=search)
-        return await guard.query("search", schema, run, empty=SearchResponse(rows=(), next=""))
+        read_page = partial(Database.search, search=search)
+        empty_page = SearchResponse(rows=(), next="")
+        return await guard.query("search", schema, read_page, empty=empty_page)
 
     @service.rpc(idempotent=True, internal=True, public=True)
     async def count(schema: TableDefinition, where: dict[str, Any]) -> int:
-        run = partial(Database.count, where=where)
-        return await guard.query("count", schema, run, empty=0)
+        count_rows = partial(Database.count, where=where)
+        return await guard.query("count", schema, count_rows, empty=0)
 
     @service.rpc(idempotent=True, internal=True, public=True)
     async def tables() -> dict[str, dict[str, FieldKind]]:
@@ -566,16 +599,9 @@ def build_database_service(served: ServedDatabase, writer: EventWriter) -> Servi
         events: list[EventRecord],
     ) -> int:
         guard.require("write", "put", schema)
-        if events:
-            events = guard.authorize_events(events)
-        request = WriteRequest(schema, id, data, mode, if_version, ttl, events)
-        # `item` lets the pool commit this write together with others that are waiting.
-        version = await served.use(
-            lambda database: database.write(*request), writes=True, item=request
-        )
-        if events:
-            served.announce_outbox()
-        return version
+        authorized_events = guard.authorize_events(events) if events else events
+        request = WriteRequest(schema, id, data, mode, if_version, ttl, authorized_events)
+        return await served.write(request)
 
     @service.rpc(internal=True, public=True)
     async def delete(schema: TableDefinition, id: Id, if_version: int | None) -> None:

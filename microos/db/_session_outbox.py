@@ -121,9 +121,8 @@ class Outbox:
             )
 
         # `topic` is either a handle, possibly behind a proxy for another front end, or a name.
-        handle = handle_of(topic)
-        if not isinstance(handle, Topic):
-            handle = self._events.topic(topic)
+        unwrapped = handle_of(topic)
+        handle = unwrapped if isinstance(unwrapped, Topic) else self._events.topic(topic)
         id = self._entropy(16).hex()
 
         # `_insert` calls this after its flush, which fills in the value's generated columns.
@@ -131,25 +130,36 @@ class Outbox:
             record = outbox_record(handle, value, key, id, metadata or {}, content_type)
             return {"id": id, "topic": _topic_hash(record.topic), "record": encode(record)}
 
-        if not iscoroutinefunction(session.commit):
-            return self._insert(session, make_row)
+        if iscoroutinefunction(session.commit):
+            return self._insert_async(session, make_row)
+        return self._insert(session, make_row)
 
-        # An asynchronous session runs the same code through `run_sync`, which the caller awaits.
-        if callable(session):  # An `async_scoped_session` doesn't forward `run_sync`.
-            session = session()
-        inserted: Awaitable[str] = session.run_sync(self._insert, make_row)
+    def _insert_async(self, session: Any, make_row: Callable[[], dict[str, Any]]) -> Awaitable[str]:
+        """Run `_insert` on the synchronous session or connection behind an asynchronous one."""
+        # An `async_scoped_session` has no `run_sync`, but calling it returns a session that does.
+        unscoped = session() if callable(session) else session
+        inserted: Awaitable[str] = unscoped.run_sync(self._insert, make_row)
         return inserted
 
     def _insert(self, session: Any, make_row: Callable[[], dict[str, Any]]) -> str:
         """Insert an event's row with a synchronous session or connection, and return its ID."""
-        connection = session
-        if hasattr(session, "flush"):
+        is_orm_session = hasattr(session, "flush")
+        if is_orm_session:
             # Flush first, which locks the changed rows. Otherwise, two transactions that change the
             # same row could insert their events in one order and commit in the other.
             session.flush()
             # A session may be bound to several databases, so ask for the one with our table.
             connection = session.connection(bind_arguments={"clause": self._statement})
+        else:
+            connection = session
+        self._check_connection(connection)
 
+        row = make_row()  # Only after the flush does an ORM object have its generated columns.
+        connection.execute(self._statement, row)
+        return str(row["id"])
+
+    def _check_connection(self, connection: Any) -> None:
+        """Raise `ValueError` unless a row would be part of a transaction, in the relay's table."""
         if connection._is_autocommit_isolation():
             raise ValueError(
                 "the outbox needs a transaction, but the connection's isolation level is "
@@ -163,10 +173,6 @@ class Outbox:
                 "where the relay wouldn't find the event; define the table in a MetaData whose "
                 "schema isn't translated"
             )
-
-        row = make_row()  # Only after the flush does an ORM object have its generated columns.
-        connection.execute(self._statement, row)
-        return str(row["id"])
 
 
 def _topic_hash(topic: str) -> int:

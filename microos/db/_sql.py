@@ -22,7 +22,15 @@ from msgspec.structs import astuple
 
 from microos._base import limits
 from microos._base.hashing import xxh3
-from microos.db._backend import NEVER, FieldKind, FieldKinds, RowQuery, RowWrite, StoredRow
+from microos.db._backend import (
+    MUST_NOT_EXIST,
+    NEVER,
+    FieldKind,
+    FieldKinds,
+    RowQuery,
+    RowWrite,
+    StoredRow,
+)
 from microos.db._sql_connections import SQLConnections, sa
 from microos.errors import RejectedError
 
@@ -127,29 +135,39 @@ class SQLBackend(SQLConnections):
     # Tables.
 
     def identify(self, proposed: str) -> str:
-        """Return the database's ID, storing `proposed` if it has none. Health checks call this."""
+        """Return the database's ID, storing `proposed` if it has none."""
+        # Every health check calls this, to learn which database the URL leads to *now*.
+        self._drop_outdated_connections()
+        existing = self._ensure_id_table()
+        row = existing if existing is not None else self._propose_id(proposed)
+        self._file = self._file_identity()
+        return row.data
+
+    def _drop_outdated_connections(self) -> None:
+        """Disconnect from a SQLite file that is gone, or from a server that has been demoted."""
         if self._file_identity() != self._file:
-            # The SQLite file was deleted or replaced, but open connections still use the old one.
+            # The file was deleted or replaced, but open connections still use the old one.
             self.sqlalchemy_engine.dispose()
         self.require_primary()
 
+    def _ensure_id_table(self) -> StoredRow | None:
+        """Create the table for the database's ID if necessary, and return its row, if any."""
         try:
-            row = self.read(ID_TABLE, "id")
+            return self.read(ID_TABLE, "id")
         except self.driver.Error as error:
             if self.classify_error(error) is not RejectedError:
                 raise
             # The query was rejected, so the table presumably doesn't exist yet.
             self.prepare(ID_TABLE, {})
-            row = None
+            return None
 
-        if row is None:
-            # Another node may win the race, so read the ID back.
-            proposal = StoredRow("id", version=1, created=0, expires=NEVER, data=proposed)
-            self.write([RowWrite(ID_TABLE, proposal, fields={}, version=0)])
-            row = self.read(ID_TABLE, "id")
-            assert row is not None
-        self._file = self._file_identity()
-        return row.data
+    def _propose_id(self, proposed: str) -> StoredRow:
+        """Try to store an ID, and return the stored row, which may be another node's proposal."""
+        proposal = StoredRow("id", version=1, created=0, expires=NEVER, data=proposed)
+        self.write([RowWrite(ID_TABLE, proposal, fields={}, version=MUST_NOT_EXIST)])
+        row = self.read(ID_TABLE, "id")
+        assert row is not None
+        return row
 
     def _file_identity(self) -> tuple[int, int] | None:
         if self.kind == "sqlite" and self.url.database:
@@ -268,25 +286,31 @@ class SQLBackend(SQLConnections):
 
     def write(self, writes: Sequence[RowWrite]) -> bool:
         """Apply the writes in one transaction, or return False if a row has the wrong version."""
-        # To replace a row, delete and reinsert it, which also clears any columns that other nodes
-        # have added. Rows that have values for the same fields share an INSERT statement.
-        replaced: dict[str, list[tuple[str, int]]] = {}
-        inserted: dict[tuple[str, _Fields], list[dict[str, Any]]] = {}
         # A consistent order avoids deadlocks between batches.
-        for write in sorted(writes, key=lambda each: (each.table, each.row.id)):
-            if write.version != 0:  # 0 means that the row must not exist yet.
-                replaced.setdefault(write.table, []).append((write.row.id, write.version))
+        ordered = sorted(writes, key=lambda each: (each.table, each.row.id))
+
+        # To replace a row, delete and reinsert it, which also clears any columns that other nodes
+        # have added. Each table takes one DELETE, of rows given by ID and expected version.
+        deletes: dict[str, list[tuple[str, int]]] = {}
+        for write in ordered:
+            if write.version != MUST_NOT_EXIST:
+                deletes.setdefault(write.table, []).append((write.row.id, write.version))
+
+        # Rows share an INSERT if they are in the same table and have values for the same fields.
+        inserts: dict[tuple[str, _Fields], list[dict[str, Any]]] = {}
+        for write in ordered:
             fields = tuple((name, type(value)) for name, value in write.fields.items())
-            values = dict(zip(ROW_COLUMNS, astuple(write.row), strict=True), **write.fields)
-            inserted.setdefault((write.table, fields), []).append(values)
+            columns = dict(zip(ROW_COLUMNS, astuple(write.row), strict=True))
+            columns.update(write.fields)
+            inserts.setdefault((write.table, fields), []).append(columns)
 
         # Each delete matches only the expected version, which makes this a compare-and-set.
         try:
             with self.transaction() as connection:
-                for table, versions in replaced.items():
+                for table, versions in deletes.items():
                     if not self._delete(connection, table, versions):
                         raise _VersionMismatchError  # This rolls the transaction back.
-                for (table, fields), rows in inserted.items():
+                for (table, fields), rows in inserts.items():
                     self._insert(connection, table, fields, rows)
         except (_VersionMismatchError, self.driver.IntegrityError):
             # An `IntegrityError` means that a row which must not exist does.
@@ -430,26 +454,38 @@ def _search_statement(
     """
     rows = _table(table)
     where = _where(rows, conditions)
-    sort_keys = [rows.c._id]
     if order:
         sort_column = _column(order)
         sort_keys = [sort_column, rows.c._id]
         where.append(sort_column.is_not(None))
-
-    # Keyset pagination: resume after the last row of the previous page.
+    else:
+        sort_keys = [rows.c._id]
     if cursor_type is not None:
-        last_value = _parameter("value", cursor_type)
-        last_id = _parameter("id", str)
-        follows = operator.lt if reverse else operator.gt
-        if order:
-            # The two conditions are redundant, but MySQL can only use the index with the first
-            # form, and PostgreSQL only with the second.
-            follows_or_equals = operator.le if reverse else operator.ge
-            where.append(follows_or_equals(sort_column, last_value))
-            where.append(follows(sa.tuple_(*sort_keys), sa.tuple_(last_value, last_id)))
-        else:
-            where.append(follows(rows.c._id, last_id))
+        where += _after_cursor(sort_keys, cursor_type, reverse=reverse)
 
     ordering = [key.desc() if reverse else key for key in sort_keys]
     limit = sa.bindparam("limit", type_=sa.Integer)
     return rows.select().where(*where).order_by(*ordering).limit(limit)
+
+
+def _after_cursor(
+    sort_keys: Sequence[sa.ColumnElement[Any]], cursor_type: type, *, reverse: bool
+) -> list[sa.ColumnElement[bool]]:
+    """Return the conditions that resume after the previous page's last row (keyset pagination).
+
+    Args:
+        sort_keys: Either the ID, or a field and the ID.
+    """
+    follows = operator.lt if reverse else operator.gt
+    last_id = _parameter("id", str)
+    if len(sort_keys) == 1:
+        return [follows(sort_keys[0], last_id)]
+
+    # The second condition implies the first, but MySQL can only use the index with the first form,
+    # and PostgreSQL only with the second.
+    follows_or_equals = operator.le if reverse else operator.ge
+    last_value = _parameter("value", cursor_type)
+    return [
+        follows_or_equals(sort_keys[0], last_value),
+        follows(sa.tuple_(*sort_keys), sa.tuple_(last_value, last_id)),
+    ]

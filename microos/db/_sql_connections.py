@@ -154,20 +154,24 @@ class SQLConnections:
     def __init__(self, url: str | sa.URL, size: int, *, enables_wal: bool = True) -> None:
         self.url = _parse_url(url)
         self.kind = self.url.get_backend_name()
+        """Either `sqlite`, `postgresql` or `mysql`, which includes MariaDB."""
         self.is_in_memory = self.kind == "sqlite" and self.url.database in (None, ":memory:")
         self.needs_primary = self.kind != "sqlite"
         """Whether a read-only server counts as down."""
         self._enables_wal = enables_wal
         self._is_closed = False
-        self._writing: AbstractContextManager[object] = nullcontext()
+        self._write_lock: AbstractContextManager[object]
+        """Held during each transaction. A server does its own locking, so it needs none."""
         if self.kind == "sqlite":
-            # Serialize writes in-process, because SQLite's busy handler is unfair and can starve
-            # writers.
-            self._writing = threading.Lock()
+            # SQLite's busy handler is unfair and can starve writers, so they queue here instead.
+            self._write_lock = threading.Lock()
+        else:
+            self._write_lock = nullcontext()
 
         driver_url, self._options = _connect_arguments(self.url)
         self.sqlalchemy_engine = self._create_sqlalchemy_engine(driver_url, size)
         self.driver: Any = self.sqlalchemy_engine.dialect.loaded_dbapi
+        """The driver's module, such as `sqlite3`."""
         if self.kind == "mysql":
             self._check_mysql_options()
 
@@ -254,20 +258,7 @@ class SQLConnections:
                 for statement in MYSQL_SESSION:
                     cursor.execute(statement)
             else:
-                # PostgreSQL. One round trip sets both timeouts and fetches the process ID.
-                cursor.execute(
-                    f"SELECT set_config('statement_timeout', '{STATEMENT_TIMEOUT}s', false), "
-                    f"set_config('idle_in_transaction_session_timeout', '{IDLE_TIMEOUT}s', false), "
-                    "pg_backend_pid()"
-                )
-                *_settings, server_pid = cursor.fetchone()
-
-                # We connect without prepared statements, because a pooler such as PgBouncer may run
-                # each query on another server connection. A pooler reports a made-up process ID.
-                is_direct = server_pid == connection.info.backend_pid
-                if is_direct:
-                    # Turn them on, with a threshold so high that only a query that asks gets one.
-                    connection.prepare_threshold = sys.maxsize
+                _configure_postgresql(connection, cursor)
 
     def _require_open(self, connection: Any, *_: object) -> None:
         """Make the pool replace a connection that the server has closed.
@@ -306,7 +297,7 @@ class SQLConnections:
     @contextmanager
     def transaction(self) -> Iterator[sa.Connection]:
         """Check out a connection, and run the block in a transaction."""
-        with self._writing, self.connect() as connection:
+        with self._write_lock, self.connect() as connection:
             # SQLite can't upgrade a deferred transaction to a write transaction if another
             # connection has written since it began reading.
             connection.exec_driver_sql("BEGIN IMMEDIATE" if self.kind == "sqlite" else "BEGIN")
@@ -357,6 +348,24 @@ class SQLConnections:
         """
         self._is_closed = True
         self.sqlalchemy_engine.pool.dispose()
+
+
+def _configure_postgresql(connection: Any, cursor: Any) -> None:
+    """Set a new session's timeouts, and allow prepared statements if they are safe."""
+    # One round trip sets both timeouts and fetches the ID of the server's process.
+    cursor.execute(
+        f"SELECT set_config('statement_timeout', '{STATEMENT_TIMEOUT}s', false), "
+        f"set_config('idle_in_transaction_session_timeout', '{IDLE_TIMEOUT}s', false), "
+        "pg_backend_pid()"
+    )
+    *_settings, actual_pid = cursor.fetchone()
+
+    # A pooler such as PgBouncer may run each query on another server connection, which wouldn't
+    # know our prepared statements. It gives itself away by announcing a made-up process ID.
+    announced_pid = connection.info.backend_pid
+    if actual_pid == announced_pid:
+        # No query reaches this threshold, so only those that ask for it are prepared.
+        connection.prepare_threshold = sys.maxsize
 
 
 def _code_of(error: BaseException | None) -> str | int | None:
@@ -413,38 +422,50 @@ def _invalid_url(kind: str, problem: str) -> ValueError:
 def _connect_arguments(url: sa.URL) -> tuple[sa.URL, dict[str, Any]]:
     """Return the URL and the `connect_args` of an `Engine`. The URL's options take precedence."""
     kind = url.get_backend_name()
-    query: dict[str, Any] = dict(url.query)
     if kind == "sqlite":
-        query = {"timeout": str(BUSY_TIMEOUT), **query}
-        # The pool lends each connection to one thread after another.
-        return url.set(query=query), {"check_same_thread": False}
-
+        return _sqlite_arguments(url)
     if kind == "postgresql":
-        # Translate the options of asyncpg's URLs.
-        query.pop("prepared_statement_cache_size", None)
-        if "ssl" in query:
-            query["sslmode"] = query.pop("ssl")
-        defaults = {
-            "connect_timeout": str(CONNECT_TIMEOUT),
-            "tcp_user_timeout": str(SILENCE_TIMEOUT * 1000),
-            # Only TCP keepalives can detect a dead server during a query, and by default Linux
-            # waits two hours before sending one.
-            "keepalives_idle": "10",
-            "keepalives_interval": "10",
-        }
-        # Prepared statements stay off until `_configure` has ruled out a connection pooler.
-        return url.set(query=defaults | query), {"prepare_threshold": None}
+        return _postgresql_arguments(url)
+    return _mysql_arguments(url)
 
-    # MySQL: bypass SQLAlchemy's translation of the options, which knows only some of PyMySQL's.
-    return url.set(query={}), {
+
+def _sqlite_arguments(url: sa.URL) -> tuple[sa.URL, dict[str, Any]]:
+    query: dict[str, Any] = {"timeout": str(BUSY_TIMEOUT), **url.query}
+    # The pool lends each connection to one thread after another.
+    return url.set(query=query), {"check_same_thread": False}
+
+
+def _postgresql_arguments(url: sa.URL) -> tuple[sa.URL, dict[str, Any]]:
+    query: dict[str, Any] = {
+        "connect_timeout": str(CONNECT_TIMEOUT),
+        "tcp_user_timeout": str(SILENCE_TIMEOUT * 1000),
+        # Only TCP keepalives can detect a dead server during a query, and by default Linux waits
+        # two hours before sending one.
+        "keepalives_idle": "10",
+        "keepalives_interval": "10",
+        **url.query,
+    }
+    # The URL may have been written for asyncpg, which has two options that psycopg doesn't know.
+    query.pop("prepared_statement_cache_size", None)
+    if "ssl" in query:
+        query["sslmode"] = query.pop("ssl")
+    # Prepared statements stay off until `_configure_postgresql` has ruled out a connection pooler.
+    return url.set(query=query), {"prepare_threshold": None}
+
+
+def _mysql_arguments(url: sa.URL) -> tuple[sa.URL, dict[str, Any]]:
+    options: dict[str, Any] = {
         "connect_timeout": CONNECT_TIMEOUT,
         "read_timeout": SILENCE_TIMEOUT,
         "write_timeout": SILENCE_TIMEOUT,
         # By default, PyMySQL accepts any certificate.
-        "ssl_verify_cert": "ssl_ca" in query,
-        "ssl_verify_identity": "ssl_ca" in query,
-        **{name: _mysql_option(str(value)) for name, value in query.items()},
+        "ssl_verify_cert": "ssl_ca" in url.query,
+        "ssl_verify_identity": "ssl_ca" in url.query,
     }
+    # Take the options out of the URL, because SQLAlchemy can convert only some of PyMySQL's.
+    for name, value in url.query.items():
+        options[name] = _mysql_option(str(value))
+    return url.set(query={}), options
 
 
 def _mysql_option(text: str) -> str | int:

@@ -95,13 +95,17 @@ class DatabaseThreadPool:
         job = _DatabaseJob(function, batch, item)
         # Only one task can wait on the pipe, which is the faster way to be woken. The others wait
         # for their `done` events.
-        if self._job_on_pipe is None:
+        uses_pipe = self._job_on_pipe is None
+        if uses_pipe:
             self._job_on_pipe = job
 
         # Queue the job and reserve a thread in one step, so that no worker exits in between.
         with self._lock:
-            needs_thread = self._running < self._threads
-            if needs_thread and batch is not None:
+            if self._running >= self._threads:
+                needs_thread = False
+            elif batch is None:
+                needs_thread = True
+            else:
                 # The thread that takes a waiting job of the same kind will take this one with it.
                 needs_thread = not any(other.batch == batch for other in self._waiting)
             self._waiting.append(job)
@@ -111,24 +115,27 @@ class DatabaseThreadPool:
         try:
             if needs_thread:
                 self._start_thread()
-            if self._job_on_pipe is job:
+            if uses_pipe:
                 await self._wait_on_pipe(job)
             else:
                 await job.done.wait()
         finally:
-            if self._job_on_pipe is job:
+            if uses_pipe:
                 self._job_on_pipe = None
             if not job.has_ended:
-                # Withdraw the job, so that it doesn't start after its caller has given up.
-                # `remove` raises `ValueError` if a thread has already taken it.
-                with self._lock, suppress(ValueError):
-                    self._waiting.remove(job)
-                    self._abandoned += 1
+                self._withdraw(job)
 
         if isinstance(job.result, Exception):
             raise job.result
         result: R = job.result
         return result
+
+    def _withdraw(self, job: _DatabaseJob) -> None:
+        """Keep a job from starting after its caller has given up, unless a thread has taken it."""
+        with self._lock:
+            if job in self._waiting:
+                self._waiting.remove(job)
+                self._abandoned += 1
 
     async def _wait_on_pipe(self, job: _DatabaseJob) -> None:
         while not job.has_ended:  # The wakeup may have been meant for an earlier, cancelled job.

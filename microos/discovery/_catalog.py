@@ -7,7 +7,7 @@ membership changes.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import filterfalse
 from math import inf
 from types import MappingProxyType
@@ -54,6 +54,13 @@ class _MemberServices(NamedTuple):
     listings: tuple[_Listing, ...]
 
 
+class _RecentCount(NamedTuple):
+    """A result of `count_recent`, which holds until the first dead node that it counts expires."""
+
+    instances: int
+    valid_until: float
+
+
 class ServiceCatalog:
     """The services that this node announces, and the instances that it knows of."""
 
@@ -65,22 +72,23 @@ class ServiceCatalog:
         """The services that this node announces, by name."""
         self._services_by_member: dict[str, _MemberServices] = {}
         """The services of each listed member as of the last rebuild, by node ID."""
-        self._records: dict[bytes, tuple[ServiceRecord, ...]] = {}
-        """Caches the decoded form of each record that was in use at the last rebuild."""
+        self._decoded_records: dict[bytes, tuple[ServiceRecord, ...]] = {}
+        """The services in each member record that was in use at the last rebuild, by its bytes."""
         self.snapshot: _Snapshot = MappingProxyType({})
         """The instances of each service. It is replaced as a whole, so any thread may read it."""
-        self.listed: Mapping[str, tuple[ServiceRecord, ...]] = {}
+        self.records: Mapping[str, tuple[ServiceRecord, ...]] = {}
         """The record behind each instance in `snapshot`, in the same order."""
-        self._recent: dict[str, tuple[int, float]] = {}
-        """Caches each service's `count_recent` result, with its expiry time."""
+        self._recent_counts: dict[str, _RecentCount] = {}
+        """Caches each service's `count_recent` result until the next rebuild."""
 
         self.watches = WatchRegistry()
+        """The application's watches, by service name."""
         self.history: deque[InstanceChange] = deque(maxlen=limits.INSTANCE_CHANGES_MAX)
         """Recent instance changes, oldest first."""
         self.self_preservation = SelfPreservation(kernel.settings.gossip)
-        self._stop_timer: Callable[[], None] = do_nothing
+        self._cancel_timer: Callable[[], None] = do_nothing
         """Cancels the timer that calls `_rebuild` when the next unreachable member expires."""
-        self._followers: list[Callable[[str, tuple[Instance, ...]], None]] = []
+        self._callbacks: list[Callable[[str, tuple[Instance, ...]], None]] = []
         """The callbacks that were passed to `on_change`."""
 
         kernel.members.on_change(self._rebuild)
@@ -88,7 +96,7 @@ class ServiceCatalog:
 
     def on_change(self, callback: Callable[[str, tuple[Instance, ...]], None]) -> None:
         """Call `callback` with the name and the previous instances of each service that changes."""
-        self._followers.append(callback)
+        self._callbacks.append(callback)
 
     def instances(self, service: str) -> tuple[Instance, ...]:
         return self.snapshot.get(service, ())
@@ -108,63 +116,65 @@ class ServiceCatalog:
     def servers(self) -> Iterator[Instance]:
         """Yield the instances that were announced with a port or a URL of their own."""
         for name in filterfalse(is_internal, self.snapshot):
-            for instance, record in zip(self.snapshot[name], self.listed[name], strict=True):
+            for instance, record in zip(self.snapshot[name], self.records[name], strict=True):
                 if record.port or "url" in record.labels:
                     yield instance
 
     def count_recent(self, service: str) -> int:
         """Count a service's instances, including those whose nodes died in the last minute."""
         now = self._clock.now()
-        cached = self._recent.get(service)
-        if cached is not None:
-            count, valid_until = cached
-            if now < valid_until:
-                return count
+        cached = self._recent_counts.get(service)
+        if cached is not None and now < cached.valid_until:
+            return cached.instances
+        fresh = self._count_instances(service, now)
+        self._recent_counts[service] = fresh
+        return fresh.instances
 
+    def _count_instances(self, service: str, now: float) -> _RecentCount:
         members = self._kernel.members.all()
         in_use = _names_and_addresses_in_use(members)
-        expiries = []  # For each instance that counts, the time at which it no longer will.
+        live_count = 0
+        expiries = []  # For each dead instance that counts, the time at which it no longer will.
         for member in members:
             is_replaced = member.name in in_use or member.address in in_use
-            if member.state <= MemberState.SUSPECT:  # It is alive or suspect.
-                counts_until = inf
+            if _is_live(member):
+                if self._announces(member, service):
+                    live_count += 1
             elif member.state is MemberState.DEAD and not is_replaced:
                 # A node declared dead may merely be partitioned, so keep counting it unless a live
                 # node has taken over its name or address.
-                counts_until = member.since + RECENT_DEATH_WINDOW
-            else:
-                continue  # It has left, or has been replaced.
-            records = self._decode_services(member, records_in_use={})
-            if now < counts_until and any(record.name == service for record in records):
-                expiries.append(counts_until)
+                expires_at = member.since + RECENT_DEATH_WINDOW
+                if self._announces(member, service) and now < expires_at:
+                    expiries.append(expires_at)
+        return _RecentCount(live_count + len(expiries), valid_until=min(expiries, default=inf))
 
-        # The count holds until the first dead node expires, or until `_rebuild` clears the cache.
-        self._recent[service] = len(expiries), min(expiries, default=inf)
-        return len(expiries)
+    def _announces(self, member: GossipMember, service: str) -> bool:
+        records = self._decode_services(member, records_in_use={})
+        return any(record.name == service for record in records)
 
     def _rebuild(self) -> None:
         """Rebuild the service catalog, and notify the watchers of any services that changed."""
         members = self._kernel.members.all()
-        self._recent.clear()
+        self._recent_counts.clear()
 
         # If this node may be the partitioned one, some dead members stay listed for a while.
-        # `retained` maps each of them to the time at which that ends.
-        retained = self.self_preservation.update(members, self._clock.now())
-        # The member table doesn't change when a retention ends, so only a timer can rebuild then.
-        self._stop_timer()
-        if retained:
-            self._stop_timer = self._clock.call_at(min(retained.values()), self._rebuild)
+        retained_until = self.self_preservation.update(members, self._clock.now())
+        self._schedule_rebuild(retained_until.values())
 
         old_services = self._services_by_member
         old_snapshot = self.snapshot
         listed_members = [
-            member
-            for member in members
-            if member.state <= MemberState.SUSPECT or member.node_id in retained
+            member for member in members if _is_live(member) or member.node_id in retained_until
         ]
         self._update_services(listed_members)
-        self._replace_snapshot()
+        self._replace_snapshot(self._admit_listings())
         self._report_changes(old_snapshot, old_services, members)
+
+    def _schedule_rebuild(self, expiries: Collection[float]) -> None:
+        """Rebuild when the first retention ends, because the member table won't change then."""
+        self._cancel_timer()
+        if expiries:
+            self._cancel_timer = self._clock.call_at(min(expiries), self._rebuild)
 
     def _update_services(self, members: Sequence[GossipMember]) -> None:
         """Replace `_services_by_member` with the services of these members."""
@@ -181,31 +191,33 @@ class ServiceCatalog:
                 services = _MemberServices(member, tuple(listings))
             services_by_member[member.node_id] = services
         self._services_by_member = services_by_member
-        self._records = records_in_use
+        self._decoded_records = records_in_use
 
-    def _replace_snapshot(self) -> None:
-        """Group the permitted listings by service, and replace `snapshot` and `listed`."""
+    def _admit_listings(self) -> dict[str, list[_Listing]]:
+        """Return the listings by service, and report and omit those that aren't authorized."""
         by_service: dict[str, list[_Listing]] = {}
         for member, member_listings in self._services_by_member.values():
             for listing in member_listings:
-                if self._may_announce(member, listing.record.name):
+                if self._admit(member, listing.record.name):
                     by_service.setdefault(listing.record.name, []).append(listing)
+        return by_service
 
+    def _replace_snapshot(self, by_service: Mapping[str, list[_Listing]]) -> None:
+        """Replace `snapshot` and `records` with the given listings."""
         snapshot: dict[str, tuple[Instance, ...]] = {}
-        listed: dict[str, tuple[ServiceRecord, ...]] = {}
+        records: dict[str, tuple[ServiceRecord, ...]] = {}
         for name in sorted(by_service):
             listings = sorted(by_service[name], key=_listing_order)
             instances = tuple(listing.instance for listing in listings)
             # Reuse the old object if nothing changed, because readers compare by identity.
-            if self.snapshot.get(name) == instances:
-                instances = self.snapshot[name]
-            snapshot[name] = instances
-            listed[name] = tuple(listing.record for listing in listings)
+            is_unchanged = self.snapshot.get(name) == instances
+            snapshot[name] = self.snapshot[name] if is_unchanged else instances
+            records[name] = tuple(listing.record for listing in listings)
 
         # Other threads read these without a lock, so they are assigned only when complete, and are
         # never modified afterwards.
         self.snapshot = MappingProxyType(snapshot)
-        self.listed = listed
+        self.records = records
 
     def _report_changes(
         self,
@@ -225,10 +237,11 @@ class ServiceCatalog:
                 crashed = change.after is None and _has_crashed(change, old_services, members)
                 self.history.append(msgspec.structs.replace(change, crashed=crashed))
             self.watches.notify(name)
-            for callback in self._followers:
+            for callback in self._callbacks:
                 callback(name, old)
 
-    def _may_announce(self, member: GossipMember, service: str) -> bool:
+    def _admit(self, member: GossipMember, service: str) -> bool:
+        """Return whether a member may announce a service, and report a violation."""
         if is_internal(service) or self._kernel.members.may_announce(member.node_id, service):
             return True
         if self._kernel.local.is_untrusted:
@@ -257,7 +270,7 @@ class ServiceCatalog:
             return ()
         if data in records_in_use:
             return records_in_use[data]
-        services = self._records.get(data)
+        services = self._decoded_records.get(data)
         if services is None:
             try:
                 services = decode_record(data)
@@ -273,8 +286,13 @@ class ServiceCatalog:
         return (QueueStatistics("discovery.watches", waiting, bound, "latest", 0),)
 
 
+def _is_live(member: GossipMember) -> bool:
+    """Return whether a member is alive or suspect."""
+    return member.state <= MemberState.SUSPECT
+
+
 def _names_and_addresses_in_use(members: Sequence[GossipMember]) -> set[str | Address]:
-    live = [member for member in members if member.state <= MemberState.SUSPECT]
+    live = [member for member in members if _is_live(member)]
     names = {member.name for member in live}
     addresses = {member.address for member in live if not member.is_leaf}
     return names | addresses

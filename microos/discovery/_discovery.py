@@ -153,24 +153,12 @@ class Discovery(Handle):
             >>> node.discovery.instances("billing")[0].url
             'http://127.0.0.1:8080'
         """
-        if not 0 < len(service) <= limits.SERVICE_NAME_LENGTH:
-            raise LimitError(
-                f"service name must be 1 to {limits.SERVICE_NAME_LENGTH} characters long, got "
-                f"{len(service)}"
-            )
+        _check_name(service)
         if not is_internal(service):
             self._kernel.members.require_allowed(service)
         _check_endpoint_limits(service, endpoints, schemas or {})
-        # A port of the wrong type is left to `_check_decodable`, which raises `TypeError`.
-        if isinstance(port, int) and not 0 <= port <= 65_535:
-            raise ValueError(f"service {service!r}: port must be between 0 and 65535, got {port}")
-        previous = self._catalog.own.get(service)
-        if previous is not None and previous.endpoints and not endpoints:
-            raise ValueError(
-                f"this node already serves {service!r}, and a second announcement would shadow "
-                "the existing endpoints; announce the port under a different name, such as "
-                f"{service + '-http'!r}"
-            )
+        _check_port(service, port)
+        self._check_not_shadowing(service, endpoints)
 
         record = ServiceRecord(
             name=service,
@@ -193,10 +181,24 @@ class Discovery(Handle):
             )
         self._catalog.publish(announced)
 
-        # A port on this node's host is the application's own HTTP server, so its name is the best
-        # one for the telemetry of a process that has none yet.
+        is_own_server = port and not host
+        if is_own_server:
+            self._suggest_telemetry_name(service)
+
+    def _check_not_shadowing(self, service: str, endpoints: tuple[str, ...]) -> None:
+        """Reject an announcement without endpoints that would replace one that has some."""
+        previous = self._catalog.own.get(service)
+        if previous is not None and previous.endpoints and not endpoints:
+            raise ValueError(
+                f"this node already serves {service!r}, and a second announcement would shadow "
+                "the existing endpoints; announce the port under a different name, such as "
+                f"{service + '-http'!r}"
+            )
+
+    def _suggest_telemetry_name(self, service: str) -> None:
+        """Name this process's telemetry after its own HTTP server, unless it has a name."""
         recorder = self._kernel.telemetry.recorder
-        if port and not host and not recorder.service:
+        if not recorder.service:
             recorder.service = service
 
     def withdraw(self, service: str) -> None:
@@ -270,7 +272,7 @@ class Discovery(Handle):
         Cost:
             Every call decodes the schema, which is at most `limits.SCHEMA_MAX` bytes.
         """
-        for record in self._catalog.listed.get(service, ()):
+        for record in self._catalog.records.get(service, ()):
             if endpoint in record.schemas:
                 with suppress(*DECODE_ERRORS):
                     return _decode_schema.decode(record.schemas[endpoint])
@@ -361,6 +363,20 @@ class Discovery(Handle):
                 heartbeats.append(Heartbeat(member.node_id, member.name, state, time))
         heartbeats.sort(key=lambda heartbeat: heartbeat.time, reverse=True)
         return heartbeats[offset : offset + limit]
+
+
+def _check_name(service: str) -> None:
+    if not 0 < len(service) <= limits.SERVICE_NAME_LENGTH:
+        raise LimitError(
+            f"service name must be 1 to {limits.SERVICE_NAME_LENGTH} characters long, got "
+            f"{len(service)}"
+        )
+
+
+def _check_port(service: str, port: int) -> None:
+    # A port of the wrong type is left to `_check_decodable`, which raises `TypeError`.
+    if isinstance(port, int) and not 0 <= port <= 65_535:
+        raise ValueError(f"service {service!r}: port must be between 0 and 65535, got {port}")
 
 
 def _check_endpoint_limits(

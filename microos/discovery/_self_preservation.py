@@ -43,8 +43,10 @@ class SelfPreservation:
         self._settings = settings
         self._missing: set[NodeId] = set()
         """Dead members that continue to count as missing, regardless of how long ago they died."""
-        self._until = -inf
-        """The time until which missing members are retained, or `inf` while `is_stale` is true."""
+        self._is_partitioned = False
+        """Whether the view is stale, and at least `MISSING_MIN` members are missing."""
+        self._grace_ends_at = -inf
+        """The time until which missing members are retained after the latest partition's end."""
         self.is_stale = False
         """Whether most of the known members are missing."""
 
@@ -59,24 +61,24 @@ class SelfPreservation:
         has_several_missing = missing_count >= MISSING_MIN
         self.is_stale = missing_count > states[MemberState.ALIVE]
 
-        was_partitioned = self._until == inf
-        if self.is_stale and has_several_missing:
-            # This looks like a partition, so retain the missing members for as long as it lasts.
-            self._until = inf
-        elif was_partitioned:
+        was_partitioned = self._is_partitioned
+        self._is_partitioned = self.is_stale and has_several_missing
+        if was_partitioned and not self._is_partitioned:
             # Contact has just been restored, so give the remaining members time to return as well.
-            self._until = now + window
+            self._grace_ends_at = now + window
 
         # Remember who is missing. Otherwise, the deaths would age out of the window, and a long
         # partition would end up looking like a small, healthy cluster.
-        if self.is_stale or now < self._until:
+        if self.is_stale or now < self._grace_ends_at:
             self._missing = set(deaths)
         else:
             self._missing = set()
 
         # While there are suspects, these deaths may yet turn out to be part of a partition.
         is_undecided = states[MemberState.SUSPECT] > 0 and has_several_missing
-        return _retained(deaths, now, until=inf if is_undecided else self._until)
+        if self._is_partitioned or is_undecided:
+            return _retained(deaths, now, until=inf)  # Only `RETENTION_MAX` limits this.
+        return _retained(deaths, now, until=self._grace_ends_at)
 
     def _unproven_deaths(
         self, members: Sequence[GossipMember], now: float, window: float

@@ -43,7 +43,11 @@ from microos.rpc.messages import JSON
 CLEANUP_TIMEOUT = 5.0
 """Seconds that a consumer waits for its cancelled handlers to exit, in case their cleanup hangs."""
 
-_check_json = msgspec.json.Decoder(msgspec.Raw).decode
+_raw_json = msgspec.json.Decoder(msgspec.Raw).decode
+"""Checks the syntax of a JSON document, and wraps it for embedding in another."""
+
+_MESSAGEPACK = 0
+"""The RPC flags for a body in the default encoding."""
 
 
 class Attempt(BatchJob):
@@ -84,7 +88,7 @@ class Attempt(BatchJob):
         """Present the event as a call from this node to the handler's endpoint."""
         runner = self._runner
         record = self.record
-        arguments, flags = self._arguments()
+        arguments, flags = self._encode_arguments()
         span_fields = {
             EVENT_ID: effective_id(record, self.stored.position),
             "topic": record.topic,
@@ -105,7 +109,7 @@ class Attempt(BatchJob):
             span_fields=span_fields,
         )
 
-    def _arguments(self) -> tuple[bytes, int]:
+    def _encode_arguments(self) -> tuple[bytes, int]:
         """Return the encoded arguments and the RPC flags for the call to the handler.
 
         Raises:
@@ -118,27 +122,33 @@ class Attempt(BatchJob):
             # Leave JSON undecoded, because decoding depends on the handler's parameter type. For
             # example, `bytes` are base64-encoded.
             if is_json:
-                value = _check_json(record.data)
+                value = _raw_json(record.data)
             else:
                 value = msgspec.Raw(packed_value(record, subscriber.value_type))
         except (ValueError, RecursionError) as error:
-            # Mark the attempt as started, or it wouldn't count toward the retry limit, and the
-            # event would be redelivered forever.
-            self._on_start()
-            endpoint = self._runner.declared.name
-            reason = f"{endpoint} failed to decode the event: {error}"
-            raise RejectedError(reason, endpoint=endpoint) from error
+            self._fail_undecodable(error)
 
-        arguments: tuple[object, ...] = (value,)
+        arguments: tuple[object, ...]
         if subscriber.takes_topic:
             arguments = (value, record.topic)
         elif subscriber.takes_event:
             # The `Event` is built without its value, which is already the first argument.
             arguments = (value, build_event(record, self.stored.position, None, self.number))
+        else:
+            arguments = (value,)
 
         if is_json:
             return msgspec.json.encode(arguments), JSON
-        return encode(arguments), 0  # Without flags, the body is MessagePack.
+        return encode(arguments), _MESSAGEPACK
+
+    def _fail_undecodable(self, error: Exception) -> NoReturn:
+        """Fail this attempt as if the handler had started and rejected the event."""
+        # An attempt that never starts doesn't count toward the retry limit, so the event would be
+        # redelivered forever.
+        self._on_start()
+        endpoint = self._runner.declared.name
+        reason = f"{endpoint} failed to decode the event: {error}"
+        raise RejectedError(reason, endpoint=endpoint) from error
 
     def _on_start(self) -> None:
         if not self._leave_queue():
@@ -191,6 +201,7 @@ class AttemptRunner:
         outcomes: AttemptOutcomes,
         log_failure: Callable[[str, str], None],
     ) -> None:
+        # The attempts use the public attributes, partly from the handler's thread.
         self.declared = declared
         self.subscriber = subscriber
         self.session = session
@@ -208,16 +219,18 @@ class AttemptRunner:
         self._pool = pool
         self._outcomes = outcomes
         self._log_failure = log_failure
-        self._batches = subscriber.batch_runner(pool, self._on_ended)
+        self._batch_runner = subscriber.batch_runner(pool, self._on_ended)
 
         self.unsettled: dict[Attempt, None] = {}
         """The attempts without a reported outcome. Their handlers may outlive `run`."""
         self._running: dict[Attempt, None] = {}
         """Those of them that the batch runner hasn't returned yet."""
-        self._has_attempts = trio.lowlevel.ParkingLot()
+        self._idle = trio.lowlevel.ParkingLot()
         """Where `run` waits while there is no deadline to enforce."""
-        self._all_returned: trio.Event | None = None
-        """None until `run` has been cancelled, and then set once `_running` is empty."""
+        self._is_closing = False
+        """Whether `run` has been cancelled, after which no more outcomes are reported."""
+        self._all_returned = trio.Event()
+        """Set when `_running` becomes empty while closing."""
 
     def start(self, deliveries: Sequence[tuple[EventDelivery, EventRecord]]) -> None:
         """Start one attempt for each delivery, in a single batch."""
@@ -228,14 +241,14 @@ class AttemptRunner:
         for attempt in attempts:
             self.queued.add(attempt.stored.position)
             self.unsettled[attempt] = self._running[attempt] = None
-        self._batches.start(attempts)
-        self._has_attempts.unpark_all()
+        self._batch_runner.start(attempts)
+        self._idle.unpark_all()
 
     def withdraw_queued(self) -> None:
         """Cancel the attempts that haven't reached the handler."""
         for attempt in self._running:
             if attempt.withdraw():
-                self._batches.cancel(attempt)
+                self._batch_runner.cancel(attempt)
 
     async def run(self) -> NoReturn:
         """Enforce the timeouts. Cancelling this cancels the handlers."""
@@ -253,7 +266,7 @@ class AttemptRunner:
             deadlines = [each.deadline for each in self._running if not each.is_cancelled]
             if deadlines:
                 break
-            await self._has_attempts.park()
+            await self._idle.park()
         await self._clock.sleep_until(min(deadlines))
 
     def _cancel_overdue(self) -> None:
@@ -273,7 +286,7 @@ class AttemptRunner:
                     )
                 else:
                     self._log(attempt, self._timeout_error())
-            self._batches.cancel(attempt)
+            self._batch_runner.cancel(attempt)
 
     def _timeout_error(self) -> MicroosError:
         return UnavailableError(
@@ -281,14 +294,10 @@ class AttemptRunner:
             "`Service.on`"
         )
 
-    @property
-    def _is_closing(self) -> bool:
-        return self._all_returned is not None
-
     async def _close(self) -> None:
-        self._all_returned = trio.Event()
+        self._is_closing = True
         for attempt in self._running:
-            self._batches.cancel(attempt)
+            self._batch_runner.cancel(attempt)
         if self._running:
             await self._kernel.tasks.portal.wait_for_cleanup(self._all_returned, CLEANUP_TIMEOUT)
         if self.unsettled:
@@ -297,7 +306,7 @@ class AttemptRunner:
     def _on_ended(self, attempts: list[Attempt]) -> None:
         for attempt in attempts:
             del self._running[attempt]
-        if self._all_returned is not None:
+        if self._is_closing:
             if not self._running:
                 self._all_returned.set()
             return
@@ -315,38 +324,44 @@ class AttemptRunner:
         """Report an attempt that didn't succeed, once its handler has exited."""
         # Stop here if the membership's end has cancelled us, because that isn't a failure.
         await trio.lowlevel.checkpoint_if_cancelled()
-        error = attempt.error
-        if error is not None and not isinstance(error, MicroosError):
-            raise error  # The handler's own exceptions have been converted, so this is a bug.
-
-        # Choose the error to report. `_cancel_overdue` has already logged a timeout, and a
-        # withdrawn attempt's error only says that it never started.
-        if attempt.has_timed_out:
-            error = self._timeout_error()
-        elif error is None:
-            error = UnavailableError(f"{self.declared.name} was cancelled")
-        elif not attempt.is_withdrawn:
+        error = self._error_to_report(attempt)
+        # `_cancel_overdue` has already logged a timeout, and a withdrawn attempt's error only says
+        # that it never started.
+        if attempt.error is not None and not attempt.has_timed_out and not attempt.is_withdrawn:
             self._log(attempt, error)
 
         # A cancelled handler's thread may still be running, and the retry must not overlap with it.
         await attempt.wait_ended()
         if attempt.was_interrupted:
-            # The application is probably exiting. Wait for the shutdown to begin, so that the
-            # interruption doesn't count as a failed attempt.
-            until = self.now() + self._kernel.settings.shutdown.grace_period
-            with self._leases.stopping.cancels():
-                await self._clock.sleep_until(until)
+            # The application is probably exiting, in which case the attempt shouldn't count.
+            await self._wait_for_shutdown()
 
         if self._is_closing:
             return  # The membership has ended meanwhile.
         self._settle(attempt)
         # Neither an attempt that never reached the handler nor one that the shutdown may have
-        # broken counts toward the retry limit.
+        # broken counts toward the retry limit. Only the former can still be withdrawn.
         never_started = attempt.withdraw()
         if never_started or self._leases.stopping.is_reached:
             self._outcomes.not_started(attempt.stored)
         else:
             self._outcomes.failed(attempt.stored, error)
+
+    def _error_to_report(self, attempt: Attempt) -> MicroosError:
+        error = attempt.error
+        if error is not None and not isinstance(error, MicroosError):
+            raise error  # The handler's own exceptions have been converted, so this is a bug.
+        if attempt.has_timed_out:
+            return self._timeout_error()
+        if error is None:
+            return UnavailableError(f"{self.declared.name} was cancelled")
+        return error
+
+    async def _wait_for_shutdown(self) -> None:
+        """Wait until the node begins to stop, but for no longer than its grace period."""
+        until = self.now() + self._kernel.settings.shutdown.grace_period
+        with self._leases.stopping.cancels():
+            await self._clock.sleep_until(until)
 
     def _settle(self, attempt: Attempt) -> None:
         del self.unsettled[attempt]

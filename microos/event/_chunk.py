@@ -82,6 +82,7 @@ class EventChunk:
         self._numbers = array("H")
         """The topic number of each event."""
         self._keys = array("I")
+        """The key hash of each event, which also determines its partition."""
         self._records: list[bytes] = []
 
     def __len__(self) -> int:
@@ -115,14 +116,14 @@ class EventChunk:
         partition_mask = event_filter.partitions
         if not any(topic_is_wanted) or partition_mask == 0:
             return
-        # The filter can skip old events on platform topics. Elsewhere, 0 precedes every position.
-        skip_until = [
+        # Only platform topics have a lower bound. The others get 0, which precedes every position.
+        wanted_after = [
             event_filter.platform_after if topic.startswith(PLATFORM_PREFIX) else 0
             for topic in self.topics
         ]
 
         # `key_hash` uses the position only for events without a key, so any will do here.
-        wanted_key = key_hash(event_filter.key, position=0) if event_filter.key else None
+        wanted_hash = key_hash(event_filter.key, position=0) if event_filter.key else None
         needs_record = event_filter.needs_record
         topic_numbers = self._numbers
 
@@ -130,18 +131,20 @@ class EventChunk:
             topic_number = topic_numbers[i]
             if not topic_is_wanted[topic_number]:
                 continue
-            key = self._keys[i]
-            if wanted_key is not None and key != wanted_key:
+            event_hash = self._keys[i]
+            if wanted_hash is not None and event_hash != wanted_hash:
                 continue
-            if not (partition_mask >> (key % PARTITIONS)) & 1:
-                continue  # The bit for the event's partition isn't set.
+            partition = event_hash % PARTITIONS
+            partition_is_wanted = (partition_mask >> partition) & 1
+            if not partition_is_wanted:
+                continue
             position = self._positions[i]
-            if position <= skip_until[topic_number]:
+            if position <= wanted_after[topic_number]:
                 continue
             # Decoding is the expensive test, so it comes last. It also catches hash collisions.
             if needs_record and not event_filter.matches_record(decode_record(self._records[i])):
                 continue
-            yield StoredEvent(position, key, self._records[i])
+            yield StoredEvent(position, event_hash, self._records[i])
 
     def encode(self) -> bytes:
         """Return the contents of the chunk's file. The encoding is deterministic."""

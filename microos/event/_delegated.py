@@ -82,7 +82,7 @@ class DelegatedOperations:
     """Both ends of the operations in the table above.
 
     Args:
-        publish_dead_letter, list_groups: How a member performs each operation, once it has
+        publish_locally, list_locally: How a member performs each operation, once it has
             been authorized.
     """
 
@@ -92,8 +92,8 @@ class DelegatedOperations:
         store: EventStore,
         broker: EventBroker | None,
         state_machine: GroupStateMachine,
-        publish_dead_letter: Callable[[str, DeadLetter], Awaitable[int]],
-        list_groups: Callable[[], Awaitable[list[GroupInfo]]],
+        publish_locally: Callable[[str, DeadLetter], Awaitable[int]],
+        list_locally: Callable[[], Awaitable[list[GroupInfo]]],
     ) -> None:
         self._kernel = kernel
         self._access = kernel.access
@@ -101,11 +101,12 @@ class DelegatedOperations:
         self._store = store
         self._broker = broker
         self._state_machine = state_machine
-        self._publish_dead_letter = publish_dead_letter
+        self._publish_locally = publish_locally
+        self._list_locally = list_locally
 
         # A client sends each query, and a member authorizes it and runs the handler. A rejected
         # dead letter is final, because any other member would reject it too.
-        self._dead_letters = MemberQuery(
+        self._dead_letter_query = MemberQuery(
             kernel,
             "microos.event.dead_letter",
             Decoder[_DeadLetterRequest](_DeadLetterRequest),
@@ -114,14 +115,13 @@ class DelegatedOperations:
             final=RejectedError,
             authorize=self._authorize_dead_letter,
         )
-        # Anyone may ask for the groups, because `redact` removes those that it may not see.
-        self._groups = MemberQuery(
+        self._groups_query = MemberQuery(
             kernel,
             "microos.event.groups",
             Decoder[None](None),
             Decoder[list[GroupInfo]](list[GroupInfo]),
-            lambda _: list_groups(),
-            authorize=lambda _: None,
+            self._list_groups,
+            authorize=self._authorize_listing,
             redact=self.visible_groups,
         )
 
@@ -143,7 +143,7 @@ class DelegatedOperations:
             reason=reason,
         )
 
-        position = await self._dead_letters.query(request, self._clock.now() + READ_WAIT)
+        position = await self._dead_letter_query.query(request, self._clock.now() + READ_WAIT)
         has_expired = position == 0
         if has_expired:
             problem = f"event {stored.position:x} expired before it could be dead-lettered"
@@ -186,11 +186,17 @@ class DelegatedOperations:
         if not events or events[0].position != request.position:
             return 0
         letter = DeadLetter(events[0], request.attempts, request.reason)
-        return await self._publish_dead_letter(request.group, letter)
+        return await self._publish_locally(request.group, letter)
 
     async def groups(self) -> list[GroupInfo]:
         """Ask a member for the groups that this client may see."""
-        return await self._groups.query(None, inf)
+        return await self._groups_query.query(None, inf)
+
+    def _authorize_listing(self, request: None) -> None:
+        """Let any client ask, because `visible_groups` removes what it may not see."""
+
+    async def _list_groups(self, request: None) -> list[GroupInfo]:
+        return await self._list_locally()
 
     def visible_groups(self, groups: list[GroupInfo]) -> list[GroupInfo]:
         """Return the current actor's own groups, and those whose topics it may read."""

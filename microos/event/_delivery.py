@@ -29,7 +29,7 @@ visits the others, which are new, full or revoked, or have events to reread.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Container, Mapping
 from heapq import heapify, heappop, heappush
 from math import inf
 
@@ -181,7 +181,7 @@ class _PartitionCursor(msgspec.Struct, eq=False):
     pending: dict[int, _PendingEvent] = {}
     """The events that have been read but not yet handled, by position."""
     running: int = 0
-    is_read: bool = False
+    is_being_read: bool = False
     """Whether the read in progress includes this partition."""
     rereading: set[int] = set()
     """The keys in `lagging` that the read in progress includes."""
@@ -221,7 +221,7 @@ class ConsumerCore:
         parallel: int = limits.EVENTS_RUNNING,
         may_isolate: Callable[[], bool] = lambda: True,
     ) -> None:
-        self._attempts = attempts
+        self._max_attempts = attempts
         self._ordered = ordered
         self._parallel = parallel
         self._may_isolate = may_isolate
@@ -230,7 +230,7 @@ class ConsumerCore:
         self._partitions: dict[int, _PartitionCursor] = {}
         self._out_of_step: dict[int, _PartitionCursor] = {}
         """The partitions that have a read position of their own."""
-        self._in_step = 0
+        self._in_step_mask = 0
         """The bit mask of the other partitions."""
         self._shared_position = 0
         """The read position of the partitions that are in step."""
@@ -247,7 +247,7 @@ class ConsumerCore:
         """The pending events by key. Only the head of each queue may run."""
         self._ready: deque[_PendingEvent] = deque()
         """The events that can start as soon as there is capacity."""
-        self._doubtful: deque[_PendingEvent] = deque()
+        self._to_announce: deque[_PendingEvent] = deque()
         """The events that are waiting to be announced."""
         self._suspects: list[tuple[int, int, _PendingEvent]] = []
         """The suspects awaiting announcement, as a heap of (attempts, position, event)."""
@@ -262,14 +262,14 @@ class ConsumerCore:
 
         self._releasing: frozenset[int] = frozenset()
         """The partitions being released by the in-flight commit."""
-        self._commits = 0
+        self._commit_count = 0
         """The number of commits that have been prepared."""
-        self._running = 0
+        self._running_count = 0
         """The number of deliveries and dead letters whose outcome is outstanding."""
-        self._suspect: _PendingEvent | None = None
+        self._isolated: _PendingEvent | None = None
         """The suspect event being isolated. While this is set, no other event may start."""
         self._pending_count = 0
-        self._bytes = 0
+        self._pending_bytes = 0
         """The total size of the pending events."""
         self.is_leaving = False
         """Whether the node is stopping (see `leave`)."""
@@ -324,14 +324,17 @@ class ConsumerCore:
     # Reading.
 
     def next_read(self) -> tuple[int, int] | None:
-        """Return the start position and partition bit mask for the next read.
+        """Begin a read, and return its start position and the bit mask of its partitions.
 
-        Return None if there is enough work, or if no partition can accept more events.
+        From now on, `offer` and `read_until` apply only to those partitions. Return None if there
+        is enough work, or if no partition can accept more events.
         """
-        self._is_read_paused = self._has_enough_work
-        if self._is_read_paused:
+        if self._has_enough_work:
+            self._is_read_paused = True
             return None
-        if self._bytes >= limits.EVENTS_PENDING_BYTES:
+        self._is_read_paused = False
+
+        if self._pending_bytes >= limits.EVENTS_PENDING_BYTES:
             # Memory is full. The loop below can only exclude partitions that are out of step, so
             # take them all out of step.
             for partition in self._partitions.values():
@@ -343,16 +346,15 @@ class ConsumerCore:
         starts = []
         mask = 0
         for partition in list(self._out_of_step.values()):
-            # `read_until` only advances partitions whose `is_read` flag is set here.
-            partition.is_read = self._can_read(partition)
-            if partition.is_read:
+            partition.is_being_read = self._can_read(partition)
+            if partition.is_being_read:
                 mask |= 1 << partition.number
                 starts.append(self._plan_read(partition))
             else:
                 self._read_omits_partition = True
 
-        if self._in_step:
-            mask |= self._in_step
+        if self._in_step_mask:
+            mask |= self._in_step_mask
             starts.append(self._shared_position)
         if not starts:
             return None
@@ -373,19 +375,19 @@ class ConsumerCore:
         return start
 
     def _try_to_fall_in_step(self, partition: _PartitionCursor) -> None:
-        if not self._in_step:
+        if not self._in_step_mask:
             self._shared_position = partition.position
         # A partition that is behind would skip the events up to the shared position.
         if partition.position == self._shared_position:
             del self._out_of_step[partition.number]
-            self._in_step |= 1 << partition.number
+            self._in_step_mask |= 1 << partition.number
 
     def _leave_step(self, partition: _PartitionCursor) -> None:
         """Give a partition a read position of its own, if it doesn't have one."""
         if partition.number not in self._out_of_step:
             self._update_position(partition)
             self._out_of_step[partition.number] = partition
-            self._in_step &= ~(1 << partition.number)
+            self._in_step_mask &= ~(1 << partition.number)
 
     def _update_position(self, partition: _PartitionCursor) -> None:
         if partition.position < self._shared_position and partition.number not in self._out_of_step:
@@ -399,7 +401,7 @@ class ConsumerCore:
         if self._is_read_paused:
             return True
         return self._read_omits_partition and any(
-            not each.is_read and self._can_read(each) for each in self._out_of_step.values()
+            not each.is_being_read and self._can_read(each) for each in self._out_of_step.values()
         )
 
     @property
@@ -408,11 +410,11 @@ class ConsumerCore:
 
     def _can_read(self, partition: _PartitionCursor) -> bool:
         # Hysteresis: once a partition's buffer is full, reading resumes only when it is half empty.
-        limit = limits.EVENTS_PENDING if partition.is_read else limits.EVENTS_PENDING // 2
+        limit = limits.EVENTS_PENDING if partition.is_being_read else limits.EVENTS_PENDING // 2
         return (
             not partition.is_revoked
             and len(partition.pending) < limit
-            and self._bytes < limits.EVENTS_PENDING_BYTES
+            and self._pending_bytes < limits.EVENTS_PENDING_BYTES
         )
 
     def _key_capacity(self, key: int) -> int:
@@ -431,7 +433,7 @@ class ConsumerCore:
     def offer(self, stored: StoredEvent) -> None:
         """Accept the next event of the current read."""
         partition = self._partitions.get(stored.key % self._partition_count)
-        if partition is None or not partition.is_read:
+        if partition is None or not partition.is_being_read:
             return  # The partition has been released, or isn't part of this read.
         self._update_position(partition)
 
@@ -439,30 +441,37 @@ class ConsumerCore:
         is_lagging = stored.key in partition.lagging
         read_position = partition.lagging.get(stored.key, partition.position)
         is_new = stored.position > read_position
-        if is_new and is_lagging and stored.key not in partition.rereading:
-            return  # Earlier events with this key must be read first.
-        # A read may start early for the sake of another partition or key. Of the events that it
-        # repeats, we only want those that the previous owner left unacknowledged.
-        if not is_new and stored.position not in partition.inherited:
+        if is_new:
+            # Unless its key is being reread, this event would overtake the key's earlier ones.
+            is_wanted = not is_lagging or stored.key in partition.rereading
+        else:
+            # A read may start early for the sake of another partition or key. Of the events that it
+            # repeats, we only want those that the previous owner left unacknowledged.
+            is_wanted = stored.position in partition.inherited
+        if not is_wanted:
             return
 
         if not self._can_read(partition):
-            # The partition has filled up. It sits out the rest of this read, and resumes here.
-            self._leave_step(partition)
-            self._advance(partition, stored.position - 1)
-            partition.is_read = False
-            self._read_omits_partition = True
-            return
-        if is_new and self._key_capacity(stored.key) <= 0:
-            # Only this key is full or blocked. It falls behind, so that the others can go on.
-            self._leave_step(partition)
-            partition.lagging.setdefault(stored.key, stored.position - 1)
-            partition.rereading.discard(stored.key)
-            return
+            self._suspend_partition(partition, stored)
+        elif is_new and self._key_capacity(stored.key) <= 0:
+            self._suspend_key(partition, stored)
+        else:
+            if is_lagging and is_new:
+                partition.lagging[stored.key] = stored.position
+            self._accept(partition, stored)
 
-        if is_lagging:
-            partition.lagging[stored.key] = max(partition.lagging[stored.key], stored.position)
-        self._accept(partition, stored)
+    def _suspend_partition(self, partition: _PartitionCursor, declined: StoredEvent) -> None:
+        """Take a partition out of the current read. It will resume at the declined event."""
+        self._leave_step(partition)
+        self._advance(partition, declined.position - 1)
+        partition.is_being_read = False
+        self._read_omits_partition = True
+
+    def _suspend_key(self, partition: _PartitionCursor, declined: StoredEvent) -> None:
+        """Let a full or blocked key lag behind, so that the partition's other keys can go on."""
+        self._leave_step(partition)
+        partition.lagging.setdefault(declined.key, declined.position - 1)
+        partition.rereading.discard(declined.key)
 
     def _accept(self, partition: _PartitionCursor, stored: StoredEvent) -> None:
         """Queue a newly read event, counting the attempts made by previous owners."""
@@ -477,7 +486,7 @@ class ConsumerCore:
         partition.pending[stored.position] = event
         partition.has_progress = True
         self._pending_count += 1
-        self._bytes += len(stored.record)
+        self._pending_bytes += len(stored.record)
         name = self._queue_of(stored)
         if name in self._queues:
             self._queues[name].append(event)
@@ -498,7 +507,7 @@ class ConsumerCore:
         """Record that every event up to `position` has been offered."""
         self._shared_position = max(self._shared_position, position)
         for each in self._out_of_step.values():
-            if each.is_read and not each.is_revoked:
+            if each.is_being_read and not each.is_revoked:
                 self._advance(each, position)
 
     def _advance(self, partition: _PartitionCursor, position: int) -> None:
@@ -526,14 +535,14 @@ class ConsumerCore:
             return
         position = event.stored.position
         may_be_innocent = 0 < event.crashes <= SUSPECT_CRASHES
-        if event.attempts >= self._attempts and not may_be_innocent:
+        if event.attempts >= self._max_attempts and not may_be_innocent:
             self._dead.append(event)
         elif event.due > -inf:
             heappush(self._delayed, (event.due, position, event))
         elif event.is_suspect:
             heappush(self._suspects, (event.attempts, position, event))
         elif event.needs_announcing:
-            self._doubtful.append(event)
+            self._to_announce.append(event)
         else:
             self._ready.append(event)
 
@@ -554,33 +563,41 @@ class ConsumerCore:
         Args:
             interventions: Identifies the events whose backoff an operator has cut short.
         """
-        # Requeue the events whose backoff has ended.
-        if interventions:
-            self._cut_backoffs_short(now, interventions)
-        while self._delayed and self._delayed[0][0] <= now:
-            _, _, event = heappop(self._delayed)
-            event.due = -inf  # Otherwise, `_enqueue` would delay it again.
-            self._enqueue(event)
+        if self._delayed:
+            if interventions:
+                self._cut_backoffs_short(now, interventions)
+            self._requeue_due(now)
 
         # Dead letters need no handler, and announced events have already reserved their capacity,
-        # so neither has to wait.
+        # so neither has to wait. Events of revoked partitions are left to their next owner.
         work: list[EventDelivery | DeadLetter] = []
         for event in self._dead:
-            if not self._mark_running(event):
-                continue  # The partition's next owner will take care of it.
-            work.append(DeadLetter(event.stored, event.attempts, event.reason))
+            has_started = self._try_to_start(event)
+            if has_started:
+                work.append(DeadLetter(event.stored, event.attempts, event.reason))
         self._dead.clear()
         for event in self._startable:
-            self._deliver(event, work)
+            delivery = self._try_to_deliver(event)
+            if delivery is not None:
+                work.append(delivery)
         self._startable.clear()
 
         # Leave room for the events that are waiting to be announced. Otherwise, a backlog of ready
         # events would always take the capacity first, and they would never start.
-        room = self._free_capacity - len(self._doubtful)
-        work_limit = len(work) + room
-        while self._ready and len(work) < work_limit:
-            self._deliver(self._ready.popleft(), work)
+        room = self._free_capacity - len(self._to_announce)
+        while self._ready and room > 0:
+            delivery = self._try_to_deliver(self._ready.popleft())
+            if delivery is not None:
+                work.append(delivery)
+                room -= 1
         return work
+
+    def _requeue_due(self, now: float) -> None:
+        """Requeue the events whose backoff has ended."""
+        while self._delayed and self._delayed[0][0] <= now:
+            _, _, event = heappop(self._delayed)
+            event.due = -inf  # Otherwise, `_enqueue` would delay it again.
+            self._enqueue(event)
 
     def _cut_backoffs_short(self, now: float, interventions: Mapping[int, Intervention]) -> None:
         for i, (_, position, event) in enumerate(self._delayed):
@@ -592,23 +609,25 @@ class ConsumerCore:
     @property
     def is_isolating(self) -> bool:
         """Whether an event that is suspected of causing crashes is being run in isolation."""
-        return self._suspect is not None
+        return self._isolated is not None
 
     @property
     def _free_capacity(self) -> int:
         """The number of additional deliveries that may start without exceeding the limit."""
-        if self._suspects or self._suspect is not None:
+        if self._suspects or self._isolated is not None:
             return 0
-        return self._parallel - self._running - len(self._announced) - len(self._startable)
+        return self._parallel - self._running_count - len(self._announced) - len(self._startable)
 
-    def _deliver(self, event: _PendingEvent, work: list[EventDelivery | DeadLetter]) -> None:
-        if self._mark_running(event):
+    def _try_to_deliver(self, event: _PendingEvent) -> EventDelivery | None:
+        """Start an event's next attempt, or return None if its partition has been revoked."""
+        if self._try_to_start(event):
             event.attempts += 1
-            work.append(EventDelivery(event.stored, event.attempts))
-        elif event is self._suspect:
-            self._suspect = None
+            return EventDelivery(event.stored, event.attempts)
+        if event is self._isolated:
+            self._isolated = None
+        return None
 
-    def _mark_running(self, event: _PendingEvent) -> bool:
+    def _try_to_start(self, event: _PendingEvent) -> bool:
         """Mark an event as running, or return False if its partition has been revoked."""
         partition = self._partitions.get(event.stored.key % self._partition_count)
         if partition is None or partition.is_revoked:
@@ -618,7 +637,7 @@ class ConsumerCore:
             partition.listed_until = event.stored.position
         partition.running += 1
         partition.has_progress = True
-        self._running += 1
+        self._running_count += 1
         return True
 
     def handled(self, stored: StoredEvent) -> None:
@@ -626,7 +645,7 @@ class ConsumerCore:
         partition, event = self._mark_finished(stored)
         del partition.pending[stored.position]
         self._pending_count -= 1
-        self._bytes -= len(stored.record)
+        self._pending_bytes -= len(stored.record)
         name = self._queue_of(stored)
         queue = self._queues[name]
         assert queue.popleft() is event
@@ -638,7 +657,7 @@ class ConsumerCore:
         if key in partition.lagging and key not in partition.rereading and self._needs_more(key):
             # The key is ready to catch up, but the read in progress may block for a long time.
             # This makes `waits_for_read` true, so that the driver starts another.
-            partition.is_read = False
+            partition.is_being_read = False
             self._read_omits_partition = True
 
     def failed(
@@ -657,7 +676,7 @@ class ConsumerCore:
         if permanent:
             self._dead.append(event)
             return
-        if event.attempts < self._attempts:
+        if event.attempts < self._max_attempts:
             event.due = now + REDELIVERY_BACKOFF.delay(event.attempts - 1)
             self._evict_successors(partition, self._queues[self._queue_of(stored)])
         self._enqueue(event)
@@ -677,7 +696,7 @@ class ConsumerCore:
             stored = queue.pop().stored
             del partition.pending[stored.position]
             self._pending_count -= 1
-            self._bytes -= len(stored.record)
+            self._pending_bytes -= len(stored.record)
             partition.lagging[stored.key] = first.position
             partition.rereading.discard(stored.key)
 
@@ -685,11 +704,11 @@ class ConsumerCore:
         partition = self._partitions[stored.key % self._partition_count]
         event = partition.pending[stored.position]
         event.is_running = event.is_announced = False
-        if event is self._suspect:
-            self._suspect = None
+        if event is self._isolated:
+            self._isolated = None
         partition.running -= 1
         partition.has_progress = True
-        self._running -= 1
+        self._running_count -= 1
         return partition, event
 
     # Committing progress.
@@ -707,8 +726,11 @@ class ConsumerCore:
     @property
     def _can_announce(self) -> bool:
         if self._suspects:
-            return not (self._running or self._announced or self._startable) and self._may_isolate()
-        return bool(self._doubtful) and self._free_capacity > 0
+            return (
+                not (self._running_count or self._announced or self._startable)
+                and self._may_isolate()
+            )
+        return bool(self._to_announce) and self._free_capacity > 0
 
     def prepare_commit(self, queued: Collection[int] = ()) -> tuple[PartitionProgress, ...]:
         """Return the progress made since the last call, for the caller to commit.
@@ -718,30 +740,38 @@ class ConsumerCore:
         Args:
             queued: The positions of the deliveries that haven't reached their handler yet.
         """
-        # Choose the events that this commit records as in flight. A suspect runs alone, so once one
-        # has been chosen, `_can_announce` is false for all others.
-        if self._suspects and self._can_announce:
-            _, _, self._suspect = heappop(self._suspects)
-            self._announce(self._suspect)
-        while self._doubtful and self._can_announce:
-            self._announce(self._doubtful.popleft())
+        self._announce_waiting_events()
 
-        self._commits += 1
-        includes_idle = self._commits % IDLE_COMMIT_PERIOD == 0
+        self._commit_count += 1
+        includes_idle = self._commit_count % IDLE_COMMIT_PERIOD == 0
         progress = []
         for partition in list(self._partitions.values()):
             # A revoked partition is handed over only once its handlers have finished.
             releases = partition.is_revoked and not partition.running
-            if partition.has_progress or releases or includes_idle:
-                progress.append(self._progress(partition, queued, releases=releases))
+            if not (partition.has_progress or releases or includes_idle):
+                continue
+            self._update_position(partition)
+            partition.listed_until = self._commit_position(partition)
+            progress.append(self._progress(partition, queued, releases=releases))
+
+            if releases:
+                self._drop(partition)
+                self._releasing |= {partition.number}
+            else:
                 # A queued event can reach its handler without the core being told, which changes
                 # its attempts, so its partition must be in the next commit too.
                 has_queued_events = not partition.pending.keys().isdisjoint(queued)
                 partition.has_progress = has_queued_events
-            if releases:
-                self._drop(partition)
-                self._releasing |= {partition.number}
         return tuple(progress)
+
+    def _announce_waiting_events(self) -> None:
+        """Choose the events that the next commit records as in flight before they start."""
+        # A suspect runs alone, so once one is chosen, `_can_announce` is false for all others.
+        if self._suspects and self._can_announce:
+            _, _, self._isolated = heappop(self._suspects)
+            self._announce(self._isolated)
+        while self._to_announce and self._can_announce:
+            self._announce(self._to_announce.popleft())
 
     def _announce(self, event: _PendingEvent) -> None:
         event.is_announced = True
@@ -753,45 +783,42 @@ class ConsumerCore:
     def _progress(
         self, partition: _PartitionCursor, queued: Collection[int], *, releases: bool
     ) -> PartitionProgress:
-        """Return a partition's offset, with the unacknowledged events up to that offset.
-
-        If this process dies, the next owner goes by each event's attempts and by whether it was in
-        flight, so both are adjusted to what would be true in that case.
-        """
-        self._update_position(partition)
-        until = self._commit_position(partition)
-        partition.listed_until = until
-
-        events = []
-        for position, event in partition.pending.items():
-            if position > until:
-                continue
-            # An announced event starts after this commit, unless that gives up its partition.
-            is_about_to_start = event.is_announced and not event.is_running and not releases
-            is_in_flight = event.is_running or is_about_to_start
-            attempts = event.attempts
-            if self.is_leaving:
-                # If the process is killed while it stops, the event isn't to blame (see `leave`).
-                is_in_flight = False
-                if event.is_running:
-                    attempts = max(0, attempts - 1)
-            elif event.is_suspect:
-                if is_about_to_start:
-                    # Count the attempt in advance, since a crash would prevent any later commit.
-                    attempts += 1
-            elif position in queued:
-                attempts -= 1  # The latest attempt hasn't reached the handler yet.
-            events.append(UnackedEvent(position, attempts, is_in_flight, event.crashes))
-
+        """Return a partition's progress up to `listed_until`."""
+        unacked = self._unacked_events(partition, queued, releases=releases)
         return PartitionProgress(
             partition=partition.number,
-            position=until,
-            pending=(*partition.inherited.values(), *events),
+            position=partition.listed_until,
+            pending=(*partition.inherited.values(), *unacked),
             # The crash count is reset once no event remains in doubt.
             crashes=partition.crashes if partition.has_doubtful_events() else 0,
             releases=releases,
             lagging=tuple(partition.lagging.items()),
         )
+
+    def _unacked_events(
+        self, partition: _PartitionCursor, queued: Collection[int], *, releases: bool
+    ) -> list[UnackedEvent]:
+        """Describe the pending events as the next owner should find them if this process dies."""
+        unacked = []
+        for position, event in partition.pending.items():
+            if position > partition.listed_until:
+                continue
+            # An announced event starts after this commit, unless that gives up its partition.
+            is_about_to_start = event.is_announced and not event.is_running and not releases
+            # If the process is killed while it stops, the event isn't to blame (see `leave`).
+            is_in_flight = (event.is_running or is_about_to_start) and not self.is_leaving
+
+            if self.is_leaving:
+                attempts = max(0, event.attempts - 1) if event.is_running else event.attempts
+            elif event.is_suspect:
+                # Count the attempt in advance, since a crash would prevent any later commit.
+                attempts = event.attempts + 1 if is_about_to_start else event.attempts
+            elif position in queued:
+                attempts = event.attempts - 1  # The latest one hasn't reached the handler yet.
+            else:
+                attempts = event.attempts
+            unacked.append(UnackedEvent(position, attempts, is_in_flight, event.crashes))
+        return unacked
 
     def _commit_position(self, partition: _PartitionCursor) -> int:
         """Return the position to commit. The events that merely wait their turn count as unread.
@@ -817,19 +844,25 @@ class ConsumerCore:
         del self._revoked[partition.number]
         self._pending_count -= len(partition.pending)
         for event in partition.pending.values():
-            self._bytes -= len(event.stored.record)
+            self._pending_bytes -= len(event.stored.record)
             self._queues.pop(self._queue_of(event.stored), None)
+        self._stop_scheduling(partition.pending)
 
-        def stays(event: _PendingEvent | None) -> bool:
-            return event is not None and event.stored.position not in partition.pending
+    def _stop_scheduling(self, positions: Container[int]) -> None:
+        """Remove the events at these positions from wherever they are waiting."""
 
-        # Remove the partition's events from wherever they are waiting. Filtering a heap may break
-        # its order, so the two heaps are rebuilt.
+        def stays(event: _PendingEvent) -> bool:
+            return event.stored.position not in positions
+
+        if self._isolated is not None and not stays(self._isolated):
+            self._isolated = None
         self._ready = deque(filter(stays, self._ready))
-        self._doubtful = deque(filter(stays, self._doubtful))
+        self._to_announce = deque(filter(stays, self._to_announce))
         self._dead = list(filter(stays, self._dead))
         self._announced = list(filter(stays, self._announced))
         self._startable = list(filter(stays, self._startable))
+
+        # Filtering a heap may break its order, so the two heaps are rebuilt.
         self._suspects = [
             (attempts, position, event)
             for attempts, position, event in self._suspects
@@ -840,5 +873,3 @@ class ConsumerCore:
         ]
         heapify(self._suspects)
         heapify(self._delayed)
-        if not stays(self._suspect):
-            self._suspect = None

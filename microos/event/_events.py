@@ -33,6 +33,7 @@ from microos.event._record import (
     decode_event,
 )
 from microos.event._state_machine import Retention, SetRetention
+from microos.event._store import EventBroker
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
     check_patterns,
@@ -291,8 +292,10 @@ class Events(Handle):
         require_read(self._access, [topic])
         require_seconds("since", since)
         require_seconds("until", until)
-        for name, number in (("limit", limit), ("offset", offset), ("after", after or 0)):
-            require_count(name, number)
+        require_count("limit", limit)
+        require_count("offset", offset)
+        if after:
+            require_count("after", after)
 
         event_filter = EventFilter(
             (topic,), key=key, origin=origin, since=since, until=until or inf
@@ -300,21 +303,34 @@ class Events(Handle):
         with self._parts.read_timeout("search", timeout):
             if after is not None and (offset or reverse):
                 raise ValueError("search: `after` cannot be combined with `offset` or `reverse`")
-            if broker := self._reads.broker_for(event_filter, after):
-                # The topic is stored in Kafka, whose search has no offset, so we apply that here.
-                matches = await broker.search(event_filter, offset + limit, reverse=reverse)
-                events = _truncate_by_size(matches[offset:])
-            elif after is None:
-                page = await self._store.search(
-                    event_filter, limit=limit, offset=offset, reverse=reverse
-                )
-                self._reads.report_missing(page, event_filter)
-                events = page.events
-            else:
-                # Resuming after a position is a plain read, which may return more than `limit`.
-                page = await self._reads.read(after, event_filter)
-                events = page.events
+            events = await self._find(
+                event_filter, after=after, limit=limit, offset=offset, reverse=reverse
+            )
         return [decode_event(each, UNTYPED) for each in self._reads.readable(events[:limit])]
+
+    async def _find(
+        self,
+        event_filter: EventFilter,
+        *,
+        after: int | None,
+        limit: int,
+        offset: int,
+        reverse: bool,
+    ) -> Sequence[StoredEvent]:
+        """Run a search wherever its topic is stored. The result may exceed `limit`."""
+        broker = self._reads.broker_for(event_filter, after)  # This may reject `after`.
+        if broker is not None:
+            # Kafka's search has no offset, so we apply that here.
+            matches = await broker.search(event_filter, offset + limit, reverse=reverse)
+            return _truncate_by_size(matches[offset:])
+
+        if after is not None:
+            page = await self._reads.read(after, event_filter)
+            return page.events
+
+        page = await self._store.search(event_filter, limit=limit, offset=offset, reverse=reverse)
+        self._reads.report_missing(page, event_filter)
+        return page.events
 
     async def chain(self, key: str, *, timeout: float = inf) -> list[Event[Any]]:
         """Return every retained event with the given key, across topics and in log order.
@@ -390,18 +406,23 @@ class Events(Handle):
         if not self._kernel.local.is_untrusted:
             self._parts.consumer_groups.state_machine.authorize_deletion(group, self._access)
 
-        change = MultiStepChange()  # If the command fails, its error mentions the deleted offsets.
-        # A group that still has consumers must keep its offsets, because the command will fail.
+        # Kafka holds the group's offsets for its topics. Delete those first, because a retry after
+        # a failure in between would otherwise find no group, and leave them behind. A group with
+        # consumers keeps them, because the command will fail.
         if self._broker is not None and not info.consumers:
-            # We contact the broker directly, so no member can authorize this step for a client.
-            if not self._access.runs(info.service):
-                self._access.require_scope("event.delete_group", "microos:event:write")
-            # Delete the offsets first. If we deleted the group first and then failed, a retry would
-            # find no group, and the offsets would stay behind.
-            await self._broker.delete_group(group)
-            change.progress = f"the offsets of consumer group {group!r} were deleted"
-        with change:
+            await self._delete_broker_offsets(self._broker, info)
+            done_so_far = f"the offsets of consumer group {group!r} were deleted"
+        else:
+            done_so_far = ""
+
+        with MultiStepChange(done_so_far):
             await self._kernel.log.execute(GroupStateMachine, DeleteGroup(group), timeout=timeout)
+
+    async def _delete_broker_offsets(self, broker: EventBroker, group: GroupInfo) -> None:
+        # We contact the broker directly, so no member can authorize this step for a client.
+        if not self._access.runs(group.service):
+            self._access.require_scope("event.delete_group", "microos:event:write")
+        await broker.delete_group(group.name)
 
     async def retention(
         self,

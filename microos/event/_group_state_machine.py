@@ -26,6 +26,7 @@ This state machine never accesses the events themselves, so consumer groups work
 store. Its commands are in `_group_commands.py`, and `_group_failures.py` tracks failed events.
 """
 
+from collections import Counter
 from collections.abc import Callable
 
 import msgspec
@@ -174,6 +175,28 @@ def _is_named_after(group: str, service: str) -> bool:
     return group == service or group.startswith(f"{service}.")
 
 
+def _choose_keepers(
+    partitions: list[GroupPartition], consumers: list[ConsumerId]
+) -> dict[int, ConsumerId]:
+    """Return the partitions that needn't move in a rebalance, by number, with their consumers."""
+    # Each consumer gets `share` partitions. The remainder are extras, at most one for each.
+    share, extras_left = divmod(PARTITIONS, len(consumers))
+    loads = dict.fromkeys(consumers, 0)
+    keepers = {}
+    for number, partition in enumerate(partitions):
+        # A handover that is under way goes ahead, provided that its recipient is staying.
+        consumer = partition.next if partition.next in loads else partition.owner
+        if consumer is None or consumer not in loads:
+            continue
+        takes_extra = loads[consumer] == share and extras_left > 0
+        if loads[consumer] < share or takes_extra:
+            keepers[number] = consumer
+            loads[consumer] += 1
+        if takes_extra:
+            extras_left -= 1
+    return keepers
+
+
 class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSnapshot]):
     """The replicated state machine that tracks all consumer groups."""
 
@@ -187,7 +210,9 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> GroupCommandApplied:
         """Apply one command from an open session. Cost: O(consumers in the group)."""
-        # The cases with an `if` ignore a command whose group has been deleted in the meantime.
+        if command.group not in self.groups and not isinstance(command, JoinGroup):
+            return GroupCommandApplied()  # The group has been deleted in the meantime.
+
         match command:
             case JoinGroup():
                 # An untrusted client's group may have to give up the name. The join then creates a
@@ -196,23 +221,26 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 is_new = command.group not in self.groups
                 self._join((session, command.consumer), command, events)
                 return GroupCommandApplied(has_created=is_new)
-            case LeaveGroup(name, consumer):
-                consumer_id = (session, consumer)
-                self._remove(name, (consumer_id,), events)
+            case LeaveGroup():
+                consumer = (session, command.consumer)
+                self._remove(command.group, (consumer,), events)
+                return GroupCommandApplied()
             case CommitOffsets():
                 self._commit_offsets((session, command.consumer), command, events)
-            case ReportFailures() if command.group in self.groups:
+                return GroupCommandApplied()
+            case ReportFailures():
                 self.failures[command.group].report(command)
                 events.append(GroupChanged(command.group))
-            case DeleteGroup(name):
-                self._delete(name)
-            case ResolveFailing() if command.group in self.groups:
+                return GroupCommandApplied()
+            case DeleteGroup():
+                self._delete(command.group)
+                return GroupCommandApplied()
+            case ResolveFailing():
                 return GroupCommandApplied(accepted=self._intervene(command, stamp, events))
-            case ResolveDeadLetters() if command.group in self.groups:
+            case ResolveDeadLetters():
                 return GroupCommandApplied(accepted=self._resolve_dead_letters(command, stamp))
-            case DiscardDeadLetters() if command.group in self.groups:
+            case DiscardDeadLetters():
                 return GroupCommandApplied(discarded=self._discard(command, stamp))
-        return GroupCommandApplied()
 
     def _join(self, consumer: ConsumerId, body: JoinGroup, events: list[object]) -> None:
         machine_id = registered_id(body.client_id) if body.client_id else ""
@@ -341,15 +369,17 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         self, consumer: ConsumerId, body: CommitOffsets, events: list[object]
     ) -> None:
         """Store a consumer's progress, and reassign the partitions that it gives up."""
-        group = self.groups.get(body.group)
-        state = None if group is None else group.consumer(consumer)
-        if group is None or state is None or body.number <= state.last_commit:
-            return  # The commit is stale, or the consumer is no longer in the group.
+        group = self.groups[body.group]
+        state = group.consumer(consumer)
+        if state is None:
+            return  # The consumer is no longer in the group.
+        if body.number <= state.last_commit:
+            return  # The commit is a duplicate, or a newer one has overtaken it.
         state.last_commit = body.number
         # This compares the old progress with the new, so it must precede the update below.
         self._record_failures(consumer, body, group)
 
-        must_rebalance = False
+        has_released = False
         for progress in body.progress:
             partition = group.partitions[progress.partition]
             if partition.owner != consumer:
@@ -358,20 +388,23 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             partition.progress = msgspec.structs.replace(progress, releases=False)
             if progress.releases:
                 partition.owner = None
-                must_rebalance = True
+                has_released = True
 
-        # Only a consumer that is shutting down sends `still_owned`.
-        if body.still_owned is not None:
+        if body.still_owned is not None:  # Only a consumer that is shutting down sends this.
             state.is_stopping = True
-            must_rebalance = True
-            # We may have assigned it more partitions after it began to stop. It won't take those
-            # up, so it would never release them either, and we have to do that for it.
-            for number, partition in self.owned(body.group, consumer).items():
-                if number not in body.still_owned:
-                    partition.owner = None
-
-        if must_rebalance:
+            self._release_unclaimed(body.group, consumer, body.still_owned)
             self._rebalance(body.group, events)
+        elif has_released:
+            self._rebalance(body.group, events)
+
+    def _release_unclaimed(self, name: str, consumer: ConsumerId, claimed: tuple[int, ...]) -> None:
+        """Free the partitions that were assigned to a consumer after it had begun to stop.
+
+        It won't take those up, so it would never release them either.
+        """
+        for number, partition in self.owned(name, consumer).items():
+            if number not in claimed:
+                partition.owner = None
 
     def _record_failures(
         self, consumer: ConsumerId, body: CommitOffsets, group: ConsumerGroup
@@ -442,14 +475,13 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         )
 
     def _delete(self, name: str) -> None:
-        group = self.groups.get(name)
-        if group is not None and group.consumers:
+        if self.groups[name].consumers:
             raise ConflictError(
                 f"consumer group {name!r} still has consumers; stop them before deleting the group",
                 reason="exists",
             )
-        self.groups.pop(name, None)
-        self.failures.pop(name, None)
+        del self.groups[name]
+        del self.failures[name]
 
     def on_admission_changed(self, change: AdmissionChange) -> tuple[object, ...]:
         """Make orphans of the groups that only revoked machines hold. Cost: O(groups + holders)."""
@@ -493,23 +525,23 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         Args:
             crashed: Whether their sessions ended before they had left the group.
         """
-        group = self.groups.get(name)
-        if group is None or not any(consumer in removed for consumer, _ in group.consumers):
+        group = self.groups[name]
+        if not any(consumer in removed for consumer, _ in group.consumers):
             return
 
-        # Note this first, because the removal discards the states that tell who was stopping.
-        were_not_stopping = group.staying()
-        group.consumers = [
-            (consumer, state) for consumer, state in group.consumers if consumer not in removed
-        ]
+        # A consumer that was stopping had no more events to start, so it left none in doubt.
+        were_delivering = group.staying()
         for partition in group.partitions:
             if partition.owner not in removed:
                 continue
-            # A consumer that was stopping had no more events to start, so it left none in doubt.
-            if crashed and partition.owner in were_not_stopping:
+            if crashed and partition.owner in were_delivering:
                 crashes = min(CRASHES_MAX, partition.progress.crashes + 1)
                 partition.progress = msgspec.structs.replace(partition.progress, crashes=crashes)
             partition.owner = None
+
+        group.consumers = [
+            (consumer, state) for consumer, state in group.consumers if consumer not in removed
+        ]
         self._rebalance(name, events)
 
     def _rebalance(self, name: str, events: list[object]) -> None:
@@ -522,29 +554,15 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 self._assign(partition, None)
             return
 
-        # Each consumer gets `share` partitions. The remainder are extras, at most one for each.
-        share, extras_left = divmod(PARTITIONS, len(consumers))
-        counts: dict[ConsumerId | None, int] = dict.fromkeys(consumers, 0)
-
-        # A partition remains with its successor or else its owner, if that consumer is staying in
-        # the group and doesn't have enough yet.
-        moving: list[GroupPartition] = []
-        for partition in group.partitions:
-            consumer = partition.next if partition.next in counts else partition.owner
-            is_staying = consumer in counts
-            limit = share + 1 if extras_left else share
-            if is_staying and counts[consumer] < limit:
-                self._assign(partition, consumer)
-                counts[consumer] += 1
-                if counts[consumer] > share:
-                    extras_left -= 1
+        keepers = _choose_keepers(group.partitions, consumers)
+        loads = Counter(keepers.values())
+        for number, partition in enumerate(group.partitions):
+            if number in keepers:
+                self._assign(partition, keepers[number])
             else:
-                moving.append(partition)
-
-        for partition in moving:
-            least_loaded = min(consumers, key=lambda consumer: counts[consumer])
-            self._assign(partition, least_loaded)
-            counts[least_loaded] += 1
+                least_loaded = min(consumers, key=lambda consumer: loads[consumer])
+                self._assign(partition, least_loaded)
+                loads[least_loaded] += 1
 
     @staticmethod
     def _assign(partition: GroupPartition, consumer: ConsumerId | None) -> None:
@@ -594,19 +612,16 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         """Raise an error unless an untrusted client may submit a command."""
         group = self.groups.get(command.group)
         resource = f"consumer group {command.group!r}"
-        # A client may always leave, and commands affect only the consumers of their own session.
         match command:
             case JoinGroup():
-                with rejecting_invalid_topics():
-                    check_patterns(command.patterns)
-                require_read(access, command.patterns)
-                require_joinable(access, command.patterns)
-                access.require_own_name(resource, command.node)
-                if command.client_id != current_client() or not access.runs(command.service):
-                    access.reject(resource, "the consumer is attributed to another node or service")
-            case CommitOffsets() if group is not None:
+                self._authorize_join(command, access, resource)
+            case LeaveGroup():
+                pass  # This can only affect a consumer of the client's own session.
+            case CommitOffsets():
                 # A client that has lost access to the topics must not acknowledge their events.
-                require_read(access, group.patterns)
+                # Without a group, the command has no effect.
+                if group is not None:
+                    require_read(access, group.patterns)
             case ReportFailures():
                 if group is None or not access.runs(group.service):
                     access.reject(resource, "it doesn't belong to the client's service")
@@ -618,6 +633,17 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 # The base class denies the command. A client asks a member to submit it instead,
                 # because the event's topic must be checked first.
                 super().authorize(command, access)
+
+    @staticmethod
+    def _authorize_join(join: JoinGroup, access: Authorizer, resource: str) -> None:
+        """Require that a client may consume the topics, and is who it claims to be."""
+        with rejecting_invalid_topics():
+            check_patterns(join.patterns)
+        require_read(access, join.patterns)
+        require_joinable(access, join.patterns)
+        access.require_own_name(resource, join.node)
+        if join.client_id != current_client() or not access.runs(join.service):
+            access.reject(resource, "the consumer is attributed to another node or service")
 
     def authorize_deletion(self, name: str, access: Authorizer) -> None:
         """Raise `UnauthorizedError` unless the current actor may delete a group."""

@@ -89,13 +89,13 @@ class IdWindow:
 
         # Searching the raw bytes is fast, but only a match at the start of an entry is a hash.
         offset = bucket.find(hashed)
-        while offset != -1 and offset % _entry.size != 0:
+        while offset != -1:
+            if offset % _entry.size == 0:
+                position: int
+                _, position = _entry.unpack_from(bucket, offset)
+                return position
             offset = bucket.find(hashed, offset + 1)
-        if offset == -1:
-            return None
-        entry: tuple[bytes, int] = _entry.unpack_from(bucket, offset)
-        _, position = entry
-        return position
+        return None
 
     def add(self, topic: str, id: str, position: int, time: int) -> None:
         """Record the ID of an event that was appended at log time `time`."""

@@ -80,6 +80,9 @@ REFRESH_INTERVAL = 30.0
 They reveal that a peer has forgotten this process, as it does during a very long partition.
 """
 
+IMMEDIATELY = -inf
+"""The time of a refresh that is due whatever the clock says."""
+
 UNLISTED_MAX = 2 * REFRESH_INTERVAL
 """Seconds of silence after which a peer that the member table has never listed is forgotten."""
 
@@ -202,16 +205,19 @@ class _InterestPeer:
         self.id = id
         self.met_at = now
         self.heard_at = now
+        """When it last sent us an update or an acknowledgment."""
         self.is_listed = False
         """Whether the member table has listed this process. Until then, it counts as live."""
         self.is_live = True
+        """False once it has been declared dead or forgotten. Nobody waits for it then."""
         self.is_forgotten = False
         """Whether it has been removed from the directory, which ends its sending task."""
 
         # What we tell it.
         self.backlog = backlog
         self.has_work = trio.Event()
-        self.refresh_at = -inf
+        """Wakes the task that sends it updates."""
+        self.refresh_at = IMMEDIATELY
         """When to send it an update even if nothing has changed."""
         self.silent_steps = 0
         """How long it has kept us waiting for an acknowledgment, as `_count_silence` counts."""
@@ -221,10 +227,12 @@ class _InterestPeer:
         # What it tells us.
         self.generation = 0
         self.next_number = 0
-        """The number of the update that we expect next in its current `generation`."""
+        """The `InterestUpdate.generation` and `number` that we expect of its next update."""
         self.is_subscriber = False
-        self.is_complete = False
+        self.has_told_all = False
         """Whether our copy of its subscriptions has caught up at least once."""
+
+        # Its role as an introducer, if it has one.
         self.is_introducer = False
         self.has_introduced = False
         """Whether it has responded to a request for introductions."""
@@ -238,11 +246,11 @@ class _InterestPeer:
     def delays_first_message(self) -> bool:
         """Return whether this peer has yet to tell us of subscriptions or subscribers."""
         owes_introductions = self.is_introducer and not self.has_introduced
-        return self.is_live and (owes_introductions or not self.is_complete)
+        return self.is_live and (owes_introductions or not self.has_told_all)
 
     def refresh(self) -> None:
         """Send it an update even if nothing has changed. An introducer names its peers again."""
-        self.refresh_at = -inf
+        self.refresh_at = IMMEDIATELY
         self.has_work.set()
 
 
@@ -314,6 +322,7 @@ class SubscriptionDirectory:
         self._id = PeerId(kernel.node_id, kernel.local.boot)
         self._peers: dict[PeerId, _InterestPeer] = {}
         self._members: dict[NodeId, GossipMember] = {}
+        """The member table, as of its latest change."""
         self.cache: dict[str, Receivers] = {}
         """Recent results of `receivers`. Any thread may read it, but must not change it."""
         self._table = _SubscriptionTable(self.cache)
@@ -323,21 +332,25 @@ class SubscriptionDirectory:
         """This process's incarnation in the member table, when we last looked."""
 
         self._is_started = not kernel.settings.client
-        """A client takes part only once it needs to, because many only enqueue tasks."""
-        self._waiting: dict[str, trio.lowlevel.ParkingLot] = {}
+        """Whether this process takes part. A client does so on first use, as many never need to."""
+
+        self._subscription_waiters: dict[str, trio.lowlevel.ParkingLot] = {}
         """The tasks that wait for peers, by subscription, so an acknowledgment wakes no others."""
         self._is_counting_silence = False
-        self._first_messages = trio.lowlevel.ParkingLot()
+        """Whether the task `_count_silence` is running."""
+        self._publish_waiters = trio.lowlevel.ParkingLot()
         """The tasks in `wait_informed` and `wait_introduced`."""
 
         self._is_subscriber = False
         """Whether this process has ever had a subscription."""
         self._is_informed = False
+        """Whether this process has finished its initial wait for the peers' subscriptions."""
         self._has_joined = False
         """Whether the member table has ever listed an introducer."""
-        self._join_deadline = inf
+        self._join_deadline: float | None = None
         """When `_wait_joined` gives up. Its first call sets this."""
         self._join_lock = trio.Lock()
+        """Held by the one task that polls in `_wait_joined`."""
 
         kernel.members.on_change(self._on_members_changed)
         kernel.calls.serve_inline(ENDPOINT, self._receive)
@@ -372,7 +385,7 @@ class SubscriptionDirectory:
             if not self._is_subscriber:
                 # The update that carries the first subscription thus asks for introductions, and
                 # whoever waits for its acknowledgment also learns whom else to wait for.
-                peer.refresh_at = -inf
+                peer.refresh_at = IMMEDIATELY
         self._is_subscriber = True
 
     def remove(self, name: str) -> None:
@@ -434,7 +447,7 @@ class SubscriptionDirectory:
         """Wait up to `timeout` seconds for `is_introduced`."""
         with self._clock.timeout_at(self._clock.now() + timeout):
             while not self.is_introduced():
-                await self._first_messages.park()
+                await self._publish_waiters.park()
 
     async def wait_informed(self, timeout: float = inf) -> None:
         """Wait up to `WAIT_MAX` for the subscriptions that exist in the cluster."""
@@ -444,7 +457,7 @@ class SubscriptionDirectory:
                 for peer in awaited:
                     with self._clock.timeout_at(peer.met_at + WAIT_MAX):
                         while peer.delays_first_message():
-                            await self._first_messages.park()
+                            await self._publish_waiters.park()
 
     def receivers(self, topic: str) -> Receivers:
         """Return the subscriptions of live processes that match a topic."""
@@ -486,17 +499,19 @@ class SubscriptionDirectory:
 
     async def _wait_joined(self) -> None:
         """Wait for this node to find its cluster. A node that can't find it waits only once."""
-        self._join_deadline = min(self._join_deadline, self._clock.now() + WAIT_MAX)
-        if self._is_joining():
+        if self._join_deadline is None:
+            self._join_deadline = self._clock.now() + WAIT_MAX
+        deadline = self._join_deadline
+        if self._is_joining(deadline):
             async with self._join_lock:  # Thousands of subscriptions may wait, but only one polls.
-                while self._is_joining():
+                while self._is_joining(deadline):
                     await self._clock.sleep_until(self._clock.now() + JOIN_POLL_INTERVAL)
 
-    def _is_joining(self) -> bool:
-        return not self._is_joined() and self._clock.now() < self._join_deadline
+    def _is_joining(self, deadline: float) -> bool:
+        return not self._is_joined() and self._clock.now() < deadline
 
     async def _park(self, name: str) -> None:
-        waiting = self._waiting.setdefault(name, trio.lowlevel.ParkingLot())
+        waiting = self._subscription_waiters.setdefault(name, trio.lowlevel.ParkingLot())
         if not self._is_counting_silence:
             self._is_counting_silence = True
             self._kernel.tasks.spawn(self._count_silence)
@@ -504,17 +519,17 @@ class SubscriptionDirectory:
             await waiting.park()
         finally:
             # Of several tasks that were woken together, another may already have parked again.
-            if not waiting and self._waiting.get(name) is waiting:
-                del self._waiting[name]
+            if not waiting and self._subscription_waiters.get(name) is waiting:
+                del self._subscription_waiters[name]
 
     def _wake(self, names: Iterable[str]) -> None:
         for name in names:
-            if name in self._waiting:
-                self._waiting[name].unpark_all()
+            if name in self._subscription_waiters:
+                self._subscription_waiters[name].unpark_all()
 
     def _wake_all(self) -> None:
-        self._wake(self._waiting)
-        self._first_messages.unpark_all()
+        self._wake(self._subscription_waiters)
+        self._publish_waiters.unpark_all()
 
     async def _count_silence(self) -> None:
         """Release the waiting subscriptions from each peer that is silent for `WAIT_MAX`.
@@ -523,13 +538,13 @@ class SubscriptionDirectory:
         against a peer. When thousands of WebSockets reconnect at once, the event loop can be busy
         for seconds while the acknowledgment lies unread, and that counts as a single step.
         """
-        while self._waiting:
+        while self._subscription_waiters:
             await self._clock.sleep_until(self._clock.now() + WAIT_MAX / SILENCE_STEPS)
             for peer in self._peers.values():
                 if peer.is_live and (peer.backlog.added or peer.backlog.in_flight):
                     peer.silent_steps += 1
                     if peer.silent_steps == SILENCE_STEPS:
-                        self._wake(self._waiting)
+                        self._wake(self._subscription_waiters)
         self._is_counting_silence = False
 
     def _awaited_by_first_message(self) -> list[_InterestPeer]:
@@ -678,28 +693,32 @@ class SubscriptionDirectory:
     async def _deliver(self, peer: _InterestPeer, update: InterestUpdate) -> None:
         """Send an update until the peer acknowledges it or is forgotten."""
         body = encode(update)
-        failures = 0
         while not peer.is_forgotten:
-            if not peer.is_live:
-                failures = 0  # If it revives, start again with the shortest backoff.
+            if peer.is_live:
+                ack = await self._send_while_live(peer, body)
+                if ack is not None:
+                    self._on_ack(peer, update, ack)
+                    return
+            else:
                 await self._wait_for_work(peer, inf)  # `_review` wakes us if it revives or leaves.
-                continue
 
+    async def _send_while_live(self, peer: _InterestPeer, body: bytes) -> InterestAck | None:
+        """Return the peer's acknowledgment, or None if it dies or is forgotten first."""
+        failures = 0
+        while peer.is_live and not peer.is_forgotten:
             try:
                 deadline = self._clock.now() + TIMEOUT
                 route = self._route_to(peer.id)
                 reply = await self._kernel.calls.attempt(route, ENDPOINT, body, deadline)
-                ack = _decode_ack(reply.body)
+                return _decode_ack(reply.body)
             except MicroosError as error:
                 if error.reason == "unknown_endpoint":
                     self._forget(peer)  # The node has restarted, and hasn't used messages since.
-                    return
-                await self._clock.sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
-                failures += 1
-                self._review(peer)  # Give up on a silent peer that gossip has never listed.
-            else:
-                self._on_ack(peer, update, ack)
-                return
+                else:
+                    await self._clock.sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
+                    failures += 1
+                    self._review(peer)  # Give up on a silent peer that gossip has never listed.
+        return None
 
     def _route_to(self, id: PeerId) -> NodeId:
         """Return the node to call. An untrusted client reaches other clients through a member."""
@@ -720,30 +739,35 @@ class SubscriptionDirectory:
         peer.heard_at = self._clock.now()
         peer.silent_steps = 0
 
-        # The peer lacks our earlier updates, so send all subscriptions again, immediately.
         if ack.status is InterestStatus.START_OVER:
+            # The peer lacks our earlier updates, so send all subscriptions again.
             peer.backlog = self._new_backlog()
-            peer.refresh_at = -inf
+            peer.refresh_at = IMMEDIATELY
             return
 
-        # Warn only when the peer becomes full, not for every update while it is.
-        if ack.status is InterestStatus.FULL and not peer.is_full:
-            self._report_full(peer)
-        if update.added:  # Only an update with additions shows whether there is room.
-            peer.is_full = ack.status is InterestStatus.FULL
-
+        self._track_room(peer, update, is_full=ack.status is InterestStatus.FULL)
         if update.wants_introductions:
-            peer.has_introduced = True
-            for id in ack.introductions:
-                self._meet(id)
-            peer.dead_introductions = ack.dead_introductions
-            self._meet_revived(peer.dead_introductions)
-            self._first_messages.unpark_all()
+            self._accept_introductions(peer, ack)
 
         # The update is acknowledged, so the subscriptions in it no longer wait for this peer.
         self._wake(peer.backlog.in_flight)
         peer.backlog.in_flight = ()
         peer.backlog.number += 1
+
+    def _accept_introductions(self, introducer: _InterestPeer, ack: InterestAck) -> None:
+        introducer.has_introduced = True
+        for id in ack.introductions:
+            self._meet(id)
+        introducer.dead_introductions = ack.dead_introductions
+        self._meet_revived(ack.dead_introductions)
+        self._publish_waiters.unpark_all()
+
+    def _track_room(self, peer: _InterestPeer, update: InterestUpdate, *, is_full: bool) -> None:
+        """Warn when a peer runs out of room for our subscriptions, but not while it stays full."""
+        if is_full and not peer.is_full:
+            self._report_full(peer)
+        if update.added:  # Only an update with additions shows whether there is room.
+            peer.is_full = is_full
 
     def _report_full(self, peer: _InterestPeer) -> None:
         reason = (
@@ -828,8 +852,8 @@ class SubscriptionDirectory:
             else:
                 status = InterestStatus.FULL
         peer.is_subscriber = update.is_subscriber
-        peer.is_complete |= update.is_complete
-        self._first_messages.unpark_all()
+        peer.has_told_all |= update.is_complete
+        self._publish_waiters.unpark_all()
         return status
 
     def _start_over(self, peer: _InterestPeer, generation: int) -> None:

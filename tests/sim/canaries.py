@@ -698,12 +698,8 @@ CANARIES = (
         name="commits-offset-while-handler-runs",
         breaks="An offset commit covers events whose handlers have not returned.",
         module="microos.event._delivery",
-        text="            attempts = event.attempts\n",
-        replacement=(
-            "            if event.is_running:\n"
-            "                continue\n"
-            "            attempts = event.attempts\n"
-        ),
+        text="            if position > partition.listed_until:\n",
+        replacement="            if position > partition.listed_until or event.is_running:\n",
         scenario="events",
         violates=("safety event.reported",),
         seeds=first(0, 10),

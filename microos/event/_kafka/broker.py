@@ -95,30 +95,31 @@ class KafkaBroker:
         cluster = self._cluster
         partitions = cluster.partitions(patterns)
         committed = cluster.committed(name)
-        starts = cluster.oldest_offsets(partitions)
-        ends = cluster.end_offsets(partitions, stable=True)
-        # Where the group has never committed, it will start at the time `since` instead.
+        oldest_offsets = cluster.oldest_offsets(partitions)
+        end_offsets = cluster.end_offsets(partitions, stable=True)
+        # Where the group has never committed, it will start at the Unix time `since`.
         uncommitted = [partition for partition in partitions if partition not in committed]
-        starts.update(cluster.offsets(uncommitted, since))
+        initial_offsets = cluster.offsets(uncommitted, since)
 
         lag = 0
         backlogs = {}  # For each partition that lags, the offsets that hold its unhandled events.
         for partition in partitions:
-            start = starts[partition]
-            end = ends[partition]
-            commit = committed.get(partition)
-            if commit is None:
-                unhandled_count = end - start
-                backlog = range(start, end)
+            oldest = oldest_offsets[partition]
+            end = end_offsets[partition]
+            if partition in committed:
+                commit = committed[partition]
+                first_unhandled = max(oldest, commit.offset)
+                # Some later events may have been handled already, which the commit's metadata says.
+                unhandled_count = _count_unhandled(partition, commit, oldest, end)
             else:
-                unhandled_count = _count_unhandled(partition, commit, start, end)
-                backlog = range(max(start, commit.offset), end)
+                first_unhandled = initial_offsets[partition]
+                unhandled_count = end - first_unhandled
             if unhandled_count > 0:
                 lag += unhandled_count
-                backlogs[partition] = backlog
+                backlogs[partition] = range(first_unhandled, end)
 
-        oldest = self._oldest_time(backlogs) if with_age else 0.0
-        return lag, oldest
+        oldest_time = self._oldest_time(backlogs) if with_age else 0.0
+        return lag, oldest_time
 
     def _oldest_time(self, backlogs: dict[Partition, range]) -> float:
         """Return the earliest Unix time among the first events of some offset ranges, or 0."""

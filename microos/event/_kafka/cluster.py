@@ -9,6 +9,7 @@ import socket
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
+from itertools import cycle, islice
 from time import monotonic, sleep
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
@@ -197,34 +198,43 @@ class KafkaCluster:
 
     def ping(self, timeout: float = TIMEOUT / 2) -> None:
         """Check that a broker responds, as `EngineMonitor.add` requires."""
-        # The topic doesn't exist, but the response lists the brokers all the same.
-        topic = self.url.prefix + "microos.ping"
         servers = self.url.options["bootstrap.servers"].split(",")
 
         # Wait in short steps, so that a misconfigured URL is reported without waiting out the
         # timeout. Each step examines the next bootstrap server.
-        for step in range(max(1, round(timeout / PING_STEP))):
-            brokers = {}
-            with suppress(KafkaException):
-                # `describe_cluster` crashes the process if a fenced broker responds without any
-                # brokers (librdkafka 2.16), and listing all topics is expensive.
-                brokers = self._admin.list_topics(topic, PING_STEP).brokers
+        steps = max(1, round(timeout / PING_STEP))
+        for server in islice(cycle(servers), steps):
+            has_responded = self._ask_for_brokers()
             self._admin.poll(0)  # This runs the callback that sets `_last_error`.
-            if brokers:
+            if has_responded:
                 self._last_error = None
                 return
-            if problem := self._misconfiguration(servers[step % len(servers)]):
+            if problem := self._misconfiguration(server):
                 raise SettingsError([f"event.backend: {problem}"])
 
         # No broker has responded, and nothing proves the URL wrong, so this is an outage.
         self._group_admin = None  # The coordinators that it has cached won't survive the outage.
+        raise self._outage_error()
+
+    def _ask_for_brokers(self) -> bool:
+        """Return whether Kafka names any broker within `PING_STEP`."""
+        # Ask about a topic that doesn't exist, because the response lists the brokers all the same.
+        # Listing all topics is expensive, and `describe_cluster` crashes the process if a fenced
+        # broker responds without any brokers (librdkafka 2.16).
+        try:
+            metadata = self._admin.list_topics(self.url.prefix + "microos.ping", PING_STEP)
+        except KafkaException:
+            return False
+        return bool(metadata.brokers)
+
+    def _outage_error(self) -> UnavailableError:
         error = self._last_error or KafkaError(KafkaError._TIMED_OUT)
         if error.code() == KafkaError._ALL_BROKERS_DOWN:
-            raise UnavailableError(
+            return UnavailableError(
                 "the brokers close the connection, as they do while they restart, or if they "
                 "require a user name and password that the URL lacks"
             )
-        raise UnavailableError(self.describe(error))
+        return UnavailableError(self.describe(error))
 
     def _misconfiguration(self, server: str) -> str:
         """Return what is wrong with the URL, or an empty string if this may be an outage.
@@ -251,24 +261,30 @@ class KafkaCluster:
         if name in metadata.topics:
             return
 
-        # Ask for all replicas, even if the metadata lists too few brokers. It omits those that are
-        # down, so going by it during an outage would leave the topic with too few replicas.
-        replicas = self.url.replicas or REPLICAS
-        error = self._request_topic(name, replicas)
-        if error is not None and error.code() == KafkaError.INVALID_REPLICATION_FACTOR:
-            # If Kafka has too few brokers, settle for a replica on each, unless the URL insists.
-            brokers = _count_brokers(metadata)
-            if 0 < brokers < replicas:
-                if self.url.replicas is not None:
-                    raise RejectedError(
-                        f"event.backend: cannot create {name!r} with {replicas} replicas on "
-                        f"{brokers} broker(s); add brokers, or lower the URL's option replicas"
-                    )
-                error = self._request_topic(name, brokers)
-
+        error = self._request_replicated_topic(name, metadata)
         # Another node may have created the topic in the meantime, which is just as good.
         if error is not None and error.code() != KafkaError.TOPIC_ALREADY_EXISTS:
             raise KafkaException(KafkaError(error.code(), f"cannot create {name!r}: {error.str()}"))
+
+    def _request_replicated_topic(self, name: str, metadata: ClusterMetadata) -> KafkaError | None:
+        """Like `_request_topic`, but settle for one replica per broker if Kafka has too few."""
+        # First ask for all replicas, even if the metadata lists too few brokers. It omits those
+        # that are down, so going by it during an outage would leave the topic with too few.
+        replicas = self.url.replicas or REPLICAS
+        error = self._request_topic(name, replicas)
+        if error is None or error.code() != KafkaError.INVALID_REPLICATION_FACTOR:
+            return error
+
+        brokers = _count_brokers(metadata)
+        has_too_few_brokers = 0 < brokers < replicas
+        if not has_too_few_brokers:
+            return error
+        if self.url.replicas is not None:  # The user has insisted on this number.
+            raise RejectedError(
+                f"event.backend: cannot create {name!r} with {replicas} replicas on "
+                f"{brokers} broker(s); add brokers, or lower the URL's option replicas"
+            )
+        return self._request_topic(name, replicas=brokers)
 
     def _request_topic(self, name: str, replicas: int) -> KafkaError | None:
         """Ask Kafka to create a topic, and return its error, if any."""

@@ -27,7 +27,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import trio
@@ -87,16 +87,24 @@ _Batch = dict[Partition, tuple[list[StoredEvent], int]]
 """For each partition, its new events and the position up to which it has been read."""
 
 
+class _Assignment(NamedTuple):
+    """A partition that this consumer is taking over."""
+
+    progress: PartitionProgress
+    last_position: int
+    """The position of the partition's newest event."""
+
+
 class _PollerActions(msgspec.Struct):
     """What the polling thread must do next."""
 
-    commits: list[TopicPartition] = []
-    topics: list[str] = []
-    paused: set[Partition] = set()
-    may_poll: bool = True
-    poll_timeout: float = 0.0
-    has_partitions: bool = False
-    must_leave: bool = False
+    commits: list[TopicPartition]
+    topics: list[str]
+    paused: set[Partition]
+    may_poll: bool
+    poll_timeout: float
+    has_partitions: bool
+    must_leave: bool
 
 
 class _MembershipLostError(Exception):
@@ -167,22 +175,9 @@ class KafkaConsumer(GroupConsumer):
         unregister = self._twin.session.on_lost(partial(session.end, "expired"))
         has_stopped = trio.Event()
         try:
-            async with trio.open_nursery() as nursery:
-                session.on_lost(nursery.cancel_scope.cancel)
-                dispatcher = self._start_dispatcher(core, session, nursery)
-                member = _Membership(
-                    self, core, session, dispatcher, has_stopped=has_stopped, since=group.since
-                )
-                nursery.start_soon(self._discover, member)
-                nursery.start_soon(self._send_failure_updates)
-                nursery.start_soon(self._wake, core, session, dispatcher)
-
-                poller = _Poller(self.cluster, member, self._subscriber.value_type)
-                poller.start(declared.group, self._subscriber.timeout)
-                await poller.has_exited.wait()
-                session.end("revoked")  # This cancels the nursery, and with it the handlers.
+            poller = await self._poll_and_dispatch(core, session, has_stopped, since=group.since)
         finally:
-            session.end("revoked")  # An error or a cancellation skips the call above.
+            session.end("revoked")  # After an error or a cancellation, the lease is still running.
             self.core = None
             unregister()
             has_stopped.set()  # Only now may the polling thread give up the partitions.
@@ -191,6 +186,31 @@ class KafkaConsumer(GroupConsumer):
         await poller.has_exited.wait()
         if poller.error is not None:
             raise poller.error
+
+    async def _poll_and_dispatch(
+        self,
+        core: PushedConsumerCore,
+        session: NodeSession,
+        has_stopped: trio.Event,
+        *,
+        since: float,
+    ) -> _Poller:
+        """Run the handlers until the lease ends, and return the poller, which may outlive them."""
+        async with trio.open_nursery() as nursery:
+            session.on_lost(nursery.cancel_scope.cancel)
+            dispatcher = self._start_dispatcher(core, session, nursery)
+            membership = _Membership(
+                self, core, session, dispatcher, has_stopped=has_stopped, since=since
+            )
+            nursery.start_soon(self._discover, membership)
+            nursery.start_soon(self._send_failure_updates)
+            nursery.start_soon(self._wake, core, session, dispatcher)
+
+            poller = _Poller(self.cluster, membership, self._subscriber.value_type)
+            poller.start(self.declared.group, self._subscriber.timeout)
+            await poller.has_exited.wait()
+            session.end("revoked")  # This cancels the nursery, and with it the handlers.
+        return poller
 
     async def _wake(
         self, core: PushedConsumerCore, session: NodeSession, dispatcher: Dispatcher
@@ -208,16 +228,16 @@ class KafkaConsumer(GroupConsumer):
             with self._clock.timeout_at(min(core.deadline, session.deadline)):
                 await self._changed.wait()
 
-    async def _discover(self, member: _Membership) -> None:
+    async def _discover(self, membership: _Membership) -> None:
         """Keep the subscription up to date. Kafka's own patterns can't exclude dead letters."""
-        member.topics = sorted(self._patterns)
+        membership.topics = sorted(self._patterns)
         if not any("*" in pattern for pattern in self._patterns):
             return
-        member.topics = []
+        membership.topics = []
         while True:
             with suppress(MicroosError):
                 partitions = await self.cluster.run(self.cluster.partitions, self._patterns)
-                member.topics = sorted({topic for topic, _ in partitions})
+                membership.topics = sorted({topic for topic, _ in partitions})
             await self._clock.sleep_until(self._clock.now() + DISCOVERY_INTERVAL)
 
     # Failures.
@@ -322,8 +342,8 @@ class _Membership:
         self._commit_requested_at = self._clock.now()
         """When the last commit was requested. It has succeeded by the next call to `exchange`."""
 
-    async def assign(self, assigned: dict[Partition, tuple[PartitionProgress, int]]) -> None:
-        """Take over partitions, given each one's progress and the position of its last event."""
+    async def assign(self, assigned: dict[Partition, _Assignment]) -> None:
+        """Take over partitions."""
         self._partitions = list(assigned)
         self._backpressure.paused.clear()
         self._commit_requested_at = self._clock.now()
@@ -350,10 +370,7 @@ class _Membership:
         core.committed()
         self._renew_lease(now)
 
-        # Hand the new events to the core, and start what can be started.
-        for partition, (events, until) in batch.items():
-            if partition in self._numbers:
-                core.push(self._numbers[partition], events, until)
+        self._push(batch)
         must_leave = self._consumer._must_leave
         is_releasing = is_revoked or must_leave
         if is_releasing:
@@ -361,26 +378,48 @@ class _Membership:
                 core.revoke(number)
         self._dispatcher.dispatch()
 
-        actions = _PollerActions(topics=self.topics, must_leave=must_leave)
-        # Once the polling thread is in a poll, it can't commit until that times out. If the
-        # handlers are about to need a commit, we therefore hold the thread here until they do.
-        awaits_commit = is_releasing or starts_announced
-        if awaits_commit or self._is_full():
-            await self._wait_for_handlers(now + COMMIT_INTERVAL, awaits_commit=awaits_commit)
-            actions.may_poll = not self._is_full()
+        topics = self.topics
+        may_poll = await self._hold_poller(now, awaits_commit=is_releasing or starts_announced)
+        commits = self._request_commits(now)
 
-        actions.commits = self._due_commits(now)
-        if self._session.lost:  # Cancelled handlers leave the core in an undefined state.
-            raise _MembershipLostError
-        if actions.commits:
-            self._commit_requested_at = now
-
-        actions.paused = {self._partitions[number] for number in self._backpressure.paused}
-        actions.has_partitions = bool(core.partitions)
         # Leaving and starting announced events need another exchange, which a poll would delay.
         is_in_a_hurry = must_leave or core.has_announced
-        actions.poll_timeout = 0.0 if is_in_a_hurry else COMMIT_INTERVAL
-        return actions
+        return _PollerActions(
+            commits=commits,
+            topics=topics,
+            paused={self._partitions[number] for number in self._backpressure.paused},
+            may_poll=may_poll,
+            poll_timeout=0.0 if is_in_a_hurry else COMMIT_INTERVAL,
+            has_partitions=bool(core.partitions),
+            must_leave=must_leave,
+        )
+
+    def _push(self, batch: _Batch) -> None:
+        """Hand the new events of the assigned partitions to the core."""
+        for partition, (events, until) in batch.items():
+            if partition in self._numbers:
+                self._core.push(self._numbers[partition], events, until)
+
+    async def _hold_poller(self, now: float, *, awaits_commit: bool) -> bool:
+        """Keep the polling thread here for a moment if necessary, and return whether it may poll.
+
+        Args:
+            awaits_commit: Whether the handlers are about to need a commit, which the thread
+                couldn't make until its poll had timed out.
+        """
+        if not awaits_commit and not self._is_full():
+            return True
+        await self._wait_for_handlers(now + COMMIT_INTERVAL, awaits_commit=awaits_commit)
+        return not self._is_full()
+
+    def _request_commits(self, now: float) -> list[TopicPartition]:
+        """Return the offsets for the polling thread to commit, and note when we asked for that."""
+        commits = self._due_commits(now)
+        if self._session.lost:  # Cancelled handlers leave the core in an undefined state.
+            raise _MembershipLostError
+        if commits:
+            self._commit_requested_at = now
+        return commits
 
     def _renew_lease(self, now: float) -> None:
         """Extend the lease from the last commit, or raise an error if it is too late for that."""
@@ -434,23 +473,25 @@ class _Membership:
         self._consumer._groups.report_expired(self._consumer.declared.group, count, advice)
 
     def _is_full(self) -> bool:
+        """Return whether polling must wait. This also updates which partitions to pause."""
         return self._backpressure.must_wait(self._clock.now())
 
 
 class _Poller:
     """The thread that owns a librdkafka consumer, which must not be used concurrently."""
 
-    def __init__(self, cluster: KafkaCluster, member: _Membership, hint: Any) -> None:
+    def __init__(self, cluster: KafkaCluster, membership: _Membership, value_type: Any) -> None:
         self._cluster = cluster
-        self._member = member
-        self._hint = hint
+        self._membership = membership
+        self._value_type = value_type
         self._token = trio.lowlevel.current_trio_token()
         self._paused: set[Partition] = set()
         self._rebalances = 0
         """The number of assignments and revocations so far."""
-        self._next: dict[Partition, int] = {}
+        self._next_offsets: dict[Partition, int] = {}
         """The offset that should come next in each assigned partition."""
-        self._is_lost = False
+        self._is_closing = False
+        """Makes the rebalancing callbacks do nothing when `Consumer.close` runs them."""
         self._problem = ""
         self.has_exited = trio.Event()
         self.error: MicroosError | None = UnavailableError("the consumer lost its partitions")
@@ -475,23 +516,27 @@ class _Poller:
         try:
             consumer = Consumer(options)
             self._poll(consumer)
-            self.error = None
         except KafkaException as error:
             self.error = self._cluster.translate(error.args[0])
         except _MembershipLostError:
-            pass  # The initial value of `error` describes this case.
+            pass  # `error` starts out saying that the consumer lost its partitions.
+        else:
+            self.error = None
         finally:
-            self._is_lost = True  # `close` runs the rebalancing callbacks, which must do nothing.
-            # Closing hands the partitions to another consumer, so stop the handlers first.
-            with suppress(_MembershipLostError):
-                # If a handler's thread won't stop, keep the partitions until the lease has expired.
-                lease_wait = self._call(self._member.end)
-                time.sleep(lease_wait)
-            if consumer is not None:
-                with suppress(KafkaException):
-                    consumer.close()
+            self._leave_group(consumer)
             with suppress(trio.RunFinishedError):
                 self._token.run_sync_soon(self.has_exited.set)
+
+    def _leave_group(self, consumer: Consumer | None) -> None:
+        """Stop the handlers, and only then close the consumer, which hands its partitions on."""
+        self._is_closing = True
+        with suppress(_MembershipLostError):  # If the node has stopped, there is nobody to ask.
+            # If a handler's thread won't stop, keep the partitions until the lease has expired.
+            lease_wait = self._call(self._membership.end)
+            time.sleep(lease_wait)
+        if consumer is not None:
+            with suppress(KafkaException):
+                consumer.close()
 
     def _poll(self, consumer: Consumer) -> None:
         topics: list[str] = []
@@ -519,17 +564,19 @@ class _Poller:
         rebalances = self._rebalances
         messages = [first, *consumer.consume(limits.EVENTS_PENDING, 0)]
         if rebalances != self._rebalances:
-            if self._next:  # It is impossible to tell which assignment each record belongs to.
+            if self._next_offsets:
+                # It is impossible to tell which assignment each record belongs to.
                 raise _MembershipLostError
             return {}  # The next owner rereads the records.
-        return self._convert(consumer, messages)
+        return self._make_batch(consumer, messages)
 
-    def _convert(self, consumer: Consumer, messages: list[Any]) -> _Batch:
+    def _make_batch(self, consumer: Consumer, messages: list[Any]) -> _Batch:
         """Sort records into a batch, and check that each partition's offsets are consecutive."""
         cluster = self._cluster
         events: defaultdict[Partition, list[StoredEvent]] = defaultdict(list)
         for message in messages:
             error = message.error()
+            # The end of a partition arrives as an error, along with the offset that comes next.
             is_at_end = error is not None and error.code() == KafkaError._PARTITION_EOF
             if error is not None and not is_at_end:
                 self._handle_error(error)
@@ -538,22 +585,21 @@ class _Poller:
             topic = cluster.topic_of(message)
             partition = topic, message.partition()
             offset = message.offset()
-            expected_offset = self._next.get(partition, offset)
-            if offset != expected_offset:
+            if partition in self._next_offsets and offset != self._next_offsets[partition]:
                 self._handle_offset_jump(consumer, partition, offset)
 
             if is_at_end:
                 # The end of a partition may follow offsets without events, such as commit markers,
                 # so it counts as progress too, and puts the partition in the batch.
                 events.setdefault(partition, [])
-                self._next[partition] = offset
+                self._next_offsets[partition] = offset
             else:
-                events[partition].append(from_kafka(message, topic, cluster.name, self._hint))
-                self._next[partition] = offset + 1
+                events[partition].append(from_kafka(message, topic, cluster.name, self._value_type))
+                self._next_offsets[partition] = offset + 1
 
         batch: _Batch = {}
         for partition, partition_events in events.items():
-            read_until = base_position(*partition) + self._next[partition] - 1
+            read_until = base_position(*partition) + self._next_offsets[partition] - 1
             batch[partition] = (partition_events, read_until)
         return batch
 
@@ -563,12 +609,12 @@ class _Poller:
         problem = self._cluster.describe(error)
         if problem != self._problem:
             self._problem = problem
-            self._call(self._member.report, f"event.backend: {problem}")
+            self._call(self._membership.report, f"event.backend: {problem}")
 
     def _handle_offset_jump(self, consumer: Consumer, partition: Partition, offset: int) -> None:
         """Handle an unexpected offset. Compaction and transactions leave harmless gaps."""
         name = self._cluster.topic_partition(partition)
-        expected = self._next[partition]
+        expected = self._next_offsets[partition]
         if offset < expected:
             # Kafka has lost events and reuses their offsets, which we would skip. Earlier events
             # may still be pending, so the committed offset must not advance.
@@ -578,10 +624,10 @@ class _Poller:
             raise _MembershipLostError
         first, _ = consumer.get_watermark_offsets(name, cached=True)
         if first > expected:
-            self._call(self._member.report_expired, partition, min(first, offset) - expected)
+            self._call(self._membership.report_expired, partition, min(first, offset) - expected)
 
     def _exchange(self, consumer: Consumer, batch: _Batch, *, is_revoked: bool) -> _PollerActions:
-        actions: _PollerActions = self._call(self._member.exchange, batch, is_revoked)
+        actions: _PollerActions = self._call(self._membership.exchange, batch, is_revoked)
         self._commit(consumer, actions.commits)
         self._pause(consumer, actions.paused)
         return actions
@@ -605,32 +651,14 @@ class _Poller:
     def _on_assign(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
         """Resume each new partition from its committed progress, and hand it to the core."""
         self._rebalances += 1
-        if self._is_lost or not partitions:
+        if self._is_closing or not partitions:
             return
 
-        # Find the offsets that Kafka still has. A negative committed offset means that the group
-        # has never committed in that partition, which then starts at the group's start time.
         cluster = self._cluster
-        committed = self._read_commits(consumer, partitions)
-        oldest = cluster.oldest_offsets(committed)
-        ends = cluster.end_offsets(committed)
-        uncommitted = [partition for partition, commit in committed.items() if commit.offset < 0]
-        initial_offsets = cluster.offsets(uncommitted, self._member.since)
-
-        assigned = {}
+        assigned = self._plan_resumption(self._read_commits(consumer, partitions))
         claims = []
-        for partition, commit in committed.items():
-            base = base_position(*partition)
-            if partition in initial_offsets:
-                progress = from_commit(initial_offsets[partition], commit.metadata, base)
-            else:
-                progress = from_commit(commit.offset, commit.metadata, base)
-                progress = self._fit_to_log(partition, progress, oldest[partition], ends[partition])
-            progress = _taken_over(progress)
-
-            last_position = base + ends[partition] - 1
-            assigned[partition] = (progress, last_position)
-            offset, metadata = to_commit(progress, base)
+        for partition, assignment in assigned.items():
+            offset, metadata = to_commit(assignment.progress, base_position(*partition))
             claims.append(cluster.topic_partition(partition, offset, metadata))
 
         # Commit before any handler starts. Otherwise, the partitions would still appear released
@@ -639,8 +667,32 @@ class _Poller:
         consumer.assign(
             [TopicPartition(each.topic, each.partition, each.offset) for each in claims]
         )
-        self._next = {cluster.partition_of(each): each.offset for each in claims}
-        self._call(self._member.assign, assigned)
+        self._next_offsets = {cluster.partition_of(each): each.offset for each in claims}
+        self._call(self._membership.assign, assigned)
+
+    def _plan_resumption(
+        self, commits: dict[Partition, TopicPartition]
+    ) -> dict[Partition, _Assignment]:
+        """Work out where to resume each partition, given what Kafka still has of it."""
+        cluster = self._cluster
+        oldest = cluster.oldest_offsets(commits)
+        ends = cluster.end_offsets(commits)
+        # A negative offset means that the group has never committed in that partition, which then
+        # starts at the group's start time.
+        uncommitted = [partition for partition, commit in commits.items() if commit.offset < 0]
+        initial_offsets = cluster.offsets(uncommitted, self._membership.since)
+
+        assigned = {}
+        for partition, commit in commits.items():
+            base = base_position(*partition)
+            end = ends[partition]
+            if partition in initial_offsets:
+                progress = from_commit(initial_offsets[partition], commit.metadata, base)
+            else:
+                committed = from_commit(commit.offset, commit.metadata, base)
+                progress = self._fit_to_log(partition, committed, oldest[partition], end)
+            assigned[partition] = _Assignment(_taken_over(progress), last_position=base + end - 1)
+        return assigned
 
     def _read_commits(
         self, consumer: Consumer, partitions: list[TopicPartition]
@@ -659,32 +711,32 @@ class _Poller:
         if progress.position >= base + end:
             topic, number = partition
             self._call(
-                self._member.report,
+                self._membership.report,
                 f"event.backend: Kafka has lost events of {topic!r} that may "
                 f"not have been handled; partition {number} restarts at offset {first}",
             )
             return from_commit(first, None, base)
         progress, expired = without_expired(progress, base + first)
         if expired:
-            self._call(self._member.report_expired, partition, expired)
+            self._call(self._membership.report_expired, partition, expired)
         return progress
 
     def _on_revoke(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
         """Block the rebalance until the handlers have exited and their progress is committed."""
         self._rebalances += 1
-        self._next = {}
+        self._next_offsets = {}
         try:
-            while not self._is_lost:
+            while not self._is_closing:
                 actions = self._exchange(consumer, {}, is_revoked=True)
                 if not actions.has_partitions:
                     break
         except (KafkaException, _MembershipLostError):
-            self._call(self._member.end)  # The partitions are released as soon as we return.
+            self._call(self._membership.end)  # The partitions are released as soon as we return.
             raise
         self._pause(consumer, set())  # librdkafka would remember it for the next assignment.
 
     def _on_lost(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
-        if not self._is_lost:
+        if not self._is_closing:
             raise _MembershipLostError
 
 

@@ -154,8 +154,13 @@ class PushedConsumerCore(ConsumerCore):
         if not count:
             return 0
         may_run = min(len(self._queues), self._parallel)
-        copies = RUNNING_COPIES * may_run * self._bytes // count
-        return self._bytes + copies + EVENT_OVERHEAD * count + QUEUE_OVERHEAD * len(self._queues)
+        copies = RUNNING_COPIES * may_run * self._pending_bytes // count
+        return (
+            self._pending_bytes
+            + copies
+            + EVENT_OVERHEAD * count
+            + QUEUE_OVERHEAD * len(self._queues)
+        )
 
     def _evict_successors(self, *_: object) -> None:
         """Keep the events that are queued behind a failed one, because they can't be reread."""
