@@ -179,8 +179,11 @@ class _TaskProcess:
         self._parent = parent
         self._setup = setup
         self._node: Node | None = None
+        """The node that runs the attempts, once it is open."""
         self._early_client: Any = None
+        """A second node, which is only opened if the application uses one while it is imported."""
         self._early_boots: list[BootId] = []
+        """The boot ID of `_early_client`, if there is one."""
         self._cleanup = ExitStack()
 
     def run(self) -> None:
@@ -258,19 +261,22 @@ class _TaskProcess:
         parent = self._parent
         async with open_node(make_adapter) as node:
             self._node = node
-            kernel = features_of(node).kernel
-            functions = {each.endpoint.name: each for each in features_of(node).host.tasks()}
+            features = features_of(node)
+            kernel = features.kernel
+            functions_by_name = {task.endpoint.name: task for task in features.host.tasks()}
 
             # The parent needs the boot IDs of our nodes to free their locks if this process dies.
-            parent.send(ChildReady(node.id, (kernel.local.boot, *self._early_boots)))
+            boot_ids = (kernel.local.boot, *self._early_boots)
+            parent.send(ChildReady(node.id, boot_ids))
 
             while True:
-                # `receive` blocks, which would stall the node for as long as this child is idle.
+                # `receive` blocks, so wait for data first. Otherwise, the node would stall for as
+                # long as this child is idle.
                 await trio.lowlevel.wait_readable(parent.socket)
                 assignment = parent.receive()
-                if assignment is None:
+                if assignment is None:  # The parent has closed the socket.
                     return
-                function = functions[assignment.name]
+                function = functions_by_name[assignment.name]
                 attempt = LocalAttempt(kernel, function, assignment, parent, is_in_child=True)
                 end = await attempt.run()
                 await self._report(end)

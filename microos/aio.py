@@ -13,16 +13,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from typing import Any, cast
 
 from microos._base.exports import dir_of_exports
 from microos._execution.portal.event_loop import AsyncioBlock, AsyncioFrontEnd
 from microos._execution.portal.front_ends import front_ends_of
 from microos._execution.portal.node_thread import NodeThread
+from microos._execution.portal.portal import Portal
 from microos._execution.portal.proxy import OnEntered, RunningBlock
+from microos._execution.portal.threads import BlockingFrontEnd
 from microos._node.internals import record_exit
 from microos._node.node import Node, current_node
-from microos._startup.open import opener
+from microos._startup.open import OpenNode, opener
 from microos.service._service import Service
 from microos.settings import Settings
 
@@ -63,17 +66,27 @@ def open(
         api-1
     """
     open_node = opener(services, seeds, settings, middleware, observe, client)
-
-    def start(entered: OnEntered, done: Callable[[], None]) -> RunningBlock:
-        """Start the node's thread. This runs on entry to the block, in the application's loop."""
-        loop = asyncio.get_running_loop()
-        manager = open_node(lambda portal, threads: AsyncioFrontEnd(portal, loop, threads))
-        return NodeThread(manager, entered, done)
-
     block = AsyncioBlock(
-        start,
-        convert=lambda node: front_ends_of(node).node_for_application,
+        start=partial(_start_node_thread, open_node),
+        convert=_node_for_application,
         abort=Node.abort_shutdown,
         on_exit=record_exit,
     )
     return cast(AbstractAsyncContextManager[Node, None], block)
+
+
+def _start_node_thread(
+    open_node: OpenNode, entered: OnEntered, done: Callable[[], None]
+) -> RunningBlock:
+    """Start the node's thread. This runs on entry to the block, in the application's loop."""
+    loop = asyncio.get_running_loop()
+
+    def make_front_end(portal: Portal, threads: BlockingFrontEnd) -> AsyncioFrontEnd:
+        return AsyncioFrontEnd(portal, loop, threads)
+
+    return NodeThread(open_node(make_front_end), entered, done)
+
+
+def _node_for_application(node: Node) -> Any:
+    """Return the proxy through which the application's loop uses the node."""
+    return front_ends_of(node).node_for_application

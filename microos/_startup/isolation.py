@@ -41,18 +41,21 @@ def without_application(settings: Settings, keep: Collection[str] = ()) -> Setti
         return settings
 
     ignored = {name for name in _inherited(settings, run) if name not in keep}
-    if settings.data_dir is not None:
-        # A path may lead to the application without being inherited, for example if it is written
-        # in the source code. If the directory is in use, we therefore go by who is using it.
-        user_pids = _users_of(settings.data_dir)
-        if any(not is_part_of(run, pid) for pid in user_pids):
-            ignored.add("data_dir")
-        elif user_pids:  # Only this test run's own processes are using it.
-            ignored.discard("data_dir")
 
-    # Reset the ignored settings, and relax those that depend on them.
+    # A path may lead to the application without being inherited, for example if it is written in
+    # the source code. If the directory is in use, we therefore go by who is using it.
+    user_pids = set() if settings.data_dir is None else _users_of(settings.data_dir)
+    if not user_pids:
+        return _reset(settings, ignored)
+    if all(is_part_of(run, pid) for pid in user_pids):
+        return _reset(settings, ignored - {"data_dir"})
+    return _reset(settings, ignored | {"data_dir"})
+
+
+def _reset(settings: Settings, ignored: set[str]) -> Settings:
+    """Return the settings with the ignored ones at their defaults, and their dependents relaxed."""
     defaults = Settings()
-    changes: dict[str, Any] = {name: getattr(defaults, name) for name in ignored}
+    changes: dict[str, Any] = {name: getattr(defaults, name) for name in sorted(ignored)}
     if "data_dir" in ignored:
         changes["kv"] = {"require_data_dir": False}  # The application may use durable buckets.
     if "seeds" in ignored:

@@ -115,6 +115,9 @@ directory.
 JOIN_POLL_INTERVAL = 0.01
 """Seconds between polls while `open` waits for the node to join."""
 
+OpenNode = Callable[[AdapterFactory], AbstractAsyncContextManager[Node]]
+"""Takes the adapter of a front end, and returns the context manager that runs the node."""
+
 
 def open(
     *services: Service,
@@ -197,6 +200,21 @@ class _OpenRequest:
     credential_dir: Path | None
     """The data directory through which this process shares the user credential."""
 
+    def complete(self, settings: Settings, **changes: Any) -> OpenNode:
+        """Finish and validate settings whose seeds are known, and return `opener`'s result.
+
+        Args:
+            changes: Further fields of the request to replace.
+        """
+        if settings.client:
+            settings = client_settings(settings)
+        if is_networked(settings) and not self.was_networked:
+            # The preset was chosen before the seeds were known.
+            settings = with_lan_preset(settings)
+        settings.validate()
+        request = dataclasses.replace(self, settings=settings, **changes)
+        return partial(_open_on_this_machine, request)
+
 
 def opener(
     services: Sequence[Service],
@@ -209,7 +227,7 @@ def opener(
     may_share: bool = True,
     member_dir: Path | None = None,
     key_store: OpenKeyStore | None = None,
-) -> Callable[[AdapterFactory], AbstractAsyncContextManager[Node]]:
+) -> OpenNode:
     """Validate the arguments of `open`, and return a function that opens the node.
 
     Args:
@@ -217,6 +235,38 @@ def opener(
         member_dir: The data directory of the application, if this is one of its task processes.
         key_store: Holds the credential of an untrusted client that has no data directory.
     """
+    _require_services(services)
+
+    is_daemon = not may_share  # Only a daemon keeps its directory to itself.
+    configured, was_networked = _choose_settings(settings, seeds, client=client)
+    destination = find_cluster(configured, has_services=bool(services), is_daemon=is_daemon)
+    chosen = destination.settings
+    key_store_in_data_dir = _client_key_store(chosen)
+
+    check_system()
+    # A daemon may have read the application's settings, but has none of its code to instrument.
+    if not is_daemon:
+        instrument(chosen.trace)
+    sentry.remember_scope()
+
+    request = _OpenRequest(
+        settings=chosen,
+        was_networked=was_networked,
+        services=services,
+        middleware=middleware,
+        observe=_make_observer(observe),
+        must_connect=destination.nodes is not None,
+        connect_timeout=CONNECT_TIMEOUT,
+        witnesses=destination.witnesses,
+        is_stray=destination.is_stray,
+        may_share=may_share,
+        key_store=key_store_in_data_dir or key_store,
+        credential_dir=member_dir or chosen.data_dir,
+    )
+    return _opener_through(destination.nodes, request)
+
+
+def _require_services(services: Sequence[object]) -> None:
     for service in services:
         if not isinstance(service, Service):
             raise TypeError(
@@ -225,45 +275,21 @@ def opener(
                 "settings=... for settings"
             )
 
-    is_daemon = not may_share  # Only a daemon keeps its directory to itself.
-    chosen, was_networked = _choose_settings(settings, seeds, client=client)
-    destination = find_cluster(chosen, has_services=bool(services), is_daemon=is_daemon)
-    chosen = destination.settings
-    key_store = _client_key_store(chosen) or key_store
 
-    check_system()
-    # A daemon may have read the application's settings, but has none of its code to instrument.
-    if not is_daemon:
-        instrument(chosen.trace)
-    sentry.remember_scope()
+def _opener_through(nodes: tuple[str, ...] | None, request: _OpenRequest) -> OpenNode:
+    """Return a function that opens the node with `Destination.nodes` as its seeds, if it must."""
+    if nodes is None:  # There are no particular nodes to join, so the seeds stay as they are.
+        return request.complete(request.settings)
 
-    nodes = destination.nodes
-    request = _OpenRequest(
-        settings=chosen,
-        was_networked=was_networked,
-        services=services,
-        middleware=middleware,
-        observe=_make_observer(observe),
-        must_connect=nodes is not None,
-        connect_timeout=CONNECT_TIMEOUT,
-        witnesses=destination.witnesses,
-        is_stray=destination.is_stray,
-        may_share=may_share,
-        key_store=key_store,
-        credential_dir=member_dir or chosen.data_dir,
-    )
-
-    if nodes is None:  # There are no particular nodes to join, so the settings are complete.
-        return _open_with(request, chosen)
     are_addresses_known = bool(nodes) and not any(map(is_directory, nodes))
     if are_addresses_known:
-        return _open_with(request, chosen.replace(seeds=nodes))
+        return request.complete(request.settings.replace(seeds=nodes))
 
-    # The seeds aren't known until a local node has been asked for its address. Import the code for
-    # that only now, because it loads every admin operation.
+    # The request can't be completed until a local node has been asked for its address. Import the
+    # code for that only now, because it loads every admin operation.
     from microos._startup.directory_client import open_through_directory
 
-    return partial(open_through_directory, nodes, chosen, partial(_open_with, request))
+    return partial(open_through_directory, nodes, request.settings, request.complete)
 
 
 def _choose_settings(
@@ -304,24 +330,6 @@ def _client_key_store(settings: Settings) -> OpenKeyStore | None:
     return None
 
 
-def _open_with(
-    request: _OpenRequest, settings: Settings, **changes: Any
-) -> Callable[[AdapterFactory], AbstractAsyncContextManager[Node]]:
-    """Complete and validate the settings once the seeds are known, and return `opener`'s result.
-
-    Args:
-        changes: Further fields of the request to replace.
-    """
-    if settings.client:
-        settings = client_settings(settings)
-    if is_networked(settings) and not request.was_networked:
-        # The preset was chosen before the seeds were known.
-        settings = with_lan_preset(settings)
-    settings.validate()
-    request = dataclasses.replace(request, settings=settings, **changes)
-    return partial(_open_on_this_machine, request)
-
-
 def _make_observer(observe: Callable[[str, object], None] | None) -> Callable[[str, object], None]:
     """Return an observer that records diagnostic events for `node.logs`.
 
@@ -356,29 +364,20 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
     protect_from_interrupts()
 
     async with AsyncExitStack() as stack:
-        # Of the workers that share a directory, only one gets its disk. The others are extra
-        # workers, which keep their files in memory, like a node without a directory.
-        disk, siblings = await _enter_directory(
-            stack, request.settings, request.services, may_share=request.may_share
-        )
-        is_extra_worker = siblings is not None and disk is None
-        owns_shared_disk = siblings is not None and disk is not None
-        clock = SystemClock()
-        runtime = system(
-            clock,
-            disk or MemoryDisk().attach(),
-            request.observe,
-            data_dir=request.credential_dir,
-            is_shared=owns_shared_disk,
-            workers=siblings,
-            is_worker=request.may_share and _is_worker_with_fixed_ports(request.settings),
-        )
-        settings = await _choose_address(request, runtime, siblings)
+        directory = await _enter_directory(request)
+        stack.push_async_callback(directory.release)
 
-        sharing = None
-        if siblings is not None:
-            sharing = _share_directory(request, settings, siblings)
-            settings = sharing.observer_settings() if is_extra_worker else sharing.member_settings
+        clock = SystemClock()
+        runtime = _create_runtime(request, clock, directory)
+        with_address = await _choose_address(request, runtime, directory.siblings)
+
+        sharing = _share_directory(request, with_address, directory.siblings)
+        if sharing is None:
+            settings = with_address
+        elif directory.is_extra_worker:
+            settings = sharing.observer_settings()
+        else:
+            settings = sharing.member_settings
 
         # The exporters outlive the node, which stores traces until it has left.
         exporters = await _start_exporters(stack, settings, runtime)
@@ -389,10 +388,10 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
             request.services,
             request.middleware,
             make_adapter,
-            stop=True,
+            stops_gracefully=True,
             # Some CLI commands need the Raft log, so only the member that owns the data directory
             # serves the control socket.
-            has_socket=not is_extra_worker,
+            has_socket=not directory.is_extra_worker,
             key_store=request.key_store,
             exporters=exporters,
             defers_lifespans=True,
@@ -400,29 +399,36 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
             features = features_of(node)
             kernel = features.kernel
             # This runs after the node has stopped, and before the directory is released.
-            stack.callback(_keep_in_use_if_code_runs, kernel, disk, siblings)
+            stack.callback(_keep_in_use_if_code_runs, kernel, directory)
             clock.run_timers_with(kernel.tasks.spawn)
 
-            # Attach what only a real process has, as opposed to a simulated one.
-            features.task_store.is_stray = request.is_stray
-            is_first_node_of_process = not current.nodes
-            if is_first_node_of_process:
-                _identify_process(node, request.services)
-            _watch_for_blocked_loop(node)
+            _attach_to_process(node, request)
             if sharing is not None:
                 await sharing.start(kernel)
-
-            await _wait_for_cluster(features, request, is_extra_worker=is_extra_worker)
+            await _wait_for_cluster(features, request, is_extra_worker=directory.is_extra_worker)
 
             try:
                 with _as_open_node(node):
-                    if features.host.has_lifespans:
+                    if features.host.has_lifespans:  # Otherwise, the host has already started.
                         await features.host.start()
                     yield node
             finally:
                 # The shutdown can take long, so let a web server start another worker meanwhile.
                 kernel.tasks.spawn(keep_the_site_up)
                 await kernel.shutdown.coordinate()
+
+
+def _create_runtime(request: _OpenRequest, clock: SystemClock, directory: _Directory) -> Runtime:
+    """Return the real runtime. A node that holds no directory keeps its files in memory."""
+    return system(
+        clock,
+        directory.disk or MemoryDisk().attach(),
+        request.observe,
+        data_dir=request.credential_dir,
+        is_shared=directory.holds_shared_disk,
+        workers=directory.siblings,
+        is_worker=request.may_share and _is_worker_with_fixed_ports(request.settings),
+    )
 
 
 async def _choose_address(
@@ -437,24 +443,34 @@ async def _choose_address(
 
 
 def _share_directory(
-    request: _OpenRequest, settings: Settings, siblings: SiblingRegistry
-) -> DirectorySharing:
+    request: _OpenRequest, settings: Settings, siblings: SiblingRegistry | None
+) -> DirectorySharing | None:
+    """Return what coordinates this process with its sibling workers, if it can have any."""
+    if siblings is None:
+        return None
     from microos._cluster.workers.sharing import DirectorySharing  # Only members need it.
 
     role = request.services[0].name if request.services else ""
     return DirectorySharing(siblings, settings, partial(_run_member, request.observe, role))
 
 
-def _keep_in_use_if_code_runs(
-    kernel: Kernel, disk: SystemDisk | None, siblings: SiblingRegistry | None
-) -> None:
+def _keep_in_use_if_code_runs(kernel: Kernel, directory: _Directory) -> None:
     """Keep other processes from closing the sessions under which threads may still be running."""
     if kernel.shutdown.leases.has_code_ended:
         return
-    if siblings is not None:
-        siblings.keep_in_use()
-    if disk is not None:
-        disk.keep_in_use()
+    if directory.siblings is not None:
+        directory.siblings.keep_in_use()
+    if directory.disk is not None:
+        directory.disk.keep_in_use()
+
+
+def _attach_to_process(node: Node, request: _OpenRequest) -> None:
+    """Set up what only a real process has, as opposed to a simulated one."""
+    features_of(node).task_store.is_stray = request.is_stray
+    is_first_node_of_process = not current.nodes
+    if is_first_node_of_process:
+        _identify_process(node, request.services)
+    _watch_for_blocked_loop(node)
 
 
 def _identify_process(node: Node, services: Sequence[Service]) -> None:
@@ -490,42 +506,49 @@ def _is_worker_with_fixed_ports(settings: Settings) -> bool:
     return parent_server() is not None
 
 
-async def _enter_directory(
-    stack: AsyncExitStack,
-    settings: Settings,
-    services: Sequence[Service],
-    *,
-    may_share: bool,
-) -> tuple[SystemDisk | None, SiblingRegistry | None]:
-    """Lock the data directory, or join the sibling workers that share it, until `stack` unwinds.
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class _Directory:
+    """This process's hold on a directory. Of the workers that share one, only one gets its disk."""
 
-    Returns:
-        The disk, or None if there is no data directory or a sibling has locked it; and the registry
-        of the sibling workers, or None if this process can't have any.
-    """
-    siblings = None
-    disk = None
+    disk: SystemDisk | None
+    """The locked directory, or None if there is none or a sibling has locked it."""
+    siblings: SiblingRegistry | None
+    """The registry of the workers that share the directory, or None if there can't be any."""
+
+    @property
+    def holds_shared_disk(self) -> bool:
+        """Whether this is the worker that got the disk."""
+        return self.siblings is not None and self.disk is not None
+
+    @property
+    def is_extra_worker(self) -> bool:
+        """Whether a sibling got the disk instead of this worker."""
+        return self.siblings is not None and self.disk is None
+
+    async def release(self) -> None:
+        # The block may be exiting because of a cancellation, which must not skip this.
+        with trio.CancelScope(shield=True):
+            if self.disk is not None:
+                await self.disk.close()
+            if self.siblings is not None:
+                await self.siblings.close()
+
+
+async def _enter_directory(request: _OpenRequest) -> _Directory:
+    """Lock the data directory, or join the workers that share it. The caller must release it."""
+    settings = request.settings
     # With join tokens, every node must be admitted individually, so worker processes can't share a
     # data directory.
-    if may_share and not settings.client and not uses_tokens(settings):
+    if request.may_share and not settings.client and not uses_tokens(settings):
         from microos._cluster.workers.siblings import SiblingRegistry
 
-        siblings, disk = await SiblingRegistry.enter(
-            settings, [service.name for service in services]
-        )
-    elif settings.data_dir is not None:
-        disk = await SystemDisk.acquire(settings.data_dir)
+        service_names = [service.name for service in request.services]
+        siblings, disk = await SiblingRegistry.enter(settings, service_names)
+        return _Directory(disk=disk, siblings=siblings)
 
-    @stack.push_async_callback
-    async def release() -> None:
-        # The stack may be unwinding because of a cancellation, which must not skip this.
-        with trio.CancelScope(shield=True):
-            if disk is not None:
-                await disk.close()
-            if siblings is not None:
-                await siblings.close()
-
-    return disk, siblings
+    if settings.data_dir is not None:
+        return _Directory(disk=await SystemDisk.acquire(settings.data_dir), siblings=None)
+    return _Directory(disk=None, siblings=None)
 
 
 async def _known_peers(disk: Disk, siblings: SiblingRegistry | None) -> list[Address]:
@@ -550,8 +573,12 @@ async def _run_member(
 ) -> None:
     """Run a shared directory's member node alongside this process's node until `body` returns.
 
+    An extra worker does this when it takes over the directory from a sibling.
+
     Args:
         role: The start of the member's generated name.
+        disk: The directory, which the caller has locked.
+        is_exiting: Returns whether this process's own node has begun to shut down.
         body: Called with the member's kernel once the member has started.
     """
 
@@ -568,7 +595,9 @@ async def _run_member(
         is_shared=True,
         is_exiting=is_exiting,
     )
-    async with open_in_runtime(runtime, settings, stop=True, has_socket=True, role=role) as member:
+    async with open_in_runtime(
+        runtime, settings, stops_gracefully=True, has_socket=True, role=role
+    ) as member:
         kernel = features_of(member).kernel
         clock.run_timers_with(kernel.tasks.spawn)
         await body(kernel)
@@ -582,7 +611,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
     middleware: Sequence[Callable[..., Any]] = (),
     make_adapter: AdapterFactory = same_loop_adapter,
     *,
-    stop: bool = False,
+    stops_gracefully: bool = False,
     has_socket: bool = False,
     key_store: OpenKeyStore | None = None,
     role: str = "",
@@ -594,8 +623,8 @@ async def open_in_runtime(  # det: closed by its own `async with`
     If one of the node's tasks fails, the block is cancelled and that exception is raised.
 
     Args:
-        stop: Whether to shut down gracefully on exit. If false, exiting simulates a crash, unless
-            the node has already stopped or left.
+        stops_gracefully: Whether to run the shutdown sequence on exit. If false, exiting simulates
+            a crash, unless the node has already stopped or left.
         has_socket: Whether to serve the control socket for the current OS user. This is ignored for
             client nodes.
         key_store: Holds the credential that the clients on this machine share.
@@ -620,14 +649,12 @@ async def open_in_runtime(  # det: closed by its own `async with`
         role=role,
     )
     kernel = Kernel(local)
-    runner = _KernelRunner(kernel, stops_gracefully=stop)
+    runner = _KernelRunner(kernel, stops_gracefully=stops_gracefully)
 
     try:
         node = Node(kernel, services, middleware, make_adapter, exporters)
         host = features_of(node).host
-        control = ControlConnections(node, runtime.clock, kernel.access)
-        kernel.transport.links.serve_control(control.serve)
-        kernel.telemetry.add_queues(control.queues)
+        _serve_control_connections(node, kernel)
 
         # The node's tasks run in a shielded nursery of the runner's, so that they are still there
         # for a graceful shutdown if the block is cancelled.
@@ -635,7 +662,8 @@ async def open_in_runtime(  # det: closed by its own `async with`
             nursery.start_soon(runner.run_tasks)
             try:
                 await runner.start()
-                if not (defers_lifespans and host.has_lifespans):
+                caller_starts_host = defers_lifespans and host.has_lifespans
+                if not caller_starts_host:
                     await host.start()
                 yield node
             except Exception as failure:
@@ -646,18 +674,32 @@ async def open_in_runtime(  # det: closed by its own `async with`
     except BaseExceptionGroup as group:
         # The nursery is our own business, so the application gets its exception back as it was.
         error = _unwrap_error(group)
-        if stop:
-            # The block's exception must not hide that the node failed to hand over its data.
-            kernel.shutdown.conclude_interrupted()
-            if kernel.shutdown.error is not None:
-                report_incomplete_shutdown(kernel.shutdown.error, error)
+        if stops_gracefully:
+            _raise_or_note_incomplete_shutdown(kernel, error)
         raise error from group.__cause__
     finally:
         kernel.close()
 
     # The block ended normally, but the shutdown may still have been incomplete.
-    if stop and kernel.shutdown.error is not None:
+    if stops_gracefully and kernel.shutdown.error is not None:
         raise kernel.shutdown.error
+
+
+def _serve_control_connections(node: Node, kernel: Kernel) -> None:
+    control = ControlConnections(node, kernel.runtime.clock, kernel.access)
+    kernel.transport.links.serve_control(control.serve)
+    kernel.telemetry.add_queues(control.queues)
+
+
+def _raise_or_note_incomplete_shutdown(kernel: Kernel, block_error: BaseException) -> None:
+    """Keep the block's exception from hiding that the node failed to hand over its data.
+
+    The `ShutdownError` is raised if the block was merely asked to stop, as by a cancellation.
+    Otherwise, it becomes a note on `block_error`.
+    """
+    kernel.shutdown.conclude_interrupted()
+    if kernel.shutdown.error is not None:
+        report_incomplete_shutdown(kernel.shutdown.error, block_error)
 
 
 def _open_control_socket(
@@ -810,12 +852,12 @@ def _as_open_node(node: Node) -> Iterator[None]:
     """Connect a node to what the whole process shares: `current_node`, metrics, spans and logs."""
     features = features_of(node)
     recorder = features.kernel.telemetry.recorder
-    for_application = front_ends_of(node).node_for_application
-    metrics = partial(_metrics_of, node)
+    node_for_application = front_ends_of(node).node_for_application
+    collect_metrics = partial(_metrics_of, node)
     opening_process = forks.process
 
-    current.register_node(for_application)
-    process_registry.node_sources.append(metrics)
+    current.register_node(node_for_application)
+    process_registry.node_sources.append(collect_metrics)
     recorders.append(recorder)
     features.kernel.tasks.spawn(features.log_levels.run)
     try:
@@ -824,12 +866,14 @@ def _as_open_node(node: Node) -> Iterator[None]:
     finally:
         is_forked_child = forks.process != opening_process
         if is_forked_child and _shares_event_loop(node):
-            # Unwinding any further would resume the inherited event loop, and shut down the
-            # parent's node from here. Exit the process instead.
+            # The application has forked inside the block, and the child has now left it. Unwinding
+            # any further would resume the inherited event loop, and shut down the parent's node
+            # from here. Exit the process instead.
             forks.exit_child(sys.exception())
-        process_registry.node_sources.remove(metrics)
+
+        process_registry.node_sources.remove(collect_metrics)
         recorders.remove(recorder)
-        current.unregister_node(for_application)
+        current.unregister_node(node_for_application)
 
 
 def _metrics_of(node: Node) -> Sequence[MetricFamily]:

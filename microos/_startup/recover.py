@@ -41,12 +41,14 @@ async def recover_in_runtime(
     runtime: Runtime, directory: Path, *, confirmed: bool
 ) -> RecoveryReport:
     """Like `recover`, but use the disk of the given runtime."""
+    # We open the files as a node would, which requires the cluster label that the directory was
+    # created with.
     identity = await load_identity(runtime.disk)
     label = identity.label if identity is not None else ""
-
-    # Open the files as a node would, which requires the label that the directory was created with.
     settings = Settings.local(cluster=label, bind="127.0.0.1:0", data_dir=directory)
-    kernel = Kernel(await open_local_node(runtime, settings))
+    local = await open_local_node(runtime, settings)
+
+    kernel = Kernel(local)
     try:
         # The node is never started. It is only constructed so that its features register their
         # state machines with the kernel.

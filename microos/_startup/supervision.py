@@ -48,34 +48,47 @@ def supervise(node: Any, replace: Callable[[], object]) -> None:
     kernel.tasks.portal.marshal(kernel.tasks.spawn)(watch)
 
 
-async def _watch(kernel: Kernel, replace: Callable[[], object]) -> None:
-    """Wait until the node leaves, fails or crashes, and react as the module describes."""
-    replaceable_at = time.monotonic() + LIFETIME_MIN
+class _Replacement:
+    """Replaces a node that has become unusable, but not before it is `LIFETIME_MIN` old."""
 
-    def replace_because(reason: str) -> None:
+    def __init__(self, replace: Callable[[], object]) -> None:
+        self._replace = replace
+        self._not_before = time.monotonic() + LIFETIME_MIN
+
+    def schedule(self, reason: str) -> None:
         log_node_event(record("error", "node.failed", {"reason": reason}))
         # The timer needs a thread of its own, because the node's event loop may be about to end.
-        delay = replaceable_at - time.monotonic()
-        timer = threading.Timer(delay, replace)
+        delay = self._not_before - time.monotonic()
+        timer = threading.Timer(delay, self._replace)
         timer.daemon = True
         timer.start()
 
-    async def wait_left() -> None:
-        await kernel.shutdown.leave_confirmed.wait()
-        # Stop the whole server, because a new worker would join the cluster again.
-        if not app_server.stop_server():
-            replace_because("the node has left the cluster, but no server can be told to stop")
-        nursery.cancel_scope.cancel()
+
+async def _watch(kernel: Kernel, replace: Callable[[], object]) -> None:
+    """Wait until the node leaves, fails or crashes, and react as the module describes."""
+    replacement = _Replacement(replace)
 
     # Wait for a departure and a failure concurrently. Whichever comes first ends the other wait.
     try:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(wait_left)
+            nursery.start_soon(
+                _stop_server_after_leaving, kernel, replacement, nursery.cancel_scope
+            )
             await kernel.readiness.failed.wait()
-            replace_because(kernel.readiness.failure)
+            replacement.schedule(kernel.readiness.failure)
             nursery.cancel_scope.cancel()
     except* trio.Cancelled:
         # Without a shutdown, only an exception in another of the node's tasks cancels this one.
         if not kernel.members.is_shutting_down:
-            replace_because("one of the node's tasks has raised an exception")
+            replacement.schedule("one of the node's tasks has raised an exception")
         raise
+
+
+async def _stop_server_after_leaving(
+    kernel: Kernel, replacement: _Replacement, watch_scope: trio.CancelScope
+) -> None:
+    await kernel.shutdown.leave_confirmed.wait()
+    # Stop the whole server, because a new worker would join the cluster again.
+    if not app_server.stop_server():
+        replacement.schedule("the node has left the cluster, but no server can be told to stop")
+    watch_scope.cancel()

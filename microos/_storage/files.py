@@ -196,23 +196,28 @@ async def write_temporary(
     """
     temporary_name = name + TEMPORARY_SUFFIX
     try:
-        file = await disk.open(temporary_name, create=True)
-        try:
-            await file.resize(0)  # A crash may have left an earlier temporary file behind.
-            if allocated > 0:
-                await file.resize(allocated, allocate=True)
-            offset = 0
-            for part in parts:
-                await file.write([part], offset)
-                offset += len(part)
-            await file.sync()
-        except BaseException:  # The caller won't get the file, so it couldn't close it.
-            await file.close()
-            raise
+        return await _create_synced(disk, temporary_name, parts, allocated)
     except OSError:
         # The removal may fail too, but the original error is the one to report.
         with suppress(OSError):
             await disk.remove(temporary_name)
+        raise
+
+
+async def _create_synced(disk: Disk, name: str, parts: Iterable[bytes], allocated: int) -> DiskFile:
+    """Create or overwrite a file, sync it, and return it still open."""
+    file = await disk.open(name, create=True)
+    try:
+        await file.resize(0)  # A crash may have left an earlier file of this name behind.
+        if allocated > 0:
+            await file.resize(allocated, allocate=True)
+        offset = 0
+        for part in parts:
+            await file.write([part], offset)
+            offset += len(part)
+        await file.sync()
+    except BaseException:  # The caller won't get the file, so it couldn't close it.
+        await file.close()
         raise
     return file
 

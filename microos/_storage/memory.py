@@ -42,6 +42,9 @@ SECTOR = 512
 _FATES = ("lost", "kept", "truncated", "holes", "extended")
 """What a power loss can do to an unsynced write. The last two lose some of its sectors."""
 
+_FATES_THAT_KEEP_A_RESIZE = ("kept", "holes")
+"""A resize is atomic, so it is either kept or lost. All that matters is how many fates keep it."""
+
 
 class _WriteOp(msgspec.Struct, frozen=True):
     offset: int
@@ -377,12 +380,12 @@ def _apply_to_names(names: dict[str, _Inode], change: _CreateOp | _RenameOp | _R
 
 def _after_power_loss(
     change: _WriteOp | _ResizeOp, random: RandomSource
-) -> list[_WriteOp | _ResizeOp]:
+) -> Sequence[_WriteOp | _ResizeOp]:
     """Return the parts of an unsynced change that remain after power loss."""
     fate = _FATES[random.randrange(len(_FATES))]
     if isinstance(change, _ResizeOp):
-        # A resize is atomic, so each of the fates either keeps it or loses it.
-        return [change] if fate in ("kept", "holes") else []
+        return [change] if fate in _FATES_THAT_KEEP_A_RESIZE else []
+
     if fate == "lost":
         return []
     if fate == "kept":
@@ -390,16 +393,19 @@ def _after_power_loss(
     if fate == "truncated":
         length = random.randrange(len(change.data) + 1)
         return [_WriteOp(change.offset, change.data[:length])]
+    if fate == "holes":
+        return _surviving_sectors(change, random)
 
-    # With `holes` or `extended`, each sector survives independently of the others.
-    surviving: list[_WriteOp | _ResizeOp] = []
-    if fate == "extended":
-        # The new file size may have been persisted even though the data was lost. An empty write at
-        # the end extends the file with zeros.
-        surviving.append(_WriteOp(change.offset + len(change.data), b""))
-    sectors = _sectors(change.offset, change.data)
-    surviving += [sector for sector in sectors if random.random() < 0.5]
-    return surviving
+    # The new file size was persisted, whatever became of the data. An empty write at the end
+    # extends the file with zeros.
+    assert fate == "extended"
+    extension = _WriteOp(change.offset + len(change.data), b"")
+    return [extension, *_surviving_sectors(change, random)]
+
+
+def _surviving_sectors(write: _WriteOp, random: RandomSource) -> list[_WriteOp]:
+    """Keep or lose each sector of a write, independently of the others."""
+    return [sector for sector in _sectors(write.offset, write.data) if random.random() < 0.5]
 
 
 def _sectors(offset: int, data: bytes) -> list[_WriteOp]:

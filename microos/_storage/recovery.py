@@ -73,6 +73,16 @@ class RecoveredLog(msgspec.Struct, frozen=True):
     """Where to resume writing, or None if there is no log yet."""
 
 
+class _Segment(msgspec.Struct, frozen=True):
+    """A parsed segment file, which has at least one batch."""
+
+    name: str
+    header: SegmentHeader
+    contents: SegmentContents
+    seal_crc: int | None
+    """The CRC of the seal at its end, or None if the segment is still open."""
+
+
 def segment_name(sequence: int) -> str:
     """Return a segment's file name. Names sort by sequence number."""
     return f"{PREFIX}{sequence:016x}{SUFFIX}"
@@ -133,67 +143,68 @@ def recover(segments: Mapping[str, bytes], identity: DirectoryIdentity) -> Recov
     """
     state = _LogState()
     tail: WalTail | None = None
-    for name, header, contents, seal in _read(segments, identity):
-        state.begin(header.sequence)
-        for batch in contents.batches:
-            state.apply(batch, name)
-        last = contents.batches[-1]
+    for segment in _valid_segments(segments, identity):
+        state.begin(segment.header.sequence)
+        for batch in segment.contents.batches:
+            state.apply(batch, segment.name)
+        last = segment.contents.batches[-1]
         tail = WalTail(
-            sequence=header.sequence,
-            salt=header.salt,
-            size=len(segments[name]),
+            sequence=segment.header.sequence,
+            salt=segment.header.salt,
+            size=len(segments[segment.name]),
             number=last.number + 1,
             last_start=last.start,
-            end=contents.end,
-            used=contents.used,
-            seal=seal,
+            end=segment.contents.end,
+            used=segment.contents.used,
+            seal=segment.seal_crc,
         )
     return state.finish(tail)
 
 
-def _read(
-    segments: Mapping[str, bytes], identity: DirectoryIdentity
-) -> Iterator[tuple[str, SegmentHeader, SegmentContents, int | None]]:
-    """Validate and yield the segments in order, each with the CRC of its seal, if any.
-
-    Every segment has at least one batch.
-    """
-    names = sorted(segments)
-    previous: SegmentHeader | None = None
-    previous_seal: int | None = None
+def _valid_segments(files: Mapping[str, bytes], identity: DirectoryIdentity) -> Iterator[_Segment]:
+    """Parse and yield the segments in order, and raise at the first one that is invalid."""
+    names = sorted(files)
+    previous: _Segment | None = None
     for name in names:
-        header = decode_header(segments[name])
+        header = decode_header(files[name])
         if header is None or segment_name(header.sequence) != name:
             raise _corruption_error(name, 0, "a segment header")
         _check_owner(header, identity, name)
         if previous is not None:
-            _check_succession(previous, previous_seal, header)
+            _check_succession(previous, header)
 
-        contents = read_segment(segments[name], header.salt)
-        if contents.corrupt_at is not None:
-            raise _corruption_error(name, contents.corrupt_at, "an intact record")
-        # No crash can leave a segment empty, because it only gets its name once its first batch has
-        # been synced.
-        if not contents.batches:
-            raise _corruption_error(name, HEADER_SIZE, "an intact record")
-
-        # A segment gets a successor only after its seal is durable, so only the last one may be
-        # open or have a torn tail.
-        seal = _seal_crc(header, contents)
-        has_torn_tail = contents.used > contents.end
-        is_complete = seal is not None and not has_torn_tail
-        if not is_complete and name != names[-1]:
-            raise _corruption_error(name, contents.end, "the seal of a full segment")
-        yield name, header, contents, seal
-        previous = header
-        previous_seal = seal
+        segment = _parse_segment(name, header, files[name])
+        has_successor = name != names[-1]
+        if has_successor:
+            _check_sealed(segment)
+        yield segment
+        previous = segment
 
 
-def _check_succession(previous: SegmentHeader, seal: int | None, header: SegmentHeader) -> None:
+def _parse_segment(name: str, header: SegmentHeader, data: bytes) -> _Segment:
+    contents = read_segment(data, header.salt)
+    if contents.corrupt_at is not None:
+        raise _corruption_error(name, contents.corrupt_at, "an intact record")
+    # No crash can leave a segment empty, because it only gets its name once its first batch has
+    # been synced.
+    if not contents.batches:
+        raise _corruption_error(name, HEADER_SIZE, "an intact record")
+    return _Segment(name, header, contents, _seal_crc(header, contents))
+
+
+def _check_sealed(segment: _Segment) -> None:
+    """Check that a segment ends with its seal, which is durable before a successor appears."""
+    has_torn_tail = segment.contents.used > segment.contents.end
+    if segment.seal_crc is None or has_torn_tail:
+        raise _corruption_error(segment.name, segment.contents.end, "the seal of a full segment")
+
+
+def _check_succession(previous: _Segment, header: SegmentHeader) -> None:
     """Check that no segment is missing before this one, and that both belong to the same copy."""
-    if header.sequence != previous.sequence + 1:
-        raise _corruption_error(segment_name(previous.sequence + 1), 0, "a segment")
-    if header.previous != seal:
+    expected_sequence = previous.header.sequence + 1
+    if header.sequence != expected_sequence:
+        raise _corruption_error(segment_name(expected_sequence), 0, "a segment")
+    if header.previous != previous.seal_crc:
         name = segment_name(header.sequence)
         raise _corruption_error(name, 56, "the CRC of the previous segment's seal")
 
@@ -225,8 +236,11 @@ class _LogState:
         self._hard_state = HardState()
         self._entries: list[RaftEntry] = []
         self._mark: SnapshotMark | None = None
+        """The index and term of the latest snapshot."""
         self._highest: dict[int, Index] = {}
+        """The highest entry index in each segment, by the segment's sequence number."""
         self._sequence = 0
+        """The sequence number of the segment that is being replayed."""
 
     def begin(self, sequence: int) -> None:
         self._sequence = sequence
@@ -294,35 +308,46 @@ class _LogState:
 
     def finish(self, tail: WalTail | None) -> RecoveredLog:
         """Check that the replayed state is consistent, and return it."""
-        mark = self._mark
-        entries = self._entries
-        snapshot_index = 0 if mark is None else mark.index
-        snapshot_term = 0 if mark is None else mark.term
-        first_segment = min(self._highest, default=1)
+        snapshot_index = 0 if self._mark is None else self._mark.index
+        snapshot_term = 0 if self._mark is None else self._mark.term
+        self._check_no_segment_lost(snapshot_index)
 
-        # Segments are deleted only once a snapshot covers them, so a gap means that one was lost.
-        has_gap = bool(entries) and entries[0].index > snapshot_index + 1
-        lacks_snapshot = first_segment > 1 and mark is None
+        last_index: int
+        if self._entries and self._entries[-1].index >= snapshot_index:
+            entries = tuple(self._entries)
+            last_index = entries[-1].index
+            self._check_no_hard_state_lost(entries[-1].term)
+        else:  # The snapshot is ahead of every entry, so the log continues from the snapshot.
+            entries = ()
+            last_index = snapshot_index
+            self._check_no_hard_state_lost(snapshot_term)
+
+        # Nothing beyond the log can be applied, and everything in the snapshot is committed.
+        commit_in_log = min(self._hard_state.commit, last_index)
+        commit = Index(max(commit_in_log, snapshot_index))
+        hard_state = HardState(self._hard_state.term, self._hard_state.vote, commit)
+        return RecoveredLog(hard_state, entries, self._mark, self._highest, tail)
+
+    def _check_no_segment_lost(self, snapshot_index: int) -> None:
+        """Check that a snapshot covers whatever precedes the log, as it must before a deletion."""
+        first_segment = self._first_segment()
+        has_gap = bool(self._entries) and self._entries[0].index > snapshot_index + 1
+        lacks_snapshot = first_segment > 1 and self._mark is None
         if has_gap or lacks_snapshot:
+            # The error names the segment before the first one, if there can be such a segment.
             missing = segment_name(max(first_segment - 1, 1))
             raise _corruption_error(missing, 0, f"entry {snapshot_index + 1}")
 
-        # If the snapshot is ahead of every entry, the log continues from the snapshot instead.
-        if entries and entries[-1].index < snapshot_index:
-            entries = []
-        last_index = entries[-1].index if entries else snapshot_index
-        last_term = entries[-1].term if entries else snapshot_term
-
+    def _check_no_hard_state_lost(self, last_term: int) -> None:
         # A term is persisted no later than its first entry, so an entry from a later term means
         # that a hard state was lost. It may have held a vote, which this node could cast again.
         if last_term > self._hard_state.term:
             expected = f"the hard state of term {last_term}"
-            raise _corruption_error(segment_name(first_segment), 0, expected)
+            raise _corruption_error(segment_name(self._first_segment()), 0, expected)
 
-        # Everything in the snapshot is committed, and nothing beyond the log can be applied.
-        commit = Index(max(snapshot_index, min(self._hard_state.commit, last_index)))
-        hard_state = HardState(self._hard_state.term, self._hard_state.vote, commit)
-        return RecoveredLog(hard_state, tuple(entries), mark, self._highest, tail)
+    def _first_segment(self) -> int:
+        """Return the sequence number of the oldest segment. Numbering starts at 1."""
+        return min(self._highest, default=1)
 
 
 def _corruption_error(name: str, offset: int, expected: str) -> CorruptionError:

@@ -100,31 +100,18 @@ def decode_snapshot(data: bytes, name: str = "snapshot") -> tuple[SnapshotMark, 
         CorruptionError: If the file is incomplete or corrupt, or, with reason `foreign`, if it has
             a different format version.
     """
-    # Check the header's CRC before its fields, so that damage isn't mistaken for another version.
-    end = len(data) - TRAILER_SIZE
-    head = data[: _HEAD.size]
-    if end < HEAD_SIZE or data[_HEAD.size : HEAD_SIZE] != _CRC.pack(crc32(head)):
-        raise _corruption_error(name, 0, "an intact header")
-    magic, version, header_size, _, index, _ = _HEAD.unpack(head)
-    if magic != MAGIC or header_size != HEAD_SIZE:
-        raise _corruption_error(name, 0, "a snapshot header")
-    if version != VERSION:
-        raise CorruptionError(
-            f"{name} uses format version {version}, but this release of microos only supports "
-            f"version {VERSION}; run the release that created the file",
-            reason="foreign",
-        )
+    index_in_header = _parse_header(data, name)
+    payloads = _parse_chunks(data, name)
 
     # The first chunk is the mark, which must agree with the header. The rest are the state.
-    payloads = _payloads(data, name)
     if not payloads:
-        raise _corruption_error(name, end, "a snapshot mark")
+        raise _corruption_error(name, len(data) - TRAILER_SIZE, "a snapshot mark")
     try:
         mark = _decode_mark(payloads[0])
     except RemoteProtocolError as error:
         raise _corruption_error(name, HEAD_SIZE, "a snapshot mark") from error
-    if mark.index != index:
-        raise _corruption_error(name, HEAD_SIZE, f"the mark for index {index}")
+    if mark.index != index_in_header:
+        raise _corruption_error(name, HEAD_SIZE, f"the mark for index {index_in_header}")
     return mark, tuple(payloads[1:])
 
 
@@ -229,34 +216,55 @@ def _coalesce(pieces: Iterable[bytes]) -> Iterator[bytes]:
     yield bytes(buffer)
 
 
-def _payloads(data: bytes, name: str) -> list[bytes]:
-    """Validate the trailer, chunks and file checksum, and return the payloads."""
-    end = len(data) - TRAILER_SIZE  # Where the chunks end and the trailer starts.
-    trailer = data[end : -_CRC.size]
+def _parse_header(data: bytes, name: str) -> int:
+    """Validate the header, and return the log index that it states."""
+    # Check the CRC before the fields, so that damage isn't mistaken for another version.
+    head = data[: _HEAD.size]
+    is_too_short = len(data) < HEAD_SIZE + TRAILER_SIZE
+    if is_too_short or data[_HEAD.size : HEAD_SIZE] != _CRC.pack(crc32(head)):
+        raise _corruption_error(name, 0, "an intact header")
+
+    index: int
+    magic, version, header_size, _, index, _ = _HEAD.unpack(head)
+    if magic != MAGIC or header_size != HEAD_SIZE:
+        raise _corruption_error(name, 0, "a snapshot header")
+    if version != VERSION:
+        raise CorruptionError(
+            f"{name} uses format version {version}, but this release of microos only supports "
+            f"version {VERSION}; run the release that created the file",
+            reason="foreign",
+        )
+    return index
+
+
+def _parse_chunks(data: bytes, name: str) -> list[bytes]:
+    """Validate the chunks against the trailer, and return their payloads."""
+    trailer_start = len(data) - TRAILER_SIZE
+    trailer = data[trailer_start : -_CRC.size]
     if data[-_CRC.size :] != _CRC.pack(crc32(trailer)):
-        raise _corruption_error(name, end, "an intact trailer")
-    size, file_hash, magic, count = _TRAILER.unpack(trailer)
-    if magic != DONE or size != len(data):
-        raise _corruption_error(name, end, f"a file of {size} bytes")
+        raise _corruption_error(name, trailer_start, "an intact trailer")
+    file_size, file_hash, magic, chunk_count = _TRAILER.unpack(trailer)
+    if magic != DONE or file_size != len(data):
+        raise _corruption_error(name, trailer_start, f"a file of {file_size} bytes")
 
     payloads: list[bytes] = []
     offset = HEAD_SIZE
-    while offset < end:
-        payload = _payload(data, offset, end, number=len(payloads))
+    while offset < trailer_start:
+        payload = _payload_at(data, offset, end=trailer_start, number=len(payloads))
         if payload is None:
             raise _corruption_error(name, offset, "an intact chunk")
         payloads.append(payload)
         offset += _CHUNK.size + len(payload) + _padding(payload)
-    if offset != end or len(payloads) != count:
-        raise _corruption_error(name, end, f"{count} chunks up to the trailer")
+    if offset != trailer_start or len(payloads) != chunk_count:
+        raise _corruption_error(name, trailer_start, f"{chunk_count} chunks up to the trailer")
 
     # The chunk checksums don't cover the padding, so the file has a checksum of its own.
-    if file_hash != xxhash.xxh3_64_intdigest(memoryview(data)[:end]):
-        raise _corruption_error(name, end, "a matching file checksum")
+    if file_hash != xxhash.xxh3_64_intdigest(memoryview(data)[:trailer_start]):
+        raise _corruption_error(name, trailer_start, "a matching file checksum")
     return payloads
 
 
-def _payload(data: bytes, offset: int, end: int, number: int) -> bytes | None:
+def _payload_at(data: bytes, offset: int, end: int, number: int) -> bytes | None:
     """Return the payload of the chunk at `offset`, or None if it is corrupt."""
     start = offset + _CHUNK.size
     if start > end:

@@ -22,7 +22,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from weakref import finalize
 
 import outcome
@@ -315,9 +315,8 @@ def _open_and_lock(path: Path) -> tuple[int, int, bool]:
 def _lock(path: Path, directory: int) -> tuple[int, bool]:
     """Acquire the directory's lock file, and return its descriptor and `predecessor_ended`.
 
-    The file holds two lines about its latest holder: the PID, for the error message of the next
-    process, and the `lock_fingerprint`. `predecessor_ended` is true only if we can prove that the
-    previous holder no longer runs any code.
+    `predecessor_ended` is true only if we can prove that the previous holder no longer runs any
+    code.
     """
     try:
         lock = os.open(LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600, dir_fd=directory)
@@ -326,33 +325,42 @@ def _lock(path: Path, directory: int) -> tuple[int, bool]:
 
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-
-        # The lock is ours. Read the previous holder's fingerprint before we overwrite it.
         fingerprint = lock_fingerprint(lock)
-        _, _, last_fingerprint = os.pread(lock, LOCK_SIZE, 0).partition(b"\n")
-        os.truncate(lock, 0)
-        os.pwrite(lock, f"{os.getpid()}\n".encode() + fingerprint, 0)
-
-        # Getting the lock only proves something if the predecessor held this very file, and hasn't
-        # left threads behind (`keep_in_use`). An empty fingerprint proves nothing.
-        is_same_lock = bool(fingerprint) and fingerprint == last_fingerprint
-        predecessor_ended = is_same_lock and _is_unused(directory)
-        return lock, predecessor_ended
+        predecessor = _read_holder(lock)
+        _write_holder(lock, fingerprint)
     except BlockingIOError as error:  # Another process holds the lock.
-        pid, _, _ = os.pread(lock, LOCK_SIZE, 0).partition(b"\n")
-        holder = pid.decode("ascii", "replace")
-        user = f"process {holder}" if holder else "another process"
+        holder = _read_holder(lock)
         os.close(lock)
-        raise StorageError(
-            f"data directory {path} is in use by {user}; stop that process or specify a different "
-            "--data-dir",
-            reason="locked",
-            path=str(path),
-            holder=holder,
-        ) from error
+        raise _in_use(path, holder.pid) from error
     except OSError as error:
         os.close(lock)
         raise _unusable(path, error) from error
+
+    # Getting the lock only proves something if the predecessor held this very file, and hasn't left
+    # threads behind (`keep_in_use`). An empty fingerprint proves nothing.
+    is_same_lock = bool(fingerprint) and fingerprint == predecessor.fingerprint
+    predecessor_ended = is_same_lock and _is_unused(directory)
+    return lock, predecessor_ended
+
+
+class _LockHolder(NamedTuple):
+    """The two lines in a lock file, which describe its latest holder. Both are empty at first."""
+
+    pid: str
+    """The process ID, for the error message of a process that finds the directory locked."""
+    fingerprint: bytes
+    """The result of `lock_fingerprint` in that process."""
+
+
+def _read_holder(lock: int) -> _LockHolder:
+    pid, _, fingerprint = os.pread(lock, LOCK_SIZE, 0).partition(b"\n")
+    return _LockHolder(pid.decode("ascii", "replace"), fingerprint)
+
+
+def _write_holder(lock: int, fingerprint: bytes) -> None:
+    """Record this process as the holder, in place of the previous one."""
+    os.truncate(lock, 0)
+    os.pwrite(lock, f"{os.getpid()}\n".encode() + fingerprint, 0)
 
 
 def _is_unused(directory: int) -> bool:
@@ -376,6 +384,17 @@ def lock_fingerprint(lock: int) -> bytes:
         return b""
     status = os.fstat(lock)
     return f"{boot} {status.st_dev} {status.st_ino}\n".encode()
+
+
+def _in_use(path: Path, holder_pid: str) -> StorageError:
+    user = f"process {holder_pid}" if holder_pid else "another process"
+    return StorageError(
+        f"data directory {path} is in use by {user}; stop that process or specify a different "
+        "--data-dir",
+        reason="locked",
+        path=str(path),
+        holder=holder_pid,
+    )
 
 
 def _unusable(path: Path, error: OSError) -> StorageError:

@@ -117,24 +117,27 @@ class WriteAheadLog:
         self._reserve = min(RESERVE, segment_bytes // 8)
         """The bytes at the end of each segment that only hard states and marks may use."""
         self._lock = trio.Lock()
-        self._failed = ""
-        """Why writes are rejected, or an empty string if the log is usable."""
-        self._file: DiskFile | None = None
+        self._failure: str | None = None
+        """Why writes are rejected, or None if the log is usable."""
 
         self._hard_state = HardState()
-        self._written = HardState()
+        """The latest term, vote and commit index that the log has been given."""
+        self._durable_hard_state = HardState()
         """The hard state on disk. `_hard_state` may have a newer commit index."""
         self._entries_dropped = False
         """Whether the last attempt to write entries failed because the disk was full."""
         self._mark: SnapshotMark | None = None
-
+        """The index and term of the latest snapshot that the log has recorded."""
         self._highest: dict[int, Index] = {}
-        """The highest entry index in each segment, in ascending segment order."""
+        """The highest entry index in each segment, by sequence number in ascending order."""
 
         # The current segment. These are placeholders until `_start` has opened or created one.
+        self._file: DiskFile | None = None
         self._sequence = 0
+        """The segment's sequence number, which is part of its file name."""
         self._salt = 0
-        self._number = 1
+        """The segment's salt, from its header (`records.py`)."""
+        self._batch_number = 1
         """The number of the next batch in the current segment."""
         self._last_crc = 0
         """CRC of the last batch."""
@@ -198,9 +201,15 @@ class WriteAheadLog:
         except trio.WouldBlock:  # Avoid `acquire` when uncontended, because it always yields.
             await self._lock.acquire()
         try:
-            with self._fail_until_repaired():
+            if self._failure is not None:
+                raise _closed_error(self._failure)
+            with self._failing_on_error():
                 for group in _groups(batches):
-                    await self._write(group)
+                    records = records_of(group)
+                    if records:
+                        await self._write_records(group, records)
+                    else:
+                        await self._write_hard_state(group)
         finally:
             self._lock.release()
 
@@ -212,7 +221,9 @@ class WriteAheadLog:
                 or `failed` if the WAL needs a `repair`.
         """
         async with self._lock:
-            with self._fail_until_repaired():
+            if self._failure is not None:
+                raise _closed_error(self._failure)
+            with self._failing_on_error():
                 if self._mark is None or mark.index > self._mark.index:
                     await self._append(
                         [WalRecord(RecordKind.MARK, encode(mark))], may_use_reserve=True
@@ -233,21 +244,22 @@ class WriteAheadLog:
             StorageError: If the disk is still failing, or full. It is safe to try again.
         """
         async with self._lock:
-            if self._failed and self._file is not None:
+            if self._failure is not None and self._file is not None:
                 with wrap_os_errors("the Raft log"):
                     await self._forget_unused_segments()
                     await self._copy_segment()
                 # The caller writes the failed batches again, and with them their term and vote.
-                self._hard_state = self._written
-                self._failed = ""
+                self._hard_state = self._durable_hard_state
+                self._failure = None
 
     async def close(self) -> None:
         """Flush the pending commit index, if possible, and close the WAL. The disk stays open."""
         async with self._lock:
-            if self._file is not None and not self._failed and self._hard_state != self._written:
-                with suppress(StorageError), self._fail_until_repaired():
+            is_writable = self._file is not None and self._failure is None
+            if is_writable and self._hard_state != self._durable_hard_state:
+                with suppress(StorageError), self._failing_on_error():
                     await self._append([], may_use_reserve=True)
-            self._failed = self._failed or "it was closed"
+            self._failure = self._failure or "it was closed"
             await self._close_file()
 
     def check(self) -> None:
@@ -255,39 +267,47 @@ class WriteAheadLog:
         first = self._sequence + 1 - len(self._highest)
         assert list(self._highest) == list(range(first, self._sequence + 1))
         assert self._offset > HEADER_SIZE
-        assert self._number > 1
-        assert newer(self._written, self._hard_state) == self._hard_state
+        assert self._batch_number > 1
+        assert newer(self._durable_hard_state, self._hard_state) == self._hard_state
 
     # Writing.
 
-    async def _write(self, group: Sequence[PersistBatch]) -> None:
-        """Write a group of batches with a single fsync, unless only the commit index changes."""
-        records = records_of(group)
+    async def _write_records(
+        self, group: Sequence[PersistBatch], records: Sequence[WalRecord]
+    ) -> None:
+        """Write a group's entries and snapshots (`records`) and its hard state, with one fsync."""
         previous = self._hard_state
-        current = hard_state_of(group, previous)
-        if self._entries_dropped and not records:
+        self._hard_state = hard_state_of(group, previous)
+        try:
+            await self._append(records, may_use_reserve=False)
+        except StorageError:
+            # Roll back, or `_write_hard_state` would take an unwritten vote to be on disk already.
+            self._hard_state = previous
+            self._entries_dropped = True
+            raise
+        self._entries_dropped = False
+        self._note_written(group)
+
+    async def _write_hard_state(self, group: Sequence[PersistBatch]) -> None:
+        """Write a group that holds only hard states, unless just the commit index has changed."""
+        previous = self._hard_state
+        latest = hard_state_of(group, previous)
+        if self._entries_dropped:
             # A full disk has rejected the last entries, and the new commit index may refer to them.
             # Keep the old one, so that it never covers entries that the log lacks.
-            current = HardState(current.term, current.vote, previous.commit)
-        self._hard_state = current
+            self._hard_state = HardState(latest.term, latest.vote, previous.commit)
+        else:
+            self._hard_state = latest
 
-        # Raft needs only entries, terms and votes to be durable. A new commit index can wait for
-        # the next write.
-        has_new_term_or_vote = (current.term, current.vote) != (previous.term, previous.vote)
-        if not (records or has_new_term_or_vote):
+        # The term and the vote must be durable now. A commit index can wait for the next write.
+        if (latest.term, latest.vote) == (previous.term, previous.vote):
             return
-
         try:
-            await self._append(records, may_use_reserve=not records)
+            await self._append([], may_use_reserve=True)
         except StorageError:
             # Roll back, or a retry would see no change in the vote and skip the write.
             self._hard_state = previous
-            if records:
-                self._entries_dropped = True
             raise
-        if records:
-            self._entries_dropped = False
-        self._note_written(group)
 
     def _note_written(self, group: Sequence[PersistBatch]) -> None:
         """Update `_mark` and `_highest`, which determine the segments that `compact` may delete."""
@@ -308,32 +328,31 @@ class WriteAheadLog:
                 fit when a full disk prevents a new segment.
         """
         hard_state = self._hard_state
-        if hard_state != self._written:
+        if hard_state != self._durable_hard_state:
             records = [*records, hard_state_record(hard_state)]
         if not records:
             return
 
         # Move on to a new segment if the batch doesn't fit. The seal must always have room.
-        batch = encode_batch(records, self._number, self._salt)
-        limit = self._size - SEAL_SIZE
-        if not may_use_reserve:
-            limit -= self._reserve
-        if self._offset + len(batch) > limit:
+        batch = encode_batch(records, self._batch_number, self._salt)
+        reserved = SEAL_SIZE if may_use_reserve else SEAL_SIZE + self._reserve
+        room = self._size - self._offset - reserved
+        if len(batch) > room:
             await self._roll(len(batch))
             # The new segment has its own salt and batch numbers.
-            batch = encode_batch(records, self._number, self._salt)
+            batch = encode_batch(records, self._batch_number, self._salt)
 
         assert self._file is not None
         await self._file.write([batch], self._offset, sync=True)
         self._offset += len(batch)
         self._last_crc = batch_crc(batch)
-        self._number += 1
-        self._written = hard_state
+        self._batch_number += 1
+        self._durable_hard_state = hard_state
 
     async def _roll(self, room: int) -> None:
         """Roll over to a new segment that has space for a batch of `room` bytes."""
         seal = encode(SegmentSeal(self._sequence + 1, self._last_crc))
-        data = encode_batch([WalRecord(RecordKind.SEAL, seal)], self._number, self._salt)
+        data = encode_batch([WalRecord(RecordKind.SEAL, seal)], self._batch_number, self._salt)
         assert len(data) <= SEAL_SIZE
         old = self._file
         offset = self._offset
@@ -352,7 +371,7 @@ class WriteAheadLog:
     async def _prepare_segment(self, sequence: int, previous: int, room: int) -> _PreparedSegment:
         """Write and sync a fully preallocated segment under a temporary name."""
         header = encode_header(self._identity, sequence, previous)
-        opening = [hard_state_record(self._written)]
+        opening = [hard_state_record(self._durable_hard_state)]
         if self._mark is not None:
             opening.append(WalRecord(RecordKind.MARK, encode(self._mark)))
         batch = encode_batch(opening, 1, salt_of(header))
@@ -372,7 +391,7 @@ class WriteAheadLog:
         self._file = new.file
         self._sequence = new.sequence
         self._salt = new.salt
-        self._number = 2  # Batch 1 holds the hard state and the mark that open every segment.
+        self._batch_number = 2  # Batch 1 holds the hard state and the mark that open every segment.
         self._last_crc = new.last_crc
         self._offset = new.end
         self._size = new.size
@@ -389,30 +408,25 @@ class WriteAheadLog:
         return covered
 
     @contextmanager
-    def _fail_until_repaired(self) -> Iterator[None]:
-        """Mark the WAL as failed if the block raises any error other than a full disk."""
-        if self._failed:
-            raise StorageError(
-                f"the write-ahead log is closed because of an earlier error: {self._failed}",
-                reason="failed",
-            )
+    def _failing_on_error(self) -> Iterator[None]:
+        """Set `_failure` if the block raises any error other than a full disk."""
         try:
             yield
         except StorageError as error:
             # `full` comes from preparing the next segment, which leaves the current one intact.
             if error.reason != "full":
-                self._failed = str(error)
+                self._failure = str(error)
             raise
         except OSError as error:
             # Even ENOSPC is a failure. The segment was preallocated, so the error is unexpected
             # and leaves the file in an unknown state.
-            self._failed = f"disk I/O error: {error.strerror or error}"
+            self._failure = f"disk I/O error: {error.strerror or error}"
             raise StorageError(
-                f"{self._failed}; the write was not acknowledged",
+                f"{self._failure}; the write was not acknowledged",
                 reason="failed",
             ) from error
         except BaseException:  # After a cancellation, the write may or may not have happened.
-            self._failed = "a write was interrupted"
+            self._failure = "a write was interrupted"
             raise
 
     # Repairing.
@@ -456,12 +470,10 @@ class WriteAheadLog:
                 "the data directory contains snapshots, but its write-ahead log files are missing"
             )
 
-        # A segment that still has its temporary name never became part of the log.
-        for name in names:
-            if name.startswith(PREFIX) and name.endswith(TEMPORARY_SUFFIX):
-                await self._disk.remove(name)
+        await self._remove_temporary_segments(names)
 
-        self._hard_state = self._written = recovered.hard_state
+        self._hard_state = recovered.hard_state
+        self._durable_hard_state = recovered.hard_state
         self._mark = recovered.mark
         self._highest = dict(recovered.highest)
         if tail is not None:
@@ -471,56 +483,79 @@ class WriteAheadLog:
 
         # Writing needs a segment that isn't sealed.
         if tail is None:
-            first = await self._prepare_segment(sequence=1, previous=0, room=0)
-            await self._use_segment(first)
+            await self._create_first_segment()
         elif tail.seal is not None:
-            # The last process stopped in the middle of `_roll`, so finish that.
-            new = await self._prepare_segment(tail.sequence + 1, tail.seal, room=0)
-            await self._close_file()
-            await self._use_segment(new)
+            await self._finish_interrupted_roll(tail.seal)
 
         await drop_others(self._disk, self._mark)
 
+    async def _remove_temporary_segments(self, names: Sequence[str]) -> None:
+        """Remove the segments that still have a temporary name, and so never joined the log."""
+        for name in names:
+            if name.startswith(PREFIX) and name.endswith(TEMPORARY_SUFFIX):
+                await self._disk.remove(name)
+
+    async def _create_first_segment(self) -> None:
+        # There is no previous seal to link to, and no batch that is waiting for room.
+        first = await self._prepare_segment(sequence=1, previous=0, room=0)
+        await self._use_segment(first)
+
+    async def _finish_interrupted_roll(self, seal_crc: int) -> None:
+        """Create the successor of the current segment, which the last process has sealed."""
+        successor = await self._prepare_segment(self._sequence + 1, previous=seal_crc, room=0)
+        await self._close_file()
+        await self._use_segment(successor)
+
     async def _resume_segment(self, tail: WalTail, data: bytes) -> None:
         """Open the last segment, whose contents are `data`, to write after its last valid batch."""
-        self._file = await self._repair_tail(tail, data)
+        await self._open_repaired(tail, data)
         self._last_crc = batch_crc(data[tail.last_start : tail.end])
         self._sequence = tail.sequence
         self._salt = tail.salt
-        self._number = tail.number
+        self._batch_number = tail.number
         self._offset = tail.end
         self._size = tail.size
 
-    async def _repair_tail(self, tail: WalTail, data: bytes) -> DiskFile:
-        """Remove a torn tail, rewrite the last valid batch, and return the open segment.
+    async def _open_repaired(self, tail: WalTail, data: bytes) -> None:
+        """Open the last segment as `_file`, with its torn tail gone and its last batch rewritten.
 
         Zeroing the tail in place is risky, because power loss during that write could leave bytes
         that look like corruption. The segment is therefore replaced with a repaired copy, unless
         there isn't enough disk space for the copy. If an in-place repair is interrupted, the worst
         outcome is that the WAL is quarantined on the next start.
         """
-        name = segment_name(tail.sequence)
         has_torn_write = tail.used > tail.end
-        if has_torn_write:
-            await self._save_torn_tail(tail.sequence, data[: tail.used])
-            try:
-                file = await write_temporary(self._disk, name, [data[: tail.end]], tail.size)
-            except OSError as error:
-                if error.errno != errno.ENOSPC:
-                    raise
-                # There is no room for a copy, so fall through to the repair in place.
-            else:
-                await self._disk.rename(name + TEMPORARY_SUFFIX, name)
-                return file
+        if not has_torn_write:
+            await self._open_and_rewrite_tail(tail, data)
+            return
 
+        await self._save_torn_tail(tail.sequence, data[: tail.used])
+        copy = await self._replace_with_copy(tail, data)
+        if copy is not None:
+            self._file = copy
+        else:
+            await self._open_and_rewrite_tail(tail, data)
+
+    async def _replace_with_copy(self, tail: WalTail, data: bytes) -> DiskFile | None:
+        """Replace the segment with a copy of its valid batches, or return None if none fits."""
+        name = segment_name(tail.sequence)
+        try:
+            copy = await write_temporary(self._disk, name, [data[: tail.end]], tail.size)
+        except OSError as error:
+            if error.errno == errno.ENOSPC:
+                return None
+            raise
+        await self._disk.rename(name + TEMPORARY_SUFFIX, name)
+        return copy
+
+    async def _open_and_rewrite_tail(self, tail: WalTail, data: bytes) -> None:
+        """Open the segment as `_file`, and repair it in place."""
+        self._file = await self._disk.open(segment_name(tail.sequence))
         # Rewrite the last batch even if it looks intact. After a failed fsync, we may have read it
         # from the page cache although it never reached the disk.
-        file = await self._disk.open(name)
-        self._file = file  # Ensures that the file is closed if the write below fails.
         last_batch = data[tail.last_start : tail.end]
         zeros = bytes(tail.used - tail.end)  # These erase the torn write, if there is one.
-        await file.write([last_batch, zeros], tail.last_start, sync=True)
-        return file
+        await self._file.write([last_batch, zeros], tail.last_start, sync=True)
 
     async def _save_torn_tail(self, sequence: int, data: bytes) -> None:
         """Save a copy of the discarded bytes for debugging, if there is space."""
@@ -551,6 +586,12 @@ class _PreparedSegment(msgspec.Struct, frozen=True):
     last_crc: int
     end: int
     size: int
+
+
+def _closed_error(failure: str) -> StorageError:
+    return StorageError(
+        f"the write-ahead log is closed because of an earlier error: {failure}", reason="failed"
+    )
 
 
 def _groups(batches: Sequence[PersistBatch]) -> Iterator[list[PersistBatch]]:

@@ -276,22 +276,29 @@ class Metric(Generic[S]):
         self.label_names: tuple[str, ...] = tuple(labels)
         """The label names, in order."""
         self._defaults = dict(labels) if isinstance(labels, Mapping) else {}
+        """The default values of the labels that have one."""
         self._series: dict[tuple[str, ...], S] = {}
+        """The series, by their label values."""
 
         # If the name is taken, the registry keeps the earlier metric and returns that.
         registered = registry._add(self)
         if registered is not self:
-            if type(registered) is not type(self) or registered.label_names != self.label_names:
-                raise ValueError(
-                    f"metric {name!r} is already declared as a {registered.kind} with the labels "
-                    f"{list(registered.label_names)}; choose another name"
-                )
-            # The declaring module was reloaded (common in notebooks), so reuse the existing series.
+            # Declaring the same metric again is allowed, because notebooks often reload a module.
+            # Both objects then update the same series.
+            self._require_same_declaration(name, registered)
             self._series = registered._series
 
-        # If every label has a default, that series is exported even before its first update.
-        if len(self._defaults) == len(labels):
+        # If no label needs a value, the default series is exported even before its first update.
+        every_label_has_default = len(self._defaults) == len(labels)
+        if every_label_has_default:
             self.labels()  # This creates the series.
+
+    def _require_same_declaration(self, name: str, earlier: Metric[S]) -> None:
+        if type(earlier) is not type(self) or earlier.label_names != self.label_names:
+            raise ValueError(
+                f"metric {name!r} is already declared as a {earlier.kind} with the labels "
+                f"{list(earlier.label_names)}; choose another name"
+            )
 
     def _check_declaration(
         self, name: str, help: str, labels: Sequence[str] | Mapping[str, object]

@@ -95,7 +95,10 @@ BLOCK_SIZE = 50
 IDS_PER_SPAN = 256
 """The number of IDs reserved per span: one for itself, and the rest for a call's attempts."""
 
-_caller = Struct(">16sQB")
+NO_PARENT = 0
+"""The parent ID of the span with which a trace starts."""
+
+_CONTEXT = Struct(">16sQB")
 """The trace context that a call carries: trace ID, parent span ID and trace flags."""
 
 
@@ -105,7 +108,7 @@ class LocalTrace(msgspec.Struct, eq=False, gc=False):
     recorder: SpanRecorder
     id: bytes
     parent: int
-    """The ID of the caller's span, or 0 if the trace starts here."""
+    """The ID of the caller's span, or `NO_PARENT` if the trace starts here."""
     is_sampled: bool
     propagated: Mapping[str, str]
     """The `tracestate` and `baggage` headers to propagate (`trace_context.py`)."""
@@ -162,8 +165,10 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
     """The node that responded. Only set if the call succeeded on its first attempt."""
     attempts: tuple[CallAttempt, ...] = ()
     """Every attempt of the call. Only set if the first attempt failed or was hedged."""
-    _token: Token[RecordedSpan | None] | None = None
-    _other_token: Any = None
+    _context_token: Token[RecordedSpan | None] | None = None
+    """Restores the span that was current before this one. Only set inside the `with` block."""
+    _external_token: Any = None
+    """Does the same for the `ExternalTracer`, if there is one."""
     is_failure: bool = False
     """Whether `error` is a failure, as opposed to a rejection or a cancellation."""
     traceback: tuple[str, ...] = ()
@@ -186,7 +191,7 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
     def encode_context(self, attempt: int) -> bytes:
         """Return the encoded trace context for a request to another node."""
         trace = self.trace
-        return _caller.pack(trace.id, self.id + attempt, trace.is_sampled | trace.random_flag)
+        return _CONTEXT.pack(trace.id, self.id + attempt, trace.is_sampled | trace.random_flag)
 
     def encode_event_context(self) -> bytes:
         """Like `encode_context`, but append the headers that a call would send as metadata."""
@@ -256,9 +261,9 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
         self.trace.is_retained = True
 
     def __enter__(self) -> Self:
-        self._token = _current.set(self)
+        self._context_token = _current.set(self)
         if external_tracer is not None:
-            self._other_token = external_tracer.enter(self)
+            self._external_token = external_tracer.enter(self)
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
@@ -266,41 +271,43 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
         # Every operation passes through here, so the common case calls as little as it can.
 
         # Make the parent current again. There is no token if the span was never entered.
-        if self._token is not None:
+        if self._context_token is not None:
             if external_tracer is not None:
-                external_tracer.leave(self._other_token)
+                external_tracer.leave(self._external_token)
             try:
-                _current.reset(self._token)
+                _current.reset(self._context_token)
             except ValueError:  # The block exited in another context, as in FastAPI's thread pool.
                 pass
-            self._token = None  # The context token would keep the parent span alive.
+            self._context_token = None  # The token would keep the parent span alive.
 
         trace = self.trace
         recorder = trace.recorder
-        took = recorder.now() - self.started
-        self.duration = took
+        duration = recorder.now() - self.started
+        self.duration = duration
         if error is not None:
             self.set_error(error)
-        recorder.new.append(self)
-        if len(recorder.new) >= BLOCK_SIZE:
+
+        recorder.open_block.append(self)
+        if len(recorder.open_block) >= BLOCK_SIZE:
             recorder.complete_block()
 
         # The end of this process's root span decides whether the trace is stored. That is the span
-        # whose parent is the remote caller's span, or 0 if there is no caller.
+        # whose parent is the remote caller's span, or `NO_PARENT` if there is no caller.
         is_root = self.parent == trace.parent
         if is_root:
             # The buffered spans outlive the request, and would keep its long headers in memory.
             if trace.propagated:
                 trace.release_long_headers()
-            if trace.is_retained or took >= recorder.slow:
+            if trace.is_retained or duration >= recorder.slow:
                 recorder.keep(self)
             elif trace.is_sampled:
                 recorder.keep(self, is_sample=True)
-        elif self.is_failure:  # The root span may have ended already, or may run for days.
+        elif self.is_failure:
+            # A failure can't wait for the root span, which may have ended or may run for days.
             recorder.keep(self)
 
         if self.durations is not None:
-            self.durations.add(self.name, error, took)
+            self.durations.add(self.name, error, duration)
 
     @contextmanager
     def as_current(self) -> Iterator[None]:
@@ -421,6 +428,48 @@ def _is_rejection(error: str, *, is_failure: bool) -> bool:
     return not is_failure and error not in ("", CANCELLED)
 
 
+class _RetentionBucket:
+    """The token bucket that limits how many traces are retained per second."""
+
+    def __init__(self, rate: float, now: float) -> None:
+        self._rate = rate
+        self._tokens = float(BURST if rate else 0)
+        """The tokens in the bucket as of `_refilled_at`, which is negative during an overdraft."""
+        self._refilled_at = now
+        self._retained_at: dict[tuple[str, ...], float] = {}
+        """When a trace of each kind was last retained. See `_kind_of_trace`."""
+
+    def refill(self, now: float) -> None:
+        earned = (now - self._refilled_at) * self._rate
+        self._tokens = min(BURST, self._tokens + earned)
+        self._refilled_at = now
+
+    def take(
+        self, span: RecordedSpan, kind: tuple[str, ...], now: float, *, is_sample: bool
+    ) -> bool:
+        """Take a token for the trace of `span`, or return False if too few are left."""
+        is_familiar = now - self._retained_at.get(kind, -inf) <= FAMILIAR_FOR
+        if is_sample:
+            needed = 1.0 + BURST / 2
+        elif is_familiar or not self._rate:
+            needed = 1.0
+        elif span.is_failure:
+            needed = 1.0 - OVERDRAFT
+        else:  # Only failures may use up the overdraft.
+            needed = 1.0 - OVERDRAFT / 3
+
+        if self._tokens < needed:
+            return False
+        self._tokens -= 1.0
+        return True
+
+    def mark_familiar(self, kind: tuple[str, ...], now: float) -> None:
+        """Keep traces of this kind from overdrawing the bucket for `FAMILIAR_FOR` seconds."""
+        if len(self._retained_at) >= limits.TRACES_WAITING:
+            self._retained_at = {}  # Bound the memory, at the price of some more overdrafts.
+        self._retained_at[kind] = now
+
+
 class SpanRecorder:
     """A thread-safe buffer of one node's most recent spans.
 
@@ -438,10 +487,12 @@ class SpanRecorder:
     ) -> None:
         self.now = now
         self._wall = wall
-        self.synchronize()  # This sets `clock_offset`.
+        self.clock_offset = wall() - now()
+        """The wall clock's offset from `now`, in seconds, as of the last `synchronize`."""
 
         self._random = random
-        self._ids = count(random.getrandbits(54) * IDS_PER_SPAN, IDS_PER_SPAN)
+        first_id = random.getrandbits(54) * IDS_PER_SPAN
+        self._ids = count(first_id, step=IDS_PER_SPAN)
         """The span ID generator. A counter suffices, as IDs need only be unique per trace."""
         self._sampled_below = int(settings.sample * (SAMPLE_MASK + 1))
         """A new trace is sampled if the last seven bytes of its ID are less than this."""
@@ -454,7 +505,7 @@ class SpanRecorder:
         self.requests: SpanDurations | None = None
         """The node's histogram of incoming HTTP requests (`trace/_web.py`)."""
 
-        self.new: list[RecordedSpan] = []
+        self.open_block: list[RecordedSpan] = []
         """The block that finished spans are currently appended to."""
         self._blocks: deque[Block] = deque(maxlen=limits.SPANS_MAX // BLOCK_SIZE - 1)
         """The completed blocks, oldest first."""
@@ -462,19 +513,11 @@ class SpanRecorder:
         """The spans of retained traces, by trace ID, until `trace/_traces.py` picks them up."""
         self.dropped = 0
         """The number of traces that were dropped because of the rate limit or a full queue."""
-
-        # The token bucket that limits how many traces are retained per second.
-        self._rate = settings.rate
-        self._allowed = float(BURST if settings.rate else 0)
-        """The tokens in the bucket as of `_counted_at`, which is negative during an overdraft."""
-        self._counted_at = now()
-        self._retained_at: dict[tuple[str, ...], float] = {}
-        """When a trace of each kind was last retained."""
+        self._bucket = _RetentionBucket(settings.rate, now())
 
     def synchronize(self) -> None:
         """Recompute the wall clock offset. Call this every second to track clock adjustments."""
         self.clock_offset = self._wall() - self.now()
-        """The wall clock's offset from `now`, in seconds."""
 
     def span(
         self,
@@ -511,8 +554,7 @@ class SpanRecorder:
             random_bits = self._random.getrandbits(128)
             trace_id = random_bits.to_bytes(16)
             is_sampled = (random_bits & SAMPLE_MASK) < self._sampled_below
-            no_parent = 0
-            trace = LocalTrace(self, trace_id, no_parent, is_sampled, EMPTY, self.clock_offset)
+            trace = LocalTrace(self, trace_id, NO_PARENT, is_sampled, EMPTY, self.clock_offset)
         else:
             trace = LocalTrace(
                 self,
@@ -523,8 +565,9 @@ class SpanRecorder:
                 self.clock_offset,
                 parent.random_flag,
             )
-        # Sharing the trace's parent is what marks this span as the root in this process.
+
         span_id = next(self._ids)
+        # Having `trace.parent` as its parent is what marks this span as the root in this process.
         return RecordedSpan(trace, trace.parent, kind, name, fields, durations, span_id, self.now())
 
     def handler(
@@ -537,16 +580,15 @@ class SpanRecorder:
                 `encode_event_context`.
             metadata: The call's metadata, which may contain headers to propagate.
         """
-        propagated = propagated_headers(metadata) if metadata else EMPTY
-        if len(caller) != _caller.size:  # An ordinary traced call passes with one comparison.
-            if len(caller) < _caller.size:  # There is no trace to continue.
-                return self.received("handler", name, None, durations=durations)
-            # The context of an event is followed by its headers.
-            propagated = unpack_headers(caller[_caller.size :])
-            caller = caller[: _caller.size]
+        if len(caller) == _CONTEXT.size:  # A call, whose headers are in its metadata.
+            propagated = propagated_headers(metadata) if metadata else EMPTY
+        elif len(caller) > _CONTEXT.size:  # An event, whose headers follow its context.
+            propagated = unpack_headers(caller[_CONTEXT.size :])
+        else:  # There is no trace to continue.
+            return self.received("handler", name, parent=None, durations=durations)
 
         # This repeats `received`, to spare each call the creation of a `RemoteParent`.
-        trace_id, parent_id, flags = _caller.unpack(caller)
+        trace_id, parent_id, flags = _CONTEXT.unpack_from(caller)
         now = self.now()
         is_sampled = (flags & SAMPLED) != 0
         random_flag = flags & RANDOM
@@ -558,8 +600,8 @@ class SpanRecorder:
 
     def complete_block(self) -> None:
         """Start a new block of spans, evicting the oldest block if the buffer is full."""
-        spans = self.new
-        self.new = []
+        spans = self.open_block
+        self.open_block = []
         self._blocks.append(_block(spans))
 
     @property
@@ -568,7 +610,7 @@ class SpanRecorder:
         return [span for _, spans in self._all_blocks() for span in spans]
 
     def _all_blocks(self) -> list[Block]:
-        return [*self._blocks, _block(self.new)]
+        return [*self._blocks, _block(self.open_block)]
 
     def keep(self, span: RecordedSpan, *, is_sample: bool = False) -> None:
         """Queue the trace of a span that has just ended for storage, subject to the rate limit.
@@ -585,50 +627,31 @@ class SpanRecorder:
         kind = _kind_of_trace(span)
 
         queued = self.retained.get(trace_id)
-        if queued is None:
-            if not self._admit_trace(span, kind, now, is_sample=is_sample):
-                is_root = span.parent == span.trace.parent
-                if is_root:  # Several spans of a trace may get here, but it must count only once.
-                    self.dropped += 1
-                return
+        if queued is not None:
+            # The trace has already been admitted, so this span simply joins it.
+            if len(queued) < limits.TRACE_SPANS_MAX:
+                queued.append(span)
+        elif self._admit_trace(span, kind, now, is_sample=is_sample):
             # Hold on to the spans, because a busy node may evict them soon.
             self.retained[trace_id] = self._find([trace_id])[-limits.TRACE_SPANS_MAX :]
-        elif len(queued) < limits.TRACE_SPANS_MAX:
-            # The trace has already been admitted, so this span simply joins it.
-            queued.append(span)
+        else:
+            # Several spans of a dropped trace may get here, but it must count only once.
+            is_root = span.parent == span.trace.parent
+            if is_root:
+                self.dropped += 1
+            return
 
-        # Traces of this kind are familiar now, so for a while they can't overdraw the bucket.
         if not is_sample:
-            if len(self._retained_at) >= limits.TRACES_WAITING:
-                self._retained_at = {}
-            self._retained_at[kind] = now
+            self._bucket.mark_familiar(kind, now)
 
     def _admit_trace(
         self, span: RecordedSpan, kind: tuple[str, ...], now: float, *, is_sample: bool
     ) -> bool:
         """Take a token for a new trace, or return False if the bucket or the queue forbids it."""
-        refill = (now - self._counted_at) * self._rate
-        self._allowed = min(BURST, self._allowed + refill)
-        self._counted_at = now
-
-        needed = self._tokens_needed(span, kind, now, is_sample=is_sample)
-        if self._allowed < needed or len(self.retained) >= limits.TRACES_WAITING:
+        self._bucket.refill(now)
+        if len(self.retained) >= limits.TRACES_WAITING:
             return False
-        self._allowed -= 1.0
-        return True
-
-    def _tokens_needed(
-        self, span: RecordedSpan, kind: tuple[str, ...], now: float, *, is_sample: bool
-    ) -> float:
-        """Return how many tokens the bucket must hold for a trace to take one of them."""
-        if is_sample:
-            return 1.0 + BURST / 2
-        is_familiar = now - self._retained_at.get(kind, -inf) <= FAMILIAR_FOR
-        if is_familiar or not self._rate:
-            return 1.0
-        # Only failures may use up the overdraft.
-        overdraft = OVERDRAFT if span.is_failure else OVERDRAFT / 3
-        return 1.0 - overdraft
+        return self._bucket.take(span, kind, now, is_sample=is_sample)
 
     def take_retained(self, trace: str) -> list[Span]:
         """Remove a trace from `retained` and return its spans, including any that ended since."""
@@ -663,7 +686,7 @@ class SpanRecorder:
         can't collect that cycle, because spans are untracked (`gc=False`) to avoid slowing down
         calls.
         """
-        self.new = []
+        self.open_block = []
         self._blocks.clear()
         self.retained.clear()
 

@@ -81,19 +81,18 @@ def _flatten(
         return []
     seen.append(error)
 
-    # As in Python's own tracebacks, an explicit cause takes precedence over the context.
-    linked: list[tuple[str, BaseException]] = []
+    # As in Python's own tracebacks, an explicit cause takes precedence over the context. Either may
+    # have been visited already, which makes this exception the earliest of its chain.
     if error.__cause__ is not None:
-        linked = _flatten(error.__cause__, heading, seen)
+        earlier = _flatten(error.__cause__, heading, seen)
+        own_heading = CAUSE if earlier else heading
     elif error.__context__ is not None and not error.__suppress_context__:
-        linked = _flatten(error.__context__, heading, seen)
-
-    if not linked:  # This is the earliest exception of the chain.
-        linked.append((heading, error))
-    elif error.__cause__ is not None:
-        linked.append((CAUSE, error))
+        earlier = _flatten(error.__context__, heading, seen)
+        own_heading = CONTEXT if earlier else heading
     else:
-        linked.append((CONTEXT, error))
+        earlier = []
+        own_heading = heading
+    linked = [*earlier, (own_heading, error)]
 
     if isinstance(error, BaseExceptionGroup):
         for number, member in enumerate(error.exceptions[:EXCEPTIONS_VISITED], 1):

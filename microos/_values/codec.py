@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
@@ -120,32 +119,31 @@ class Codec(Generic[T]):
         self.shape = shape_of(hint)
         shapes = list(self.shape.walk())
         self._has_models = any(shape.is_pydantic for shape in shapes)
+        """Whether the type contains a pydantic model or a pydantic dataclass."""
         self.excluded_fields = _excluded_fields(shapes)
 
-        # Choose the library that validates the type.
         self._pydantic = _pydantic_validator(hint, self.shape)
         """The pydantic validator, or None if msgspec validates this type."""
-        if self._pydantic is None:
-            has_validators = self._has_models
-        else:
-            has_validators = self._pydantic.may_change
-        self._may_change = has_validators or any(has_post_init(shape.cls) for shape in shapes)
-        """Whether decoding runs validators, which may return something other than their input."""
-
-        # Work out which shortcuts are safe for its values.
         self.is_primitive = self._pydantic is None and all(map(_is_primitive, shapes))
         """Whether msgspec can encode the values directly, without running application code."""
-        self._scalar = hint if hint in PRIMITIVES else None
+
+        if self._pydantic is not None:
+            has_validators = self._pydantic.may_change
+        else:
+            has_validators = self._has_models  # `_decode_custom` runs the validators of each model.
+            if not self.is_primitive and hint is not Any:
+                _msgspec_schemas([hint], "validation")  # Raises for unsupported nested types.
+            # These parse and validate in a single pass.
+            self._decode_msgpack = msgspec.msgpack.Decoder(hint, dec_hook=_decode_custom).decode
+            self._decode_json = msgspec.json.Decoder(hint, dec_hook=_decode_custom).decode
+
+        # Work out which steps the values of this type can skip.
+        self._may_change = has_validators or any(has_post_init(shape.cls) for shape in shapes)
+        """Whether decoding runs validators, which may return something other than their input."""
+        self._always_valid_class = hint if hint in PRIMITIVES else None
         """The declared type, if it is a scalar whose instances need no validation."""
         self._may_have_tags = self.shape.cls not in (str, bytes, int, bool)
         """Whether the MessagePack form can contain tags. If not, we skip scanning it for them."""
-
-        # msgspec can parse and validate in a single pass, with a decoder for each format.
-        if self._pydantic is None:
-            if not self.is_primitive and hint is not Any:
-                _msgspec_schemas([hint], "validation")  # Raises for unsupported nested types.
-            self._msgpack = msgspec.msgpack.Decoder(hint, dec_hook=_decode_custom).decode
-            self._json = msgspec.json.Decoder(hint, dec_hook=_decode_custom).decode
 
     # Encoding.
 
@@ -160,7 +158,7 @@ class Codec(Generic[T]):
                 The cause is an `InvalidValueError`.
         """
         try:
-            if type(value) is self._scalar:
+            if type(value) is self._always_valid_class:
                 return self._write(value, format, allows_substitutes=False)
             return self._round_trip(value, format).data
         except InvalidValueError as error:
@@ -255,16 +253,15 @@ class Codec(Generic[T]):
     def _write(self, value: Any, format: Format, *, allows_substitutes: bool) -> bytes:
         """Encode a value without validating it, or raise `InvalidValueError`."""
         if self.is_primitive and format == "msgpack":
-            # Try msgspec directly, and fall back to the custom writer for subclasses such as
-            # numpy.float64 and for dict keys that could be mistaken for type tags.
+            # msgspec can usually encode such a value directly, without the writer below.
             try:
                 data = encode_in_order(value)
-            except ENCODE_ERRORS:
-                pass
-            else:
-                may_need_escaping = self._may_have_tags and MARKER in data
-                if not may_need_escaping:
-                    return data
+                # A dict key that could be mistaken for a tag must be escaped.
+                needs_writer = self._may_have_tags and MARKER in data
+            except ENCODE_ERRORS:  # msgspec rejects subclasses such as numpy.float64.
+                needs_writer = True
+            if not needs_writer:
+                return data
 
         # The general path has two steps: convert the value to plain data, and then pack that.
         writer = ValueWriter(format, _write_model, allows_substitutes=allows_substitutes)
@@ -313,21 +310,18 @@ class Codec(Generic[T]):
             may_have_tags = (is_json or self._may_have_tags) and not is_foreign
             has_tags = may_have_tags and MARKER in bytes(data)
 
-            # In the common case, msgspec parses and validates in a single pass. Otherwise, we need
-            # the plain data as an intermediate step.
+            # In the common case, msgspec parses and validates in a single pass.
             if self._pydantic is None and not has_tags and format != "document":
-                value: T = self._json(data) if is_json else self._msgpack(data)
+                value: T = self._decode_json(data) if is_json else self._decode_msgpack(data)
                 return value
+
+            # pydantic, tags and a document's string keys all need the plain data first.
             plain = msgspec.json.decode(data) if is_json else msgspec.msgpack.decode(data)
         except MicroosError:
             raise
         except Exception as error:
-            # A validator may raise anything, and may quote its input. Parse the data without
-            # validating it, to learn which words must be redacted from the message.
-            plain = None
-            with suppress(*DECODE_ERRORS):
-                plain = msgspec.json.decode(data) if is_json else msgspec.msgpack.decode(data)
-            raise redact_error(error, plain) from None
+            # A validator may raise anything, and may quote its input.
+            raise redact_error(error, _input_to_redact(data, format)) from None
 
         return self.convert(plain, format, has_tags=has_tags)
 
@@ -368,6 +362,14 @@ class Codec(Generic[T]):
         )
 
 
+def _input_to_redact(data: Any, format: Format) -> Any:
+    """Parse data without validating it, to learn which words an error message must not quote."""
+    try:
+        return msgspec.json.decode(data) if format == "json" else msgspec.msgpack.decode(data)
+    except DECODE_ERRORS:
+        return None
+
+
 def _excluded_fields(shapes: Iterable[Shape]) -> list[str]:
     """Return the qualified names of the fields that are declared with `Field(exclude=True)`."""
     names = []
@@ -404,16 +406,18 @@ def _pydantic_validator(hint: Any, shape: Shape) -> Any:
     `_decode_custom`. We prefer pydantic for those, unless another part of the type rules it out.
     """
     required = _required_libraries(shape)
-    if "msgspec" in required:
-        if "pydantic" in required:
-            raise TypeError(
-                "pydantic annotations cannot be combined with msgspec-only features (Structs, "
-                "attrs classes, msgspec.Meta, init=False fields or SQLModel tables)"
-            )
+    needs_msgspec = "msgspec" in required
+    if needs_msgspec and "pydantic" in required:
+        raise TypeError(
+            "pydantic annotations cannot be combined with msgspec-only features (Structs, "
+            "attrs classes, msgspec.Meta, init=False fields or SQLModel tables)"
+        )
+    if needs_msgspec:
         return None
 
-    has_models = any(part.is_pydantic for part in shape.walk(into_models=False))
-    if "pydantic" not in required and not has_models:
+    needs_pydantic = "pydantic" in required or shape.is_pydantic
+    prefers_pydantic = any(part.is_pydantic for part in shape.walk(into_models=False))
+    if not needs_pydantic and not prefers_pydantic:
         return None  # Nothing involves pydantic, so don't even import it.
 
     try:
@@ -423,10 +427,10 @@ def _pydantic_validator(hint: Any, shape: Shape) -> Any:
     try:
         return PydanticValidator(hint, shape)
     except TypeError:
-        # If pydantic was merely our preference, msgspec can still take over.
-        if "pydantic" in required or shape.is_pydantic:
+        if needs_pydantic:
             raise
-        return None  # For example, pydantic rejects `typing.TypedDict` on Python 3.11.
+        # msgspec can take over. For example, pydantic rejects `typing.TypedDict` on Python 3.11.
+        return None
 
 
 # msgspec hooks for the classes that it doesn't support natively.
@@ -466,7 +470,7 @@ def _write_model(model: Any, format: Format) -> Any:
 
 # Unset fields.
 
-_MarkedModel = tuple[dict[str, Any], Any]
+_ModelWithUnset = tuple[dict[str, Any], Any]
 """An encoded map that lists unset fields, and the model that it was decoded to."""
 
 
@@ -481,8 +485,8 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
     the transmitted value.
     """
     writer = ValueWriter(format, _write_model)
-    marked_maps = collect_unset_maps(plain, [])
-    omitted = _fields_at_default(marked_maps)  # Each is the `id` of its map, and its key.
+    maps_with_unset = collect_unset_maps(plain, [])
+    omitted = _fields_left_at_default(maps_with_unset)  # Each is its map's `id` and its key.
 
     # Each pass omits fewer fields than the one before, so the loop terminates.
     while True:
@@ -491,17 +495,13 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
         except (InvalidValueError, *DECODE_ERRORS) as error:
             if not omitted:
                 raise
-            # The receiver's schema may require a field that is optional for the sender.
-            try:
-                value = validate(resolve_tags(plain))
-            except (InvalidValueError, *DECODE_ERRORS):
-                raise error from None  # Omitting fields wasn't the problem.
+            value = _validate_with_all_fields(plain, validate, error)
             omitted = set()
 
         # Each omitted field has received our own default, which may differ from the value that was
         # sent. Such a field must not be omitted, so we validate again with it included.
-        models = list(_marked_models(plain, value, writer)) if marked_maps else []
-        safe_to_omit = _restored_fields(models, omitted, writer)
+        models = list(_find_models_with_unset(plain, value, writer)) if maps_with_unset else []
+        safe_to_omit = _safely_omitted(models, omitted, writer)
         if safe_to_omit == omitted:
             break
         omitted = safe_to_omit
@@ -514,18 +514,28 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
     return value
 
 
-def _fields_at_default(marked_maps: list[dict[str, Any]]) -> set[tuple[int, str]]:
+def _validate_with_all_fields(
+    plain: Any, validate: Callable[[Any], Any], first_error: Exception
+) -> Any:
+    """Retry without omissions, because we may require a field that is optional for the sender."""
+    try:
+        return validate(resolve_tags(plain))
+    except (InvalidValueError, *DECODE_ERRORS):
+        raise first_error from None  # Omitting fields wasn't the problem.
+
+
+def _fields_left_at_default(maps_with_unset: list[dict[str, Any]]) -> set[tuple[int, str]]:
     """Return the fields that, according to the sender, still have their default values."""
     fields = set()
-    for encoded in marked_maps:
+    for encoded in maps_with_unset:
         for key, is_default in encoded[UNSET].items():
             if is_default and key in encoded:
                 fields.add((id(encoded), key))
     return fields
 
 
-def _restored_fields(
-    models: list[_MarkedModel], omitted: FieldIds, writer: ValueWriter
+def _safely_omitted(
+    models: list[_ModelWithUnset], omitted: FieldIds, writer: ValueWriter
 ) -> set[tuple[int, str]]:
     """Return the omitted fields whose local default turned out to be the transmitted value."""
     restored = set()
@@ -540,32 +550,37 @@ def _restored_fields(
     return restored
 
 
-def _marked_models(plain: Any, value: Any, writer: ValueWriter) -> Iterator[_MarkedModel]:
+def _find_models_with_unset(
+    plain: Any, value: Any, writer: ValueWriter
+) -> Iterator[_ModelWithUnset]:
     """Find the models with unset fields, by walking plain data and its decoded value together."""
     shape = shape_of_value(value)
     if shape.is_root_model:  # It is encoded as its root, without a map of its own.
-        yield from _marked_models(plain, value.root, writer)
+        yield from _find_models_with_unset(plain, value.root, writer)
         return
     if shape.is_model and type(plain) is dict and UNSET in plain:
         yield plain, value
 
     # A tag is a map with one entry, which wraps the actual data, so look inside.
     if is_tag(plain):
-        ((tag_name, plain),) = plain.items()
-        if tag_name == PREFIX + "dict" and isinstance(value, Mapping):
-            value = list(value.items())  # This tag contains a list of key-value pairs.
+        ((tag_name, encoded),) = plain.items()
+        is_list_of_pairs = tag_name == PREFIX + "dict" and isinstance(value, Mapping)
+        decoded = list(value.items()) if is_list_of_pairs else value
+    else:
+        encoded = plain
+        decoded = value
 
-    # Pair each part of the data with what it was decoded to. Only a nonempty container can hold
-    # further models.
-    if type(plain) is dict:
-        children = _match_map_entries(plain, value, shape)
-    elif type(plain) is list:
-        children = _match_list_items(plain, value, writer)
+    # Pair each part of the data with what it was decoded to.
+    if type(encoded) is dict:
+        children = _match_map_entries(encoded, decoded, shape)
+    elif type(encoded) is list:
+        children = _match_list_items(encoded, decoded, writer)
     else:
         return
-    for plain_child, child in children:
-        if plain_child and type(plain_child) in (dict, list):
-            yield from _marked_models(plain_child, child, writer)
+    for encoded_child, decoded_child in children:
+        may_hold_models = encoded_child and type(encoded_child) in (dict, list)
+        if may_hold_models:
+            yield from _find_models_with_unset(encoded_child, decoded_child, writer)
 
 
 def _match_map_entries(

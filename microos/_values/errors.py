@@ -77,26 +77,33 @@ def redact_error(error: Exception, plain: Any = None) -> InvalidValueError:
     # Validators often use `assert`, whose message is worth keeping.
     if isinstance(error, AssertionError) and str(error):
         return InvalidValueError(redact_input(str(error), plain))
-    if not isinstance(error, msgspec.DecodeError):
-        # The message of an arbitrary exception could contain anything, so keep only its type.
-        return InvalidValueError(f"validation raised {type(error).__name__}")
+    if isinstance(error, msgspec.DecodeError):
+        return _redact_msgspec_error(error, plain)
+    # The message of an arbitrary exception could contain anything, so keep only its type.
+    return InvalidValueError(f"validation raised {type(error).__name__}")
 
+
+def _redact_msgspec_error(error: msgspec.DecodeError, plain: Any) -> InvalidValueError:
     cause = error.__cause__
-    message = str(error)
-    inner_path = ""
     if isinstance(cause, InvalidValueError):
         # A nested pydantic model raised this, and msgspec appended the model's own location. Take
         # the location within the model out of the message, so that the two can be joined.
-        message = cause.problem + message.removeprefix(str(cause))
+        message = cause.problem + str(error).removeprefix(str(cause))
         inner_path = cause.path.removeprefix("$")
+    else:
+        message = str(error)
+        inner_path = ""
 
-    problem, path, is_key = _split_location(message)
-    problem = _QUOTES_INPUT.sub(r"\1", problem)  # Cut "Invalid value 'x'" off before the value.
-    if cause is not None and not inner_path:  # A custom message from `__post_init__`.
-        problem = redact_input(problem, plain)
-    if is_key:
-        problem += " as a key"
-    return InvalidValueError(problem, path + inner_path)
+    description, outer_path, is_key = _split_location(message)
+    unquoted = _QUOTES_INPUT.sub(r"\1", description)  # Cut "Invalid value 'x'" off before 'x'.
+
+    # msgspec passes on the text of its cause, such as an error in `__post_init__`, which may quote
+    # the input. If there is an inner path, the nested model's codec has redacted it already.
+    may_quote_input = cause is not None and not inner_path
+    redacted = redact_input(unquoted, plain) if may_quote_input else unquoted
+
+    problem = f"{redacted} as a key" if is_key else redacted
+    return InvalidValueError(problem, outer_path + inner_path)
 
 
 def _split_location(message: str) -> tuple[str, str, bool]:

@@ -45,39 +45,33 @@ class PydanticValidator:
     """
 
     def __init__(self, hint: Any, shape: Shape) -> None:
-        # Reject an unusable type now, rather than when its first value is sent.
-        try:
-            self._adapter = pydantic.TypeAdapter[Any](hint)
-            self._adapter.rebuild(raise_errors=True)
-            _check_serializable(shape, "a nested type", root=shape)
-            for model in shape.walk():
-                if model.is_pydantic:
-                    _check_fields(model)
-        except (pydantic.PydanticUserError, NameError, pydantic_core.SchemaError) as error:
-            # Our own message quotes this one, so keep only its first line.
-            raise TypeError(str(error).partition("\n")[0].rstrip(".")) from None
-
-        # A SQLModel table skips validation everywhere except in `model_validate`.
-        validator = self._adapter.validator
-        self._validate = hint.model_validate if shape.is_table else validator.validate_python
+        self._adapter = _checked_adapter(hint, shape)
+        self._run_pydantic: Callable[..., Any]
+        """pydantic's function that validates Python data, as opposed to JSON."""
+        if shape.is_table:  # A SQLModel table skips validation everywhere else.
+            self._run_pydantic = hint.model_validate
+        else:
+            self._run_pydantic = self._adapter.validator.validate_python
 
         schemas = list(_nodes(self._adapter.core_schema))
         self._is_strict = any(schema.get("strict") is True for schema in schemas)
+        """Whether any part of the type uses pydantic's strict mode."""
         self.may_change = self._is_strict or any(map(_may_change, schemas))
         """Whether a valid value might change in a round trip."""
         self._field_names = _names_and_keys_of_fields(shape)
         """The names that may appear in the path of an error, as opposed to dict keys."""
 
-        # A field whose only alias is an `AliasPath` is serialized under its field name.
-        has_paths = any(isinstance(schema.get("validation_alias"), list) for schema in schemas)
-        self._options: dict[str, Any] = {"by_name": True} if has_paths else {}
+        # A field whose only alias is an `AliasPath` is serialized under its field name, so pydantic
+        # must be told to accept that name. The schema represents such an alias as a list.
+        has_alias_path = any(isinstance(schema.get("validation_alias"), list) for schema in schemas)
+        self._options: dict[str, Any] = {"by_name": True} if has_alias_path else {}
 
     def validate(self, plain: Any) -> Any:
         """Convert plain data to the type, or raise `InvalidValueError`. This may mutate `plain`."""
         try:
             if self._is_strict:
                 return self._validate_strict(plain)
-            return self._validate(plain, **self._options)
+            return self._run_pydantic(plain, **self._options)
         except pydantic.ValidationError as error:
             errors = [self._redact(each, plain) for each in error.errors()[:ERRORS_SHOWN]]
         # Raise outside of the `except` block, so that pydantic's error, which quotes the input,
@@ -92,7 +86,7 @@ class PydanticValidator:
         """Validate in strict mode, but accept the serialized form of types such as `UUID`."""
         # Strict mode accepts serialized forms only in JSON input, so that is the second attempt.
         # The first one gets a copy, because validators may mutate their input.
-        attempts = [partial(self._validate, deepcopy(plain))]
+        attempts = [partial(self._run_pydantic, deepcopy(plain))]
         with suppress(pydantic_core.PydanticSerializationError):  # JSON can't represent raw bytes.
             attempts.append(partial(self._adapter.validate_json, pydantic_core.to_json(plain)))
         for attempt in attempts:
@@ -102,12 +96,12 @@ class PydanticValidator:
                 failure = error
         if not all(each["type"] in _WIRE_FORM_ERRORS for each in failure.errors()):
             raise failure
-        return self._validate(plain, strict=False, **self._options)
+        return self._run_pydantic(plain, strict=False, **self._options)
 
     def from_attributes(self, value: Any) -> Any:
         """Convert the ORM objects in a value to models, or return None if it is invalid."""
         with suppress(pydantic.ValidationError):
-            return self._validate(value, from_attributes=True, **self._options)
+            return self._run_pydantic(value, from_attributes=True, **self._options)
 
     def _redact(self, error: pydantic_core.ErrorDetails, plain: Any) -> InvalidValueError:
         problem = error["msg"]
@@ -157,6 +151,22 @@ class _LenientSchema(GenerateJsonSchema):
         return {}
 
 
+def _checked_adapter(hint: Any, shape: Shape) -> pydantic.TypeAdapter[Any]:
+    """Return the adapter for a type. An unusable type fails now, not when a value is first sent."""
+    try:
+        adapter = pydantic.TypeAdapter[Any](hint)
+        adapter.rebuild(raise_errors=True)
+        _check_serializable(shape, "a nested type", root=shape)
+        for part in shape.walk():
+            if part.is_pydantic:
+                _check_fields(part)
+    except (pydantic.PydanticUserError, NameError, pydantic_core.SchemaError) as error:
+        # Our own message quotes this one, so keep only its first line.
+        first_line, _, _ = str(error).partition("\n")
+        raise TypeError(first_line.rstrip(".")) from None
+    return adapter
+
+
 def _names_and_keys_of_fields(shape: Shape) -> set[str]:
     names: set[str] = set()
     for part in shape.walk():
@@ -184,7 +194,7 @@ def _may_change(schema: dict[str, Any]) -> bool:
 
 def _check_fields(model: Shape) -> None:
     """Raise TypeError if a model has a field that could never be deserialized."""
-    serialized = model.serialized
+    serialized = model.fields_with_serializers
     for field in model.fields.values():
         where = f"{model.cls.__name__}.{field.name}"
         if field.info.exclude:

@@ -81,9 +81,11 @@ class Shape:
         self.cls = cls
         """The runtime class of the values that have this shape."""
         self.parts = list(parts)
+        """The shapes within this one, as listed in the table above."""
         self.fields: dict[str, RecordField] = {}
         """The fields of a record, by key."""
         self._allows_none = cls is NoneType
+        """Whether this is the type of None, or a union from whose `parts` None was left out."""
         self.hint: Any = None
         """The type hint of a custom shape."""
 
@@ -93,9 +95,10 @@ class Shape:
         self.is_model = False
         """Whether this is a pydantic model, as opposed to a pydantic dataclass."""
         self.is_root_model = False
+        """Whether this is a `RootModel`, which is encoded as the value of its `root` field."""
         self.is_table = False
         """Whether this is a SQLModel table class, which validates only in `model_validate`."""
-        self.serialized: frozenset[str] = frozenset()
+        self.fields_with_serializers: frozenset[str] = frozenset()
         """The model's fields that have a `field_serializer`, or `WHOLE_MODEL` for all of them."""
         self.instance_of = cls
         """The class for `isinstance` checks, without type arguments: `Page` for `Page[Item]`."""
@@ -313,20 +316,22 @@ class _ShapeBuilder:
             return self._custom(hint, cls)
         if issubclass(cls, SCALARS):
             return Shape("scalar", cls)
-        keys_by_name = _field_names(cls)
+        keys_by_name = _record_keys(cls)
         if keys_by_name is not None:
             return self._record(hint, cls, arguments, keys_by_name)
 
-        # Missing type arguments, as in a bare `dict` or `list`, stand for `Any`.
         parts = [self.shape(argument) for argument in arguments if argument is not ...]
         has_fixed_length = bool(arguments) and ... not in arguments
         if issubclass(cls, tuple) and has_fixed_length:
             return Shape("tuple", cls, parts)
+
+        # Missing type arguments, as in a bare `dict` or `list`, stand for `Any`.
+        first_part = parts[0] if parts else ANY
         if issubclass(cls, Mapping):
-            key_shape, item_shape, *_ = [*parts, ANY, ANY]
-            return Shape("dict", cls, [key_shape, item_shape])
+            second_part = parts[1] if len(parts) > 1 else ANY
+            return Shape("dict", cls, [first_part, second_part])
         if _is_standard_collection(cls):
-            return Shape("list", cls, parts[:1] or [ANY])
+            return Shape("list", cls, [first_part])
         return self._custom(hint, cls)
 
     def _record(
@@ -341,21 +346,12 @@ class _ShapeBuilder:
         shape = Shape("record", runtime_class)
         self._named.append((hint, shape))  # Before the fields, which may refer to this record.
 
-        try:
-            # `localns` lets a class that was defined in a function refer to itself.
-            hints = get_type_hints(cls, localns={cls.__name__: cls}, include_extras=True)
-        except (NameError, TypeError):
-            hints = {}  # The validator reports unresolvable hints in declared types.
+        field_hints = _hints_of_fields(cls)
         variables = _type_variables(cls, arguments)
         for name, key in keys.items():
-            if _has_exclude_marker(cls, name, hints.get(name)):
-                # Ignoring the marker would send the very field that was meant to stay private.
-                raise TypeError(
-                    f"{cls.__name__}.{name} has Field(exclude=True), which only works in pydantic "
-                    "models and pydantic dataclasses"
-                )
-            inner = self.shape(_substitute(hints.get(name, Any), variables))
-            shape.fields[key] = RecordField(name, key, inner)
+            _reject_exclude_marker(cls, name, field_hints.get(name))
+            field_hint = _substitute(field_hints.get(name, Any), variables)
+            shape.fields[key] = RecordField(name, key, self.shape(field_hint))
 
         if issubclass(cls, tuple):  # A NamedTuple is encoded by position.
             shape.kind = "tuple"
@@ -376,17 +372,17 @@ class _ShapeBuilder:
             shape.is_table = bool(cls.model_config.get("table"))
             shape.is_root_model = cls.__pydantic_root_model__
             shape.instance_of = cls.__pydantic_generic_metadata__["origin"] or cls
-        shape.serialized = _fields_with_serializers(cls)
+            config = cls.model_config
+        else:
+            config = cls.__pydantic_config__
+        shape.fields_with_serializers = _fields_with_serializers(cls)
 
-        config = cls.model_config if shape.is_model else cls.__pydantic_config__
+        validates_by_alias = config.get("validate_by_alias", True)
         variables = _type_variables(cls, arguments)
         for name, info in cls.__pydantic_fields__.items():
-            annotation = _substitute(info.annotation, variables)
-            # pydantic has split `Annotated` apart, but its metadata may affect serialization.
-            if info.metadata:
-                annotation = Annotated[annotation, *info.metadata]
-            key = _validation_key(name, info) if config.get("validate_by_alias", True) else name
-            shape.fields[key] = RecordField(name, key, self.shape(annotation), info)
+            field_hint = _hint_of_model_field(info, variables)
+            key = _validation_key(name, info) if validates_by_alias else name
+            shape.fields[key] = RecordField(name, key, self.shape(field_hint), info)
         return shape
 
 
@@ -421,8 +417,8 @@ def _fields_with_serializers(model: Any) -> frozenset[str]:
     return frozenset(names)
 
 
-def _field_names(cls: Any) -> dict[str, str] | None:
-    """Map a record class's attribute names to their serialized keys, or return None."""
+def _record_keys(cls: Any) -> dict[str, str] | None:
+    """Map a class's attribute names to their serialized keys, or return None if it's no record."""
     if issubclass(cls, msgspec.Struct):
         return dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
     names: Iterable[str]
@@ -439,14 +435,37 @@ def _field_names(cls: Any) -> dict[str, str] | None:
     return {name: name for name in names}
 
 
-def _has_exclude_marker(cls: Any, name: str, annotation: Any) -> bool:
-    """Return whether a field of a class that isn't pydantic's has `Field(exclude=True)`."""
+def _hints_of_fields(cls: Any) -> dict[str, Any]:
+    """Return the type hints of a class, or none at all if one of them can't be resolved."""
+    try:
+        # `localns` lets a class that was defined in a function refer to itself.
+        return get_type_hints(cls, localns={cls.__name__: cls}, include_extras=True)
+    except (NameError, TypeError):
+        return {}  # The validator reports unresolvable hints in declared types.
+
+
+def _reject_exclude_marker(cls: Any, name: str, annotation: Any) -> None:
+    """Raise TypeError if a field of a class that isn't pydantic's has `Field(exclude=True)`."""
     if get_origin(annotation) in (Required, NotRequired):
         (annotation,) = get_args(annotation)
     markers = list(getattr(annotation, "__metadata__", ()))
     if dataclasses.is_dataclass(cls):
         markers.append(cls.__dataclass_fields__[name].default)
-    return any(type(each).__name__ == "FieldInfo" and each.exclude for each in markers)
+    if any(type(each).__name__ == "FieldInfo" and each.exclude for each in markers):
+        # Ignoring the marker would send the very field that was meant to stay private.
+        raise TypeError(
+            f"{cls.__name__}.{name} has Field(exclude=True), which only works in pydantic "
+            "models and pydantic dataclasses"
+        )
+
+
+def _hint_of_model_field(info: Any, variables: Mapping[Any, Any]) -> Any:
+    """Return the type hint of a pydantic field, with its type variables substituted."""
+    annotation = _substitute(info.annotation, variables)
+    # pydantic has split `Annotated` apart, but its metadata may affect serialization.
+    if info.metadata:
+        return Annotated[annotation, *info.metadata]
+    return annotation
 
 
 def _validation_key(name: str, info: Any) -> str:

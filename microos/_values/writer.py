@@ -58,6 +58,7 @@ class ValueWriter:
         self._format = format
         self._write_model = write_model
         self._verbatim = _JSON_VERBATIM if format == "json" else _VERBATIM
+        """The classes whose instances are already plain data in this format."""
 
     def write(self, value: Any, shape: Shape, is_ambiguous: bool = False) -> Any:
         """Convert a value to plain data.
@@ -72,21 +73,24 @@ class ValueWriter:
         while shape.kind == "union" and len(shape.parts) == 1:
             shape = shape.parts[0]
         kind = shape.kind
-        cls = type(value)
+        value_class = type(value)
 
         # This comes first, because a custom serializer also applies to primitives.
         if kind == "custom" and value is not None:
             return self._custom(value, shape, is_ambiguous)
-        if cls in self._verbatim:
+        if value_class in self._verbatim:
             return value
         if kind == "union":
             return self._union(value, shape)
-        # Each `cls is` test below is only a shortcut past the slower test that follows it.
-        if kind == "record" and (cls is shape.cls or not isinstance(value, SCALARS)):
+
+        # Each `value_class is` test is only a shortcut past the slower test that follows it. For a
+        # record, anything but a scalar will do, because a dict or an ORM object may stand in.
+        if kind == "record" and (value_class is shape.cls or not isinstance(value, SCALARS)):
             return self._record(value, shape)
-        if kind == "dict" and (cls is dict or isinstance(value, Mapping)):
-            return self._dict(value, *shape.parts)
-        if kind in ("list", "tuple") and (cls is list or _is_array(value)):
+        if kind == "dict" and (value_class is dict or isinstance(value, Mapping)):
+            key_shape, item_shape = shape.parts
+            return self._dict(value, key_shape, item_shape)
+        if kind in ("list", "tuple") and (value_class is list or _is_array(value)):
             return self._array(value, shape, is_ambiguous)
 
         # What remains is a scalar, has no declared type, or doesn't match it. We write a mismatched
@@ -152,24 +156,21 @@ class ValueWriter:
                 # Some historical time zones have sub-minute UTC offsets, which RFC 3339 can't
                 # represent. Only the tag's parser accepts them.
                 offset = value.utcoffset()
-                if offset and offset % timedelta(minutes=1):
-                    return tag(tag_name, text)
+                has_odd_offset = offset and offset % timedelta(minutes=1)
+                return tag(tag_name, text) if is_ambiguous or has_odd_offset else text
             case date():
-                tag_name = "date"
                 text = value.isoformat()
+                return tag("date", text) if is_ambiguous else text
             case timedelta():
-                tag_name = "timedelta"
                 # msgspec formats the ISO 8601 duration for us, given an exact `timedelta`.
                 without_subclass = timedelta(value.days, value.seconds, value.microseconds)
                 text = msgspec.to_builtins(without_subclass)
+                return tag("timedelta", text) if is_ambiguous else text
             case Decimal():
-                tag_name = "decimal"
-                text = str(value)
+                return tag("decimal", str(value)) if is_ambiguous else str(value)
             case _:
                 assert isinstance(value, UUID)
-                tag_name = "uuid"
-                text = str(value)
-        return tag(tag_name, text) if is_ambiguous else text
+                return tag("uuid", str(value)) if is_ambiguous else str(value)
 
     def _array(self, value: Collection[Any], shape: Shape, is_ambiguous: bool) -> Any:
         write = self.write
@@ -199,19 +200,16 @@ class ValueWriter:
         items = [write(item, item_shape) for item in value.values()]
 
         # MessagePack accepts any primitive as a key, whereas the other formats only accept strings.
+        allowed_key_types = _VERBATIM if self._format == "msgpack" else _ONLY_STRINGS
         key_types = set(map(type, keys))
-        if self._format == "msgpack":
-            is_expressible = key_types <= _VERBATIM
+        if key_types <= allowed_key_types:
+            plain = dict(zip(keys, items, strict=True))
         elif key_types == {int} and _is_only_int(key_shape):
             # The declared type tells the reader to convert the strings back.
-            keys = list(map(str, keys))
-            is_expressible = True
+            plain = dict(zip(map(str, keys), items, strict=True))
         else:
-            is_expressible = key_types <= {str}
-        if not is_expressible:
             return tag("dict", [list(pair) for pair in zip(keys, items, strict=True)])
 
-        plain = dict(zip(keys, items, strict=True))
         if len(plain) < len(keys):
             raise InvalidValueError(
                 "duplicate dict key after serialization; keys must serialize to distinct values"
@@ -224,12 +222,13 @@ class ValueWriter:
         Only the declared fields are written, so those that a subclass adds can't leak.
         """
         fields = shape.fields
-        plain = {}
-        if shape.cls is dict and isinstance(value, Mapping):  # A TypedDict.
+        is_typed_dict = shape.cls is dict
+        if is_typed_dict and isinstance(value, Mapping):
+            entries = {}
             for key, item in value.items():
                 if key in fields:
-                    plain[key] = self.write(item, fields[key].shape)
-            return plain
+                    entries[key] = self.write(item, fields[key].shape)
+            return entries
 
         # The caller may have passed something else in place of the record.
         if not is_instance(value, shape):
@@ -240,34 +239,43 @@ class ValueWriter:
             return self._model(value, shape)
 
         # This is a dataclass, an attrs class or a Struct. Fields without a value are left out.
+        plain = {}
         for key, field in fields.items():
             item = getattr(value, field.name, msgspec.UNSET)
             if item is not msgspec.UNSET:
                 plain[key] = self.write(item, field.shape)
-        if hasattr(shape.cls, "__struct_config__"):
-            return _lay_out_struct(plain, shape)
-        return plain
+        is_struct = hasattr(shape.cls, "__struct_config__")
+        return _lay_out_struct(plain, shape) if is_struct else plain
 
     def _substitute(self, value: Any, fields: Iterable[RecordField]) -> Any:
         """Convert a dict or an ORM object that was passed in place of a record."""
         if not self._allows_substitutes:
             raise SubstituteError(f"expected a record, got {type(value).__name__}")
         if isinstance(value, Mapping):
-            # Undeclared keys are kept for now. The codec validates the result, which removes them.
-            shapes = {}  # The mapping may use either a field's name or its alias.
-            for field in fields:
-                shapes[field.name] = field.shape
-                shapes[field.key] = field.shape
-            return _escape_keys(
-                {key: self.write(item, shapes.get(key, ANY)) for key, item in value.items()}
-            )
+            return self._mapping_as_record(value, fields)
 
         # An array has no fields to look up, so we leave it to the validator. A named tuple is the
         # exception, because its items can be read as attributes.
         if _is_array(value) and not hasattr(value, "_fields"):
             return self.write(value, ANY)
 
-        # Treat anything else as an ORM object, and read just the declared fields from it.
+        plain = self._attributes_as_record(value, fields)
+        if not plain:
+            # This is an unrelated object, which would be decoded as a record of default values.
+            return self._untyped(value)
+        return plain
+
+    def _mapping_as_record(self, value: Mapping[Any, Any], fields: Iterable[RecordField]) -> Any:
+        """Convert every entry. The codec validates the result, which removes undeclared keys."""
+        shapes = {}  # The mapping may use either a field's name or its alias.
+        for field in fields:
+            shapes[field.name] = field.shape
+            shapes[field.key] = field.shape
+        plain = {key: self.write(item, shapes.get(key, ANY)) for key, item in value.items()}
+        return _escape_keys(plain)
+
+    def _attributes_as_record(self, value: Any, fields: Iterable[RecordField]) -> dict[str, Any]:
+        """Convert those of the declared fields that an ORM object has, by alias or by name."""
         plain = {}
         for field in fields:
             item = getattr(value, field.key, _MISSING)
@@ -275,34 +283,31 @@ class ValueWriter:
                 item = getattr(value, field.name, _MISSING)
             if item is not _MISSING:
                 plain[field.key] = self.write(item, field.shape)
-        # If no fields matched, encode the object as untyped. Otherwise, an unrelated object would
-        # be decoded as a record containing only default values.
-        return plain or self._untyped(value)
+        return plain
 
     def _model(self, value: Any, shape: Shape) -> Any:
-        """Convert an instance of a pydantic model or a pydantic dataclass."""
-        # We write the fields ourselves, except for those that have a custom serializer, which
-        # `shape.serialized` lists. pydantic converts those for us.
-        dumped: Any = {}
-        if shape.serialized:
-            from microos._values.pydantic_support import dump_model
+        """Convert an instance of a pydantic model or a pydantic dataclass.
 
-            dumped = dump_model(shape.cls, value, shape.serialized, self._write_dumped)
-
+        We write the fields ourselves, and only involve pydantic for custom serializers.
+        """
         if shape.is_root_model:  # It is encoded as its root, without a map of its own.
-            if shape.serialized:
-                return dumped
+            if shape.fields_with_serializers:
+                return self._run_serializers(value, shape)
             return self.write(value.root, shape.fields["root"].shape)
 
         plain: dict[Any, Any]
-        if WHOLE_MODEL not in shape.serialized:
-            plain = self._model_fields(value, shape, dumped)
-        elif isinstance(dumped, dict):
+        if not shape.fields_with_serializers:
+            plain = self._model_fields(value, shape, dumped={})
+        elif WHOLE_MODEL not in shape.fields_with_serializers:
+            plain = self._model_fields(value, shape, dumped=self._run_serializers(value, shape))
+        else:
+            dumped_model = self._run_serializers(value, shape)
+            if not isinstance(dumped_model, dict):  # Only a map can hold the additions below.
+                return dumped_model
             # The dump uses the field names, but the validator expects their aliases.
             keys_by_name = {field.name: key for key, field in shape.fields.items()}
-            plain = {keys_by_name.get(name, name): item for name, item in dumped.items()}
-        else:
-            return dumped  # The model's serializer has turned it into something other than a map.
+            plain = {keys_by_name.get(name, name): item for name, item in dumped_model.items()}
+
         if not shape.is_model:  # A dataclass has no `model_extra` or `model_fields_set`.
             return plain
 
@@ -313,6 +318,12 @@ class ValueWriter:
         if unset:
             plain[UNSET] = unset
         return plain
+
+    def _run_serializers(self, model: Any, shape: Shape) -> Any:
+        """Return the plain data that a model's custom serializers produce."""
+        from microos._values.pydantic_support import dump_model
+
+        return dump_model(shape.cls, model, shape.fields_with_serializers, self._write_dumped)
 
     def _model_fields(self, model: Any, shape: Shape, dumped: dict[str, Any]) -> dict[str, Any]:
         """Convert a model's declared fields. `dumped` has the output of its field serializers."""
@@ -363,6 +374,7 @@ class ValueWriter:
 _SCALAR = Shape("scalar")
 _VERBATIM = frozenset(PRIMITIVES)
 _JSON_VERBATIM = frozenset((NoneType, bool, int, str))
+_ONLY_STRINGS = frozenset([str])
 
 
 def _is_reserved(key: Any) -> bool:
@@ -465,16 +477,19 @@ class ValueDifference(NamedTuple):
 
 
 def differences(
-    before: Any, after: Any, shape: Shape, path: str = "$", is_validated: bool = False
+    before: Any, after: Any, declared: Shape, path: str = "$", is_validated: bool = False
 ) -> Iterator[ValueDifference]:
     """Yield the places where a value differs from its round-tripped copy.
 
     Args:
         is_validated: Whether `before` is part of an object that had already been validated.
     """
+    if declared.kind == "union":
+        shape = member_for(before, declared) or ANY
+    else:
+        shape = declared
+
     # First, settle the cases that need no look inside the value.
-    if shape.kind == "union":
-        shape = member_for(before, shape) or ANY
     if before is after:
         return
     if before is None or after is None:
@@ -492,24 +507,27 @@ def differences(
         # It was decoded as a different member of a union.
         yield ValueDifference(path, is_corruption=True)
         return
-
-    # Both are records or collections of the declared type, so compare them part by part.
-    if shape.kind == "record":
-        # The validators of such a record already ran when it was constructed.
-        is_validated |= shape.is_pydantic or has_post_init(shape.cls)
-        for name in _newly_set_fields(before, after, shape):
-            yield ValueDifference(f"{path}.{name}", is_corruption=True)
-        parts = _fields_to_compare(before, after, shape)
-    elif len(before) == len(after):
-        parts = _items_to_compare(before, after, shape)
-    else:  # Items were added or removed, so they can't be paired up.
+    is_collection = shape.kind != "record"
+    if is_collection and len(before) != len(after):
+        # Items were added or removed, so they can't be paired up.
         yield ValueDifference(path, is_corruption=is_validated)
         return
 
-    for old, new, part_shape, step in parts:
+    # Both are collections or records of the declared type, so compare them part by part.
+    if is_collection:
+        parts = _items_to_compare(before, after, shape)
+        are_parts_validated = is_validated
+    else:
+        for name in _newly_set_fields(before, after, shape):
+            yield ValueDifference(f"{path}.{name}", is_corruption=True)
+        parts = _fields_to_compare(before, after, shape)
+        # If the record has validators, they already ran when it was constructed.
+        are_parts_validated = is_validated or shape.is_pydantic or has_post_init(shape.cls)
+
+    for old, new, part_shape, path_step in parts:
         # Most parts are equal primitives, which don't need a recursive call.
         if type(old) not in _VERBATIM or old != new:
-            yield from differences(old, new, part_shape, path + step, is_validated)
+            yield from differences(old, new, part_shape, path + path_step, are_parts_validated)
 
 
 _PartToCompare = tuple[Any, Any, Shape, str]

@@ -158,16 +158,22 @@ class Accounts(Handle):
             RejectedError: If the secret is easy to guess (`weak_password`).
             ValueError: If an argument is invalid, which includes such a secret.
         """
-        account = StoredAccount(require_name(name), is_user=user)
-        account = with_properties(account, scopes, login_scopes, redirects, metadata)
+        account = with_checked_properties(
+            StoredAccount(require_name(name), is_user=user),
+            scopes=scopes,
+            login_scopes=login_scopes,
+            redirects=redirects,
+            metadata=metadata,
+        )
         self._state_machine.authorize_creation(account, self._access)
 
         if secret is None:
-            # The marker tells `_with_secret` that this is random, and needs no slow password hash.
+            # This subclass of `str` marks a secret as random, so that it needs no slow hash.
             secret = passwords.GeneratedSecret(self._driver.new_secret())
-        account = await self._with_secret(account, secret)
-        await self._log.submit(CreateAccount(self._log.audit_context(), account), timeout)
-        return str(secret)  # A plain string, without the `GeneratedSecret` marker.
+        account_with_hash = await self._with_secret(account, secret)
+        command = CreateAccount(self._log.audit_context(), account_with_hash)
+        await self._log.submit(command, timeout)
+        return str(secret)  # The caller gets a plain string, never a `GeneratedSecret`.
 
     async def update(
         self,
@@ -207,26 +213,23 @@ class Accounts(Handle):
         current = self._stored(name)
 
         # Build the whole new account from the current one and the changes.
-        if scopes is None:
-            scopes = current.scopes
-        if login_scopes is None:
-            login_scopes = current.login_scopes
-        if redirects is None:
-            redirects = current.redirects
-        if metadata is None:
-            metadata = current.metadata
-        account = with_properties(current, scopes, login_scopes, redirects, metadata)
+        account = with_checked_properties(
+            current,
+            scopes=current.scopes if scopes is None else scopes,
+            login_scopes=current.login_scopes if login_scopes is None else login_scopes,
+            redirects=current.redirects if redirects is None else redirects,
+            metadata=current.metadata if metadata is None else metadata,
+        )
         if disabled is not None:
             account = msgspec.structs.replace(account, is_disabled=disabled)
         if secret is not None:
             account = await self._with_secret(account, secret)
+
         if is_administrator(current) and not is_administrator(account):
             self._require_other_admin(current.name)
 
         # Existing tokens must not keep any access that this change takes away.
-        lost_scopes = {*current.scopes} - {*account.scopes}
-        lost_login_scopes = {*current.login_scopes} - {*account.login_scopes}
-        ends_tokens = bool(secret is not None or disabled or lost_scopes or lost_login_scopes)
+        ends_tokens = secret is not None or bool(disabled) or _loses_a_scope(current, account)
         # The account still has the version that we read, so a concurrent change makes this fail.
         command = UpdateAccount(self._log.audit_context(), account, ends_tokens)
         await self._log.submit(command, timeout)
@@ -347,8 +350,15 @@ def without_secret(stored: StoredAccount) -> Account:
     )
 
 
-def with_properties(
+def _loses_a_scope(old: StoredAccount, new: StoredAccount) -> bool:
+    lost_scopes = set(old.scopes) - set(new.scopes)
+    lost_login_scopes = set(old.login_scopes) - set(new.login_scopes)
+    return bool(lost_scopes or lost_login_scopes)
+
+
+def with_checked_properties(
     account: StoredAccount,
+    *,
     scopes: Collection[str],
     login_scopes: Collection[str],
     redirects: Collection[str],
@@ -372,9 +382,14 @@ def with_properties(
         redirects=tuple(sorted(set(redirects))),
         metadata=dict(sorted((metadata or {}).items())),
     )
+    return _checked_against_schema(changed)
+
+
+def _checked_against_schema(account: StoredAccount) -> StoredAccount:
+    """Return a copy of the account, or raise `ValueError` if a field's type or length is wrong."""
     try:
-        # msgspec checks the types and length limits only when it decodes, so make a round trip.
-        return msgspec.convert(msgspec.to_builtins(changed), StoredAccount)
+        # msgspec checks these only when it decodes, so make a round trip.
+        return msgspec.convert(msgspec.to_builtins(account), StoredAccount)
     except msgspec.ValidationError as error:
         raise ValueError(f"account {account.name!r}: {error}") from error
 

@@ -91,13 +91,19 @@ class Auth(Handle):
         self._revoke = MemberOperation(
             kernel,
             "auth.revoke",
-            RevokeRequest,
-            bool,
-            self._revoke_here,
+            request_type=RevokeRequest,
+            response_type=bool,  # Whether the token was valid.
+            handler=self._revoke_here,
             idempotent=True,
             writes=True,
         )
-        self._rotate = MemberOperation(kernel, "auth.rotate", bool, bool, self._rotate_here)
+        self._rotate = MemberOperation(
+            kernel,
+            "auth.rotate",
+            request_type=bool,  # The `invalidate` argument of `rotate`.
+            response_type=bool,
+            handler=self._rotate_here,
+        )
 
     async def issue(
         self,
@@ -223,35 +229,43 @@ class Auth(Handle):
 
     async def _revoke_here(self, request: RevokeRequest, timeout: float) -> bool:
         """Revoke a token, and return whether it was valid."""
-        # Authenticate the OAuth client that is asking. Without one, the application itself is, and
-        # may revoke any token.
-        client = None if request.client is None else await self._secrets.identify(request.client)
+        if request.client is None:
+            requester = None  # The application itself is asking, and may revoke any token.
+        else:
+            requester = await self._secrets.identify(request.client)  # An OAuth client's name.
 
+        self._reject_external_token(request.token)
+        target = await self._revocation_target(request.token)
+        if target is None:
+            return False
+        if requester is not None:
+            self._require_may_revoke(requester, target)
+
+        context = self._log.audit_context(requester or "")
+        await self._log.submit(RevokeAccess(context, target.id, target.account), timeout)
+        return True
+
+    def _reject_external_token(self, token: str) -> None:
         provider = self._issuer.provider
-        if provider is not None and provider.is_issuer_of(request.token):
+        if provider is not None and provider.is_issuer_of(token):
             raise RejectedError(
                 f"the token was issued by {provider.settings.issuer}, so the cluster cannot revoke "
                 "it; end the session at the provider, and the token will stop working when it "
                 "expires"
             )
-        target = await self._revocation_target(request.token)
-        if target is None:
-            return False
 
-        # Only an administrator may revoke a token that was issued to another client.
-        if client is not None and client != target.client:
-            requester = self._state_machine.accounts.get(client)
-            # The scope alone isn't enough, because anyone can claim to be a public client.
-            # `is_administrator` also requires the account to have a secret.
-            if requester is None or not is_administrator(requester):
-                raise UnauthorizedError(
-                    f"the token was issued to {target.client!r}, not to {client!r}",
-                    reason="unauthorized_client",
-                )
-
-        command = RevokeAccess(self._log.audit_context(client or ""), target.id, target.account)
-        await self._log.submit(command, timeout)
-        return True
+    def _require_may_revoke(self, requester: str, target: _RevocationTarget) -> None:
+        """Let an OAuth client revoke its own tokens, and an administrator those of any client."""
+        if requester == target.client:
+            return
+        account = self._state_machine.accounts.get(requester)
+        # The admin scope alone isn't enough, because anyone can claim to be a public client.
+        # `is_administrator` also requires the account to have a secret.
+        if account is None or not is_administrator(account):
+            raise UnauthorizedError(
+                f"the token was issued to {target.client!r}, not to {requester!r}",
+                reason="unauthorized_client",
+            )
 
     async def _revocation_target(self, token: str) -> _RevocationTarget | None:
         """Look up an access token or a refresh token, and return None if it is invalid."""

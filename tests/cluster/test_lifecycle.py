@@ -481,7 +481,9 @@ def test_exiting_the_block_leaves_the_cluster_unless_a_node_task_has_failed(
             runtime = machine.runtime(process, lambda source, diagnostic: None)
             with trio.CancelScope() as scope:
                 try:
-                    async with open_in_runtime(runtime, machine.settings(), stop=True) as node:
+                    async with open_in_runtime(
+                        runtime, machine.settings(), stops_gracefully=True
+                    ) as node:
                         await node.wait_ready(30.0)
                         took.append(cluster.now)
                         if fails:

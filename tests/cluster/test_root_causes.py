@@ -260,7 +260,7 @@ def test_the_later_of_two_processes_with_the_same_id_exits(seed: int) -> None:
         async def live(process: SimulatedProcess) -> None:
             runtime = copied.runtime(process, partial(copied.observe, process.boot))
             try:
-                async with open_in_runtime(runtime, copied.settings(), stop=True):
+                async with open_in_runtime(runtime, copied.settings(), stops_gracefully=True):
                     await trio.sleep_forever()
             except StorageError as error:
                 said.append(str(error))
