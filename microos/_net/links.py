@@ -659,11 +659,10 @@ class LinkManager:
             # link between our check for an existing link and the call to `_add_link`.
             if isinstance(response, Bye):
                 return DialResult(f"rejected:{response.reason}")
-            nursery = self._nursery  # This is None once `run` has exited, and no task can start.
-            has_own_task = nursery is not None
             rejection = self._screen_acceptor(connection, response, node_id)
-            if nursery is not None:
-                self._link_or_close(nursery, connection, response, rejection)
+            if self._nursery is not None:  # No task can start once `run` has exited.
+                has_own_task = True
+                self._link_or_close(self._nursery, connection, response, rejection)
             # The dial has reached its node even if we turn out not to need the connection.
             outcome = f"rejected:{rejection}" if rejection else "ok"
             return DialResult(outcome, response.node_id, response.boot)

@@ -276,6 +276,9 @@ class Logins(Handle):
 
     async def _verify_user(self, credentials: AccountCredentials) -> StoredAccount:
         """Return a user's account, if the password is correct or the caller may vouch for them."""
+        # An untrusted client can claim any kind of account. If it claimed an OAuth client's,
+        # `identify` would accept the name of a public client without any proof.
+        credentials = msgspec.structs.replace(credentials, is_user=True)
         if credentials.secret is not None:
             return await self._driver.secrets.authenticate(credentials)
         # For a user without a password, `identify` checks that the caller may vouch for them.

@@ -333,7 +333,7 @@ class History(Handle):
         self._points.point_at(time).add(point)
         self._add_to_batch(start_of(time, LENGTHS[0]), point)
 
-    def _take_calls(self, kind: str, durations: Any, *, into: HistoryPoint) -> None:
+    def _take_calls(self, kind: CallKind, durations: Any, *, into: HistoryPoint) -> None:
         """Add to a point the calls that a metric has recorded since the previous sample."""
         for labels, latencies in durations.take().items():
             *names, outcome, _error = labels

@@ -342,6 +342,7 @@ def test_a_state_machine_restored_from_a_snapshot_behaves_like_the_original(
 
 def test_a_delete_is_audited_too() -> None:
     config = ConfigStateMachine()
+    commands: list[PutDocument | DeleteDocument]
     commands = [PutDocument("default", "orders", encode(1)), DeleteDocument("default", "orders")]
 
     for index, command in enumerate(commands, 1):

@@ -18,7 +18,7 @@ import pytest
 from microos._admin.client import ControlClient
 from microos._cluster.workers.siblings import live_workers
 from tests.proc.processes import TIMEOUT, eventually, suspend
-from tests.proc.test_workers import Machine, is_running
+from tests.proc.test_workers import HEALTH_CHECK_TIMEOUT, Machine, is_running
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
@@ -123,8 +123,10 @@ app = get_wsgi_application()
 
 GUNICORN = "gunicorn shop:app --config python:microos.integrations.gunicorn --bind 127.0.0.1:{}"
 
+UVICORN = f"uvicorn shop:app --timeout-worker-healthcheck {HEALTH_CHECK_TIMEOUT} --port {{}}"
+
 HOSTS = {
-    "FastAPI": (FASTAPI, "uvicorn shop:app --timeout-worker-healthcheck 60 --port {}"),
+    "FastAPI": (FASTAPI, UVICORN),
     "Flask": (FLASK, GUNICORN),
     "Django": (DJANGO, "gunicorn shop:app --bind 127.0.0.1:{}"),
     "microos run": ("", "microos run shop:stock --http 127.0.0.1:{}"),
@@ -153,7 +155,9 @@ class Site(Machine):
         (self.path / "go").unlink(missing_ok=True)
         self.touch("slow-start")
         yield
-        eventually(lambda: not (self.path / "slow-start").exists(), "a node starts")
+        # If uvicorn pings a worker that is just exiting, it waits out its health check.
+        timeout = HEALTH_CHECK_TIMEOUT + TIMEOUT
+        eventually(lambda: not (self.path / "slow-start").exists(), "a start", timeout=timeout)
         self.touch("go")
 
     @contextmanager

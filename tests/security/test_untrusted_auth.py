@@ -11,9 +11,12 @@ from microos._security.access import AuditContext
 from microos.auth import _passwords as passwords
 from microos.auth._guesses import FAILURE_BURST, MACHINE_FACTOR
 from microos.auth._messages import (
+    AccountCredentials,
     AddSigningKey,
     AuthCommand,
     AuthorizationCode,
+    AuthorizeRequest,
+    ClientRequest,
     CreateAccount,
     IssueCode,
     RecordRejection,
@@ -123,6 +126,22 @@ def test_a_client_administers_only_with_the_scope() -> None:
         await becomes_invalid(cluster, [member, client], renewed, 1.0)
         await cluster.sleep(1.0)
         assert await is_valid(member, await client.auth.token())
+
+    run(scenario)
+
+
+def test_a_client_cannot_log_in_as_a_public_client_by_calling_it_a_user() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await start(cluster)
+        await cluster[0].auth.accounts.create(
+            "app", secret="", scopes=["read"], redirects=[REDIRECT], login_scopes=["read"]
+        )
+        user = AccountCredentials("app", secret=None, is_user=False)
+        request = AuthorizeRequest(ClientRequest("app", REDIRECT), user, ("read",), "c" * 43)
+
+        authorize = partial(cluster[3].auth.logins._authorize_operation.run, request, 5.0)
+
+        assert await reasons(authorize) == ["forbidden"]
 
     run(scenario)
 

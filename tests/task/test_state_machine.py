@@ -441,10 +441,10 @@ def test_only_the_clock_of_the_leader_makes_a_task_due(driver: Driver) -> None:
     driver.enqueue("t", due=50.0)
 
     driver.execute(TaskBatch((EnqueueTask("other", NAME, b""),), time=1000.0))
-    assert driver["t"].state == "scheduled"
-
+    before = driver["t"].state
     driver.advance(50.0)
-    assert driver["t"].state == "queued"
+
+    assert (before, driver["t"].state) == ("scheduled", "queued")
 
 
 def test_an_unfinished_task_outlasts_the_retention_period_and_the_quota(driver: Driver) -> None:
