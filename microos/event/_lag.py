@@ -23,6 +23,13 @@ class _CleanScan(NamedTuple):
     position: int
 
 
+class _Unhandled(NamedTuple):
+    """The unhandled events that a scan has found."""
+
+    total: int
+    oldest: StoredEvent | None
+
+
 class LagMeter:
     """Counts the events that a group has yet to handle, in the store and in the broker."""
 
@@ -67,32 +74,41 @@ class LagMeter:
         # The scan won't see the pending events up to its start, so count those separately.
         after = self._scan_start(name, group)
         pending = _pending_positions(group, until=after)
-        oldest: StoredEvent | None = None
-        if pending:
-            from_oldest = PageIterator(self._reads, group.event_filter(), after=min(pending) - 1)
-            first_page: Sequence[StoredEvent] = await anext(from_oldest, ())
-            if first_page:
-                oldest = first_page[0]
+        oldest_pending = await self._first_event_from(group, min(pending)) if pending else None
+        scanned = await self._scan(name, group, after, limit=LAG_MAX - len(pending))
 
-        # Scan the rest of the log.
+        oldest = scanned.oldest if oldest_pending is None else oldest_pending
+        oldest_time = 0.0 if oldest is None else decode_record(oldest.record).time / 1e6
+        return len(pending) + scanned.total, oldest_time
+
+    async def _first_event_from(self, group: ConsumerGroup, position: int) -> StoredEvent | None:
+        """Return a group's event at a position or, if that has expired, the next one, if any."""
+        pages = PageIterator(self._reads, group.event_filter(), after=position - 1)
+        first_page: Sequence[StoredEvent] = await anext(pages, ())
+        return first_page[0] if first_page else None
+
+    async def _scan(self, name: str, group: ConsumerGroup, after: int, limit: int) -> _Unhandled:
+        """Count a group's unhandled events after a position, and note where to start next time.
+
+        The scan stops after the page with which the count reaches `limit`.
+        """
         is_handled = group.progress()
         patterns = group.patterns  # They may change during the scan.
         pages = PageIterator(self._reads, group.event_filter(), after)
-        unhandled_count = 0
+        total = 0
+        oldest: StoredEvent | None = None
         async for page in pages:
             unhandled = [stored for stored in page if not is_handled(stored.position, stored.key)]
-            unhandled_count += len(unhandled)
+            total += len(unhandled)
             if oldest is None and unhandled:
                 oldest = unhandled[0]
             # While everything so far is handled and no chunk was skipped, the next scan can start
             # here.
-            if unhandled_count == 0 and pages.missing == 0:
+            if total == 0 and pages.missing == 0:
                 self._handled_until[name] = _CleanScan(group, patterns, pages.position)
-            if len(pending) + unhandled_count >= LAG_MAX:
+            if total >= limit:
                 break
-
-        oldest_time = 0.0 if oldest is None else decode_record(oldest.record).time / 1e6
-        return len(pending) + unhandled_count, oldest_time
+        return _Unhandled(total, oldest)
 
     def _scan_start(self, name: str, group: ConsumerGroup) -> int:
         """Return a position up to which only a group's pending events are unhandled."""

@@ -112,16 +112,21 @@ class EventLog:
         )
         self._changed = trio.Event()
         """Set and replaced whenever the state machine reports a change."""
-        self._store = ChunkStore(kernel.runtime.disk, self.state_machine)
-        self._replication = ChunkReplication(kernel, self.state_machine, self._store)
+
+        # Closed chunks.
+        self._chunk_store = ChunkStore(kernel.runtime.disk, self.state_machine)
+        self._replication = ChunkReplication(kernel, self.state_machine, self._chunk_store)
         self._loaded: dict[str, EventChunk] = {}
         """An LRU cache of decoded chunks by file name, with the most recently used one last."""
+
         self._publisher = EventPublisher(kernel)
         self._remote = RemoteLog(kernel, self._publisher)
         """The store to read from while this node is an observer."""
-        self._on_expired: list[Callable[[EventChunk], Awaitable[None]]] = []
+
+        # Chunks that the retention policy has removed.
+        self._expiry_callbacks: list[Callable[[EventChunk], Awaitable[None]]] = []
         """The callbacks that `on_expired` has registered."""
-        self._expiring = trio.Lock()
+        self._expiry_lock = trio.Lock()
         """Ensures that expired chunks are loaded one at a time, to bound memory use."""
         self._has_old_files = False
         """Whether the files of expired chunks may still be on disk."""
@@ -130,12 +135,12 @@ class EventLog:
         kernel.calls.serve(READ, self._serve_read, while_draining=True)
         kernel.gateway.serve(READ, self._serve_untrusted_read, while_draining=True)
         if self.state_machine.keeps_files:
-            kernel.state_machines.on_snapshot(self._store.save)
+            kernel.state_machines.on_snapshot(self._chunk_store.save)
             kernel.tasks.on_start(self._manage_disk_space)
 
     def on_expired(self, callback: Callable[[EventChunk], Awaitable[None]]) -> None:
         """Call `callback` on the leader with each chunk that the retention policy removes."""
-        self._on_expired.append(callback)
+        self._expiry_callbacks.append(callback)
 
     def _on_event(self, event: object) -> None:
         if isinstance(event, StateMachineRestored):
@@ -148,7 +153,7 @@ class EventLog:
             if should_report:
                 # Take the chunk before it is evicted, because there may be no file to load.
                 chunk = self.state_machine.chunk_in_memory(event.closed)
-                self._kernel.tasks.spawn(partial(self._expired, chunk or event.closed))
+                self._kernel.tasks.spawn(partial(self._run_expiry_callbacks, chunk or event.closed))
             self.state_machine.evict(event.closed.file)
             self._has_old_files = True
         elif isinstance(event, PublishingPaused | PublishingResumed) and should_report:
@@ -156,11 +161,11 @@ class EventLog:
         self._changed.set()
         self._changed = trio.Event()
 
-    async def _expired(self, removed: ClosedChunk | EventChunk) -> None:
-        async with self._expiring:
+    async def _run_expiry_callbacks(self, removed: ClosedChunk | EventChunk) -> None:
+        async with self._expiry_lock:
             chunk = await self.load(removed)
             if chunk is not None:
-                for callback in self._on_expired:
+                for callback in self._expiry_callbacks:
                     await callback(chunk)
 
     # Publishing.
@@ -232,15 +237,15 @@ class EventLog:
         if not limit:
             return EventPage((), end)  # This is how `RemoteLog.end` asks for the end.
         results = _SearchResults(limit=limit, offset=offset)
-        after = end + 1 if reverse else 0
-        missing = await self._scan(event_filter, after, results.take, reverse=reverse)
+        start = end + 1 if reverse else 0
+        missing = await self._scan(event_filter, start, results.take, reverse=reverse)
         position = results.events[-1].position if results.is_full else end
         return EventPage(tuple(results.events), position, missing)
 
     async def _scan(
         self,
         event_filter: EventFilter,
-        after: int,
+        start: int,
         take: Callable[[Iterator[StoredEvent]], bool],
         *,
         reverse: bool = False,
@@ -248,7 +253,7 @@ class EventLog:
         """Scan the log in batches, yielding to other tasks between them.
 
         Args:
-            after: The position at which the scan starts, exclusive, in either direction.
+            start: The scan covers the positions above this one, or below it with `reverse`.
             take: Called with the matching events of each batch. Returns True to stop the scan.
 
         Returns:
@@ -256,7 +261,7 @@ class EventLog:
         """
         missing = 0
         # A candidate is either a chunk in memory, or only the descriptor of a closed one.
-        for number, candidate in enumerate(self._chunks(event_filter, after, reverse=reverse)):
+        for number, candidate in enumerate(self._chunks(event_filter, start, reverse=reverse)):
             # Yield between chunks too. Otherwise, skipping thousands of them would block the loop.
             if number > 0:
                 await trio.lowlevel.checkpoint()
@@ -267,7 +272,7 @@ class EventLog:
                 missing += 1
                 continue
 
-            indexes = chunk.indexes(after, reverse=reverse)
+            indexes = chunk.indexes(start, reverse=reverse)
             for begin in range(0, len(indexes), limits.EVENT_BATCH_SIZE):
                 batch = indexes[begin : begin + limits.EVENT_BATCH_SIZE]
                 is_done = take(chunk.select(event_filter, batch))
@@ -307,20 +312,26 @@ class EventLog:
             # Filtering for an anonymous reader would make a consumer skip its events.
             kernel.access.reject("the event log", client.token_error)
         require_read(kernel.access, request.event_filter.patterns)
-
-        # A wildcard can match topics that the client may not read, so extend its filter.
-        readable = _ReadableEvents(
-            *msgspec.structs.astuple(request.event_filter),
-            is_readable=cache(partial(may_read, kernel.access)),
-        )
+        readable = self._only_readable(request.event_filter)  # A wildcard may match other topics.
 
         # A long poll can outlast the permissions with which it began. A change of the rules
         # cancels it, and the client is authenticated again before it gets the page.
+        is_still_permitted = False
         with kernel.access_control.until_rules_change():
             page = await self._respond(request, readable)
-            if await kernel.gateway.authenticate(call) == client:
-                return encode(page)
-        raise UnavailableError("the client's permissions changed during the read; try again")
+            is_still_permitted = await kernel.gateway.authenticate(call) == client
+        if not is_still_permitted:
+            raise UnavailableError("the client's permissions changed during the read; try again")
+        return encode(page)
+
+    def _only_readable(self, event_filter: EventFilter) -> _ReadableEvents:
+        """Narrow a filter down to the topics that the current actor may read."""
+
+        @cache
+        def is_readable(topic: str) -> bool:
+            return may_read(self._kernel.access, topic)
+
+        return _ReadableEvents(*msgspec.structs.astuple(event_filter), is_readable=is_readable)
 
     async def _respond(self, request: ReadEventsRequest, event_filter: EventFilter) -> EventPage:
         if request.after is not None:
@@ -346,7 +357,7 @@ class EventLog:
             return closed
         chunk = self.state_machine.chunk_in_memory(closed) or self._loaded.pop(closed.file, None)
         if chunk is None:
-            data = await self._store.read(closed) or await self._replication.fetch(closed)
+            data = await self._chunk_store.read(closed) or await self._replication.fetch(closed)
             if data is None:
                 return None
             chunk = decode_chunk(data)
@@ -377,11 +388,11 @@ class EventLog:
                 self._has_old_files = True  # Retry in the next round.
 
     async def _remove_old_files(self) -> None:
-        # Unless the disk is nearly full, don't delete files that `_expired` is still reading.
-        is_due = self._has_old_files and not self._expiring.locked()
+        # Unless the disk is nearly full, keep the files that expiry callbacks are still reading.
+        is_due = self._has_old_files and not self._expiry_lock.locked()
         if is_due or self.state_machine.is_paused:
             self._has_old_files = False  # Clear it first, because more may expire meanwhile.
-            await self._store.remove_old()
+            await self._chunk_store.remove_old()
 
     async def _pause_or_resume(self) -> None:
         free, size = await self._kernel.runtime.disk.space()

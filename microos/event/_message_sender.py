@@ -330,15 +330,7 @@ class MessageSender:
         Args:
             envelopes: The messages, each under the index of its first delivery.
         """
-        # A trusted node authorizes what it receives, but we must do that for an untrusted one.
-        readable = envelopes
-        if is_untrusted(node_id):
-            with on_behalf_of(await self._kernel.gateway.identify(node_id, deadline)):
-                readable = {
-                    index: envelope
-                    for index, envelope in envelopes.items()
-                    if may_read(self._access, envelope.topic)
-                }
+        readable = await self._readable_by(node_id, envelopes, deadline)
         withheld = {index: each for index, each in envelopes.items() if index not in readable}
         unreadable = set(_delivery_indexes(withheld))
         if not readable:
@@ -346,15 +338,31 @@ class MessageSender:
 
         body = encode(list(readable.values()))
         reply = await self._kernel.calls.attempt(node_id, ENDPOINT, body, deadline)
-        rejected = set()
-        if reply.body:  # It is empty if the node has accepted everything.
-            # The node numbers only the deliveries that it was sent, so translate its indexes back
-            # to those of the whole batch.
-            response = _Undelivered.from_bytes(reply.body)
-            for index_at_node, index_in_batch in enumerate(_delivery_indexes(readable)):
-                if index_at_node in response.rejected:
-                    rejected.add(index_in_batch)
+        if not reply.body:  # The node has accepted everything.
+            return _Undelivered(rejected=set(), unreadable=unreadable)
+
+        # The node numbers only the deliveries that it was sent, so translate its indexes back to
+        # those of the whole batch.
+        rejected_at_node = _Undelivered.from_bytes(reply.body).rejected
+        rejected = {
+            index_in_batch
+            for index_at_node, index_in_batch in enumerate(_delivery_indexes(readable))
+            if index_at_node in rejected_at_node
+        }
         return _Undelivered(rejected=rejected, unreadable=unreadable)
+
+    async def _readable_by(
+        self, node_id: NodeId, envelopes: Mapping[int, MessageEnvelope], deadline: float
+    ) -> Mapping[int, MessageEnvelope]:
+        """Return the messages that may be sent to a node, under the same indexes."""
+        if not is_untrusted(node_id):
+            return envelopes  # A trusted node authorizes what it receives itself.
+        with on_behalf_of(await self._kernel.gateway.identify(node_id, deadline)):
+            return {
+                index: envelope
+                for index, envelope in envelopes.items()
+                if may_read(self._access, envelope.topic)
+            }
 
     def _on_response(
         self,
@@ -373,23 +381,19 @@ class MessageSender:
         outbox.count -= len(envelopes)
 
         # Work out which deliveries have certainly failed, by their index in the batch.
-        batch = range(len(fallbacks))
         failed: Collection[int] = ()
-        if not isinstance(outcome, MicroosError):
-            outbox.is_slow = False
-            try:
-                if isinstance(outcome, _Undelivered):
-                    failed = outcome.failed(fallbacks)
-                elif outcome.body:  # It is empty if the node has accepted everything.
-                    failed = _Undelivered.from_bytes(outcome.body).failed(fallbacks)
-            except RemoteProtocolError:
-                # The response is malformed, so we can't tell what has been delivered.
-                self._kernel.runtime.counters["messages.lost"] += len(batch)
-        elif isinstance(outcome, UnavailableError):
-            failed = batch  # Nothing was delivered, so it is safe to fail over.
-        else:
+        if isinstance(outcome, UnavailableError):
+            failed = range(len(fallbacks))  # Nothing was delivered, so it is safe to fail over.
+        elif isinstance(outcome, MicroosError):
             # The batch may have arrived, and failing over could deliver a message twice.
-            self._kernel.runtime.counters["messages.lost"] += len(batch)
+            self._kernel.runtime.counters["messages.lost"] += len(fallbacks)
+        elif isinstance(outcome, _Undelivered):
+            outbox.is_slow = False
+            failed = outcome.failed(fallbacks)
+        else:
+            outbox.is_slow = False
+            if outcome.body:  # It is empty if the node has accepted everything.
+                failed = self._read_response(outcome.body, fallbacks)
         if failed:
             self._fail_over(envelopes, fallbacks, failed)
 
@@ -399,6 +403,16 @@ class MessageSender:
         elif not outbox.count:
             self._outboxes.pop(outbox.node_id, None)
         self._confirmed.unpark_all()
+
+    def _read_response(self, body: bytes, fallbacks: Sequence[_Fallbacks]) -> set[int]:
+        """Return the failed deliveries in a response. If it is malformed, count all as lost."""
+        try:
+            undelivered = _Undelivered.from_bytes(body)
+        except RemoteProtocolError:
+            # We can't tell what has been delivered, so nothing may fail over.
+            self._kernel.runtime.counters["messages.lost"] += len(fallbacks)
+            return set()
+        return undelivered.failed(fallbacks)
 
     def _fail_over(
         self,

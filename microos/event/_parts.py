@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 
 import msgspec
 
@@ -21,7 +20,7 @@ from microos.event._group_state_machine import GroupStateMachine
 from microos.event._lag import LagMeter
 from microos.event._log import EventLog
 from microos.event._publisher import EventPublisher
-from microos.event._reader import PageIterator, StoreReads
+from microos.event._reader import StoreReads
 from microos.event._remedies import EventFailures
 from microos.event._remote import RemoteLog
 from microos.event._store import EventBroker, EventStore
@@ -74,9 +73,8 @@ class EventParts:
 
         # Monitoring, and the operator's remedies for failing events.
         self._lag = LagMeter(groups, self.reads, self.broker)
-        scan = partial(PageIterator, self.reads)
         self.failures = EventFailures(
-            kernel, self.store, self.broker, groups, name=name, append=self.writer.append, scan=scan
+            kernel, self.store, self.broker, groups, name, self.writer, self.reads
         )
         if not kernel.settings.client:
             kernel.telemetry.add_cluster_metrics("consumer_lag", self._lag.collect)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 from functools import partial
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from microos._cluster.kernel import Kernel
 from microos._execution.handle import in_caller, in_node, in_node_now
@@ -37,6 +37,14 @@ from microos.event._topic import (
 T = TypeVar("T")
 
 
+class LogCursor(NamedTuple):
+    """How far a subscription has read the event log."""
+
+    position: int
+    history_number: int
+    """The `StoreReads.history_number` under which the position was obtained."""
+
+
 class StoreReads:
     """Reads from a node's backends, enforcing the authorization policy."""
 
@@ -48,8 +56,8 @@ class StoreReads:
         self._broker = broker
 
     @property
-    def history(self) -> int:
-        """Changes whenever the store's positions lose their meaning."""
+    def history_number(self) -> int:
+        """Increases whenever the log is replaced by one that reuses its positions."""
         return self._kernel.state_machines.history
 
     def broker_for(self, event_filter: EventFilter, after: int | None = None) -> EventBroker | None:
@@ -86,13 +94,9 @@ class StoreReads:
         return [each for each in events if may_read(self._access, decode_record(each.record).topic)]
 
     async def read_after(
-        self, after: int, history: int, event_filter: EventFilter
-    ) -> tuple[Sequence[StoredEvent], int, int]:
-        """Wait for a subscription's next events, and return them with the new position and history.
-
-        Args:
-            history: What `self.history` was when the position `after` was obtained. It changes
-                whenever the log is replaced by one that reuses positions.
+        self, cursor: LogCursor, event_filter: EventFilter
+    ) -> tuple[Sequence[StoredEvent], LogCursor]:
+        """Wait for a subscription's next events, and return them with the cursor that follows them.
 
         Raises:
             UnauthorizedError: If the caller isn't, or is no longer, allowed to read the topic.
@@ -101,27 +105,31 @@ class StoreReads:
         while True:
             # Check in every round, because the caller may have lost its permission while waiting.
             require_read(self._access, event_filter.patterns)
-            if history != self.history:
-                # The new history reuses the positions from the fork on, so go back there, or its
-                # events would be skipped.
-                history = self.history
-                after = min(after, state_machines.forked_at - 1)
+            if cursor.history_number != self.history_number:
+                cursor = self._rewound_to_fork(cursor)
 
             page = None
             with (
                 self._kernel.access_control.until_rules_change(),
                 state_machines.until_history_replaced(),
             ):
-                page = await next_page(self.store, self._clock, after, event_filter)
+                page = await next_page(self.store, self._clock, cursor.position, event_filter)
             if page is None:  # A change of the policy or of the history has cancelled the wait.
                 continue
 
             # Move past the page even if the caller may read none of it.
             self.report_missing(page, event_filter)
-            after = page.position
+            cursor = LogCursor(page.position, cursor.history_number)
             events = self.readable(page.events)
             if events:
-                return events, after, history
+                return events, cursor
+
+    def _rewound_to_fork(self, cursor: LogCursor) -> LogCursor:
+        """Return where a cursor from an earlier history continues in the current one."""
+        # The new history reuses the positions from the fork on, so a cursor that stayed beyond the
+        # fork would skip events.
+        last_shared = self._kernel.state_machines.forked_at - 1
+        return LogCursor(min(cursor.position, last_shared), self.history_number)
 
     def report_missing(self, page: EventPage, event_filter: EventFilter) -> None:
         if page.missing:
@@ -166,20 +174,20 @@ class EventReader(ClosableIterator[Event[T]]):
         self._filter = event_filter
         self._codec = codec
         self._starts_at_end = after is None
-        self._position = after or 0
-        self._history = reads.history
+        self._cursor = LogCursor(after or 0, reads.history_number)
         self._pending: deque[StoredEvent] = deque()
         self._subscription: BrokerSubscription | None = None
 
     async def _acquire(self) -> Release | None:
-        if broker := self._reads.broker_for(self._filter, self._position):
+        if broker := self._reads.broker_for(self._filter, self._cursor.position):
             at_end = self._starts_at_end
             self._subscription = await broker.subscribe(
                 self._filter, self._codec.hint, at_end=at_end
             )
             return self._subscription.close
         if self._starts_at_end:
-            self._position = await self._reads.store.end()
+            end = await self._reads.store.end()
+            self._cursor = LogCursor(end, self._cursor.history_number)
         return None
 
     @in_caller
@@ -197,8 +205,8 @@ class EventReader(ClosableIterator[Event[T]]):
     async def _receive(self) -> StoredEvent:
         while not self._pending:
             if self._subscription is None:
-                read = self._reads.read_after(self._position, self._history, self._filter)
-                found, self._position, self._history = await self._unless_closed(read)
+                read = self._reads.read_after(self._cursor, self._filter)
+                found, self._cursor = await self._unless_closed(read)
             else:
                 receive = self._reads.read_broker(self._subscription, self._filter)
                 found = await self._unless_closed(receive)

@@ -30,6 +30,13 @@ FAILED_ATTEMPTS = "microos.attempts"
 FAILED_ID = "microos.id"
 """The ID of the original event."""
 
+# The parts of an `EventRecord.span`, which may end early or be empty.
+SPAN_TRACE_ID = slice(0, 16)
+SPAN_ID = slice(16, 24)
+SPAN_FLAGS_AT = 24
+SPAN_HEADERS_AT = 25
+"""The propagated headers, such as `tracestate`, take up the rest."""
+
 _Text = Annotated[str, msgspec.Meta(max_length=limits.EVENT_STRING_LENGTH)]
 
 
@@ -247,13 +254,13 @@ def decode_event(stored: StoredEvent, codec: Codec[T]) -> Event[T]:
 
 def build_event(record: EventRecord, position: int, value: Any, attempt: int = 1) -> Event[Any]:
     """Build an `Event` from a record and its decoded value."""
-    # A span context consists of the trace ID (16 bytes), the span ID (8), the flags (1) and any
-    # propagated headers. It may end early, or be empty.
     span = record.span
-    trace_id = span[:16].hex()
-    span_id = span[16:24].hex()
-    trace_flags = span[24] if len(span) > 24 else 0
-    trace_state = unpack_headers(span[25:]).get("tracestate", "") if len(span) > 25 else ""
+    trace_id = span[SPAN_TRACE_ID].hex()
+    span_id = span[SPAN_ID].hex()
+    trace_flags = span[SPAN_FLAGS_AT] if len(span) > SPAN_FLAGS_AT else 0
+    trace_state = ""
+    if len(span) > SPAN_HEADERS_AT:
+        trace_state = unpack_headers(span[SPAN_HEADERS_AT:]).get("tracestate", "")
 
     # This runs for every event, so the arguments are positional, in the order of the fields.
     return Event(

@@ -16,7 +16,7 @@ and because a republished event keeps its origin, which a client may not claim a
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from math import inf
 from typing import Annotated, TypeVar
@@ -49,6 +49,7 @@ from microos.event._group_commands import (
     finished_attempts,
 )
 from microos.event._group_state_machine import GroupStateMachine
+from microos.event._reader import PageIterator, StoreReads
 from microos.event._record import (
     BROKER_POSITIONS,
     FAILED_ATTEMPTS,
@@ -72,6 +73,7 @@ from microos.event._topic import (
     require_read,
     require_write,
 )
+from microos.event._writer import EventWriter
 
 STUCK_ATTEMPTS = 4
 STUCK_DURATION = 5.0
@@ -134,41 +136,71 @@ class _FoundFailure(msgspec.Struct, frozen=True, array_like=True):
     def stored_topic(self) -> str:
         return self.topic + DEAD_LETTER_SUFFIX if self.is_dead else self.topic
 
+    def possible_topics(self, group_patterns: Sequence[str]) -> Sequence[str]:
+        """Return the topics to authorize. If the event's is unknown, any of the group's can be."""
+        return [self.stored_topic] if self.topic else group_patterns
+
+    def with_event(self, stored: StoredEvent | None, group: str) -> _FoundFailure:
+        """Return this failure with the event at its position, or unchanged if that is unusable."""
+        if stored is None:
+            return self
+        # The consumer's report isn't trusted, so the topic to authorize comes from the event.
+        record = decode_record(stored.record)
+        if not self.is_dead:
+            return msgspec.structs.replace(self, topic=record.topic, stored=stored)
+        if record.topic != self.stored_topic or record.metadata.get(FAILED_GROUP) != group:
+            return self  # The reported position doesn't hold a dead letter of this group.
+        return msgspec.structs.replace(self, stored=stored)
+
     def decode(self) -> FailedEvent:
         """Return the failure as the application sees it, with its event if that is available."""
-        failed = FailedEvent(
-            id=f"{self.position:x}",
-            topic=self.topic,
-            attempts=self.attempts,
-            error=self.error,
-            time=self.time,
-        )
+        id = f"{self.position:x}"
         if self.stored is None:
-            return failed
+            return FailedEvent(id, self.topic, self.attempts, self.error, self.time)
 
         event = decode_event(self.stored, UNTYPED)
-        failed = msgspec.structs.replace(
-            failed,
-            event_id=event.id,
+        if self.is_dead:  # A dead letter describes the failure itself.
+            attempts = _parse_attempts(event.metadata.get(FAILED_ATTEMPTS, ""))
+            error = event.metadata.get(FAILED_REASON, "")
+            time = event.time
+            event_id = event.metadata.get(FAILED_ID, event.id)
+        else:
+            attempts = self.attempts
+            error = self.error
+            time = self.time
+            event_id = event.id
+        return FailedEvent(
+            id=id,
+            topic=self.topic,
+            attempts=attempts,
+            error=error,
+            time=time,
+            event_id=event_id,
             key=event.key,
             value=event.value,
             origin=event.origin,
             trace=event.trace,
             is_available=True,
         )
-        if not self.is_dead:
-            return failed
 
-        # A dead letter describes the failure in its metadata, where a publisher can put any text.
-        attempts = event.metadata.get(FAILED_ATTEMPTS, "")
-        is_plausible_count = attempts.isdecimal() and len(attempts) < 10
-        return msgspec.structs.replace(
-            failed,
-            attempts=int(attempts) if is_plausible_count else 0,
-            error=event.metadata.get(FAILED_REASON, ""),
-            time=event.time,
-            event_id=event.metadata.get(FAILED_ID, event.id),
-        )
+
+def _parse_attempts(text: str) -> int:
+    """Return the count in a dead letter's metadata, or 0, since a publisher can put any text."""
+    is_plausible = text.isdecimal() and len(text) < 10
+    return int(text) if is_plausible else 0
+
+
+class _Retry(msgspec.Struct, frozen=True):
+    """An operator's request to republish dead letters to a topic, while it is carried out."""
+
+    topic: str
+    by: EventOperator
+    timeout: float
+    """Seconds allowed for each step."""
+    change: MultiStepChange
+    """Records what has taken effect so far."""
+    published_ids: set[str]
+    """The IDs of the redeliveries that earlier retries are known to have published."""
 
 
 def _remedy(
@@ -198,8 +230,6 @@ class EventFailures:
 
     Args:
         name: The name of this node.
-        append: Publishes records, given a topic to label them with and a timeout.
-        scan: Pages through the matching events after a position.
     """
 
     def __init__(
@@ -209,8 +239,8 @@ class EventFailures:
         broker: EventBroker | None,
         state_machine: GroupStateMachine,
         name: str,
-        append: Callable[[str, Sequence[EventRecord], float], Awaitable[object]],
-        scan: Callable[[EventFilter, int], AsyncIterator[tuple[StoredEvent, ...]]],
+        writer: EventWriter,
+        reads: StoreReads,
     ) -> None:
         self._kernel = kernel
         self._access = kernel.access
@@ -219,13 +249,13 @@ class EventFailures:
         self._broker = broker
         self._state_machine = state_machine
         self._name = name
-        self._append = append
-        self._scan = scan
+        self._writer = writer
+        self._reads = reads
         self._expired_before = 0
-        """A position below which all dead letters have expired. `first_position` updates it."""
+        """A position below which all dead letters have expired, as of the last check."""
 
         # The requests with which an untrusted client has a member do the work.
-        self._finds = MemberQuery(
+        self._find_at_member = MemberQuery(
             kernel,
             "microos.event.failures",
             Decoder[_FindFailuresRequest](_FindFailuresRequest),
@@ -235,7 +265,7 @@ class EventFailures:
             keeps_actor=True,
             final=RejectedError,
         )
-        self._resolves = _remedy(
+        self._resolve_at_member = _remedy(
             kernel,
             "resolve",
             request=_ResolveRequest,
@@ -243,7 +273,7 @@ class EventFailures:
             handle=self._resolve,
             authorize=self._authorize_resolve,
         )
-        self._retries = _remedy(
+        self._retry_at_member = _remedy(
             kernel,
             "retry",
             request=_RetryRequest,
@@ -251,7 +281,7 @@ class EventFailures:
             handle=self._retry_topic,
             authorize=self._authorize_retry,
         )
-        self._discards = _remedy(
+        self._discard_at_member = _remedy(
             kernel,
             "discard",
             request=_DiscardRequest,
@@ -266,9 +296,9 @@ class EventFailures:
 
     async def _collect(self, timeout: float) -> list[MetricFamily]:
         """Return the cluster's gauges of stuck events and dead letters, by group."""
-        # Update `_expired_before`. If that fails, we may merely count some expired dead letters.
+        # If this fails, we may merely count some expired dead letters.
         with suppress(MicroosError), self._clock.timeout_at(self._clock.now() + timeout):
-            await self.first_position()
+            await self._check_for_expired()
         groups = self.summarize(self._expired_before)
         return [
             MetricFamily(
@@ -289,10 +319,14 @@ class EventFailures:
 
     async def first_position(self) -> int:
         """Return a position below which all dead letters have expired."""
+        await self._check_for_expired()
+        return self._expired_before
+
+    async def _check_for_expired(self) -> None:
+        """Advance `_expired_before`, unless there are no dead letters that could have expired."""
         groups = self._state_machine.failures.values()
         if any(each.count(self._expired_before) for each in groups):
             self._expired_before = await self.oldest_position() or self._expired_before
-        return self._expired_before
 
     async def oldest_position(self) -> int | None:
         """Return the position of the oldest event: None if there is none, or 0 if it's unknown."""
@@ -328,7 +362,7 @@ class EventFailures:
         require_count("limit", limit)
         request = _FindFailuresRequest(group, limit, is_dead)
         if self._kernel.local.is_untrusted:
-            return [each.decode() for each in await self._finds.query(request, inf)]
+            return [each.decode() for each in await self._find_at_member.query(request, inf)]
         return [each.decode() for each in await self._find(request)]
 
     async def _find(self, request: _FindFailuresRequest) -> list[_FoundFailure]:
@@ -337,15 +371,15 @@ class EventFailures:
         candidates = self._candidates(request.group, first, is_dead=request.is_dead)
         visible: list[_FoundFailure] = []
         size = 0
-        page: dict[int, StoredEvent] = {}
+        page: dict[int, StoredEvent] = {}  # One read often serves several candidates.
         for i, candidate in enumerate(candidates):
             if len(visible) >= request.limit or size >= limits.RPC_BODY_MAX // 2:
                 break
-            following = candidates[i + 1 : i + FETCH_SIZE]
-            failure = await self._load(request.group, patterns, candidate, page, following)
-            # An event whose topic is unknown could be on any of the group's topics.
-            topics = [failure.stored_topic] if failure.topic else patterns
-            if all(may_see(self._access, topic) for topic in topics):
+            if candidate.position not in page:
+                following = candidates[i + 1 : i + FETCH_SIZE]
+                page = await self._read_page(patterns, candidate, following)
+            failure = candidate.with_event(page.get(candidate.position), request.group)
+            if all(may_see(self._access, topic) for topic in failure.possible_topics(patterns)):
                 visible.append(failure)
                 if failure.stored is not None:
                     size += len(failure.stored.record)
@@ -369,36 +403,12 @@ class EventFailures:
         failing = sorted(self._state_machine.failing(group).items())
         return [_describe_failing(event, error) for _, (event, error) in failing]
 
-    async def _load(
-        self,
-        group: str,
-        patterns: tuple[str, ...],
-        failure: _FoundFailure,
-        page: dict[int, StoredEvent],
-        following: Sequence[_FoundFailure] = (),
-    ) -> _FoundFailure:
-        """Return a failure with its event added, or unchanged if the event is unavailable.
-
-        Args:
-            patterns: The group's topics.
-            page: The events of the last read, by position. It is refilled in place if it lacks
-                this event, so that a caller can share one read among several failures.
-            following: The failures that the caller will load next, to fetch along with this one.
-        """
-        if failure.position not in page:
-            page.clear()
-            page.update(await self._read_page(patterns, failure, following))
-        stored = page.get(failure.position)
-        if stored is None:
-            return failure
-
-        # The consumer's report isn't trusted, so the topic to authorize comes from the event.
-        record = decode_record(stored.record)
-        if not failure.is_dead:
-            return msgspec.structs.replace(failure, topic=record.topic, stored=stored)
-        if record.topic != failure.stored_topic or record.metadata.get(FAILED_GROUP) != group:
-            return failure  # The reported position doesn't hold a dead letter of this group.
-        return msgspec.structs.replace(failure, stored=stored)
+    def _failure_at(self, group: str, position: int) -> _FoundFailure | None:
+        """Return a group's failing event or dead letter at a position, without reading it."""
+        # `first=0` includes the expired dead letters, which can still be skipped.
+        failing = self._candidates(group, first=0, is_dead=False)
+        dead = self._candidates(group, first=0, is_dead=True)
+        return next((each for each in failing + dead if each.position == position), None)
 
     async def _read_page(
         self, patterns: tuple[str, ...], failure: _FoundFailure, following: Sequence[_FoundFailure]
@@ -435,7 +445,7 @@ class EventFailures:
         self._authorize_resolve(request)
         await self._kernel.log.barrier(timeout=timeout)
         if self._kernel.local.is_untrusted:
-            return await self._delegate(self._resolves, request, timeout)
+            return await self._delegate(self._resolve_at_member, request, timeout)
         return await self._resolve(request)
 
     def _authorize_resolve(self, request: _ResolveRequest) -> None:
@@ -448,17 +458,12 @@ class EventFailures:
         patterns = self._require_group(group)
         by = self.operator()
 
-        # The position can be that of a failing event or of a dead letter. `first=0` includes the
-        # expired dead letters, which can still be skipped.
-        candidates = self._candidates(group, first=0, is_dead=False)
-        candidates += self._candidates(group, first=0, is_dead=True)
-        failure = next((each for each in candidates if each.position == request.position), None)
-        if failure is None:
+        reported = self._failure_at(group, request.position)
+        if reported is None:
             return False
-        failure = await self._load(group, patterns, failure, page={})
-        # An event whose topic is unknown could be on any of the group's topics.
-        topics = [failure.stored_topic] if failure.topic else patterns
-        require_read(self._access, topics)
+        page = await self._read_page(patterns, reported, following=())
+        failure = reported.with_event(page.get(reported.position), group)
+        require_read(self._access, failure.possible_topics(patterns))
 
         if not failure.is_dead:
             command = ResolveFailing(group, failure.position, request.action, by)
@@ -499,9 +504,8 @@ class EventFailures:
                 "it can only be skipped"
             )
         with MultiStepChange() as change:
-            count = await self._republish(
-                group, letter.topic, [letter.stored], set(), by, timeout, change
-            )
+            retry = _Retry(letter.topic, by, timeout, change, published_ids=set())
+            count = await self._republish(retry, group, [letter.stored])
         return count > 0
 
     async def discard(self, group: str, timeout: float) -> int:
@@ -512,7 +516,7 @@ class EventFailures:
         self._authorize_discard(request)
         await self._kernel.log.barrier(timeout=timeout)
         if self._kernel.local.is_untrusted:
-            return await self._delegate(self._discards, request, timeout)
+            return await self._delegate(self._discard_at_member, request, timeout)
         return await self._discard(request)
 
     def _authorize_discard(self, _: _DiscardRequest) -> None:
@@ -540,7 +544,7 @@ class EventFailures:
             return await self._retry_topic(_RetryRequest(topic, timeout))
         await self._kernel.log.barrier(timeout=timeout)  # Fail in time if there is no leader.
         request = _RetryRequest(topic, min(timeout, READ_WAIT))
-        return await self._delegate(self._retries, request, timeout)
+        return await self._delegate(self._retry_at_member, request, timeout)
 
     def _authorize_retry(self, request: _RetryRequest) -> None:
         with rejecting_invalid_topics():
@@ -560,40 +564,25 @@ class EventFailures:
                 return 0
             # The state machine knows nothing about the dead letters of deleted groups, so look in
             # the log for those that have been retried already.
-            done = await self._redelivery_ids(topic, after=oldest.events[0].position)
-            async for page in self._scan(dead_letters, 0):
+            published_ids = await self._redelivery_ids(topic, after=oldest.events[0].position)
+            retry = _Retry(topic, by, request.timeout, change, published_ids)
+            async for page in PageIterator(self._reads, dead_letters):
                 for group, letters in _by_group(page).items():
-                    count += await self._republish(
-                        group, topic, letters, done, by, request.timeout, change
-                    )
+                    count += await self._republish(retry, group, letters)
         return count
 
     async def _redelivery_ids(self, topic: str, *, after: int) -> set[str]:
         """Return the IDs under which dead letters have been republished to a topic."""
         ids = set()
-        async for page in self._scan(EventFilter((topic,)), after):
+        async for page in PageIterator(self._reads, EventFilter((topic,)), after):
             for stored in page:
                 record = decode_record(stored.record)
                 if original_id(record):
                     ids.add(record.id)
         return ids
 
-    async def _republish(
-        self,
-        group: str,
-        topic: str,
-        letters: Sequence[StoredEvent],
-        published_ids: set[str],
-        by: EventOperator,
-        timeout: float,
-        change: MultiStepChange,
-    ) -> int:
-        """Retry a group's dead letters, and return how many of them this call has resolved.
-
-        Args:
-            published_ids: The redeliveries that are known to have been published already.
-            change: Records what has taken effect.
-        """
+    async def _republish(self, retry: _Retry, group: str, letters: Sequence[StoredEvent]) -> int:
+        """Retry a group's dead letters, and return how many of them this call has resolved."""
         # A deleted group has no state to update, so each of its steps counts as accepted.
         is_tracked = group in self._state_machine.groups
 
@@ -601,29 +590,26 @@ class EventFailures:
             """Move dead letters to a state, and return those for which that took effect."""
             if not is_tracked or not positions:
                 return positions
-            command = ResolveDeadLetters(group, topic, tuple(positions), state, by)
-            return (await self._execute(command, timeout)).accepted
+            command = ResolveDeadLetters(group, retry.topic, tuple(positions), state, retry.by)
+            return (await self._execute(command, retry.timeout)).accepted
 
         # Claim the dead letters first, so that nobody can skip one that is being republished.
-        earlier_progress = change.progress
+        earlier_progress = retry.change.progress
         claimed = await mark("retrying", [each.position for each in letters])
         if claimed:
-            change.progress = f"the retry of dead letters of {topic!r} has begun"
+            retry.change.progress = f"the retry of dead letters of {retry.topic!r} has begun"
 
         # Publish the redeliveries, except for those that an earlier retry has published.
-        redeliveries = {each.position: _redelivery_record(each, topic) for each in letters}
-        unpublished = [
-            position for position in claimed if redeliveries[position].id not in published_ids
-        ]
+        records = {each.position: _redelivery_record(each, retry.topic) for each in letters}
+        unpublished = [each for each in claimed if records[each].id not in retry.published_ids]
+        new_records = [records[position] for position in unpublished]
         try:
             with on_behalf_of(None):
-                await self._append(
-                    topic, [redeliveries[position] for position in unpublished], timeout
-                )
+                await self._writer.append(retry.topic, new_records, retry.timeout)
         except RejectedError:
             # Nothing was stored, so give up the claim, or nobody could skip these dead letters.
             await mark("unresolved", unpublished)
-            change.progress = earlier_progress
+            retry.change.progress = earlier_progress
             raise
 
         # Count only what this call has both published and marked. A concurrent retry may have

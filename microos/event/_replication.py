@@ -15,7 +15,7 @@ concurrently, at least one of them hands its chunks over to a third node.
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Annotated
 
@@ -115,6 +115,54 @@ class _ReplicaCount(msgspec.Struct):
     healthy_candidates: int = 0
     """Those of them that respond, hold a log and have disk space."""
 
+    @property
+    def is_only_here(self) -> bool:
+        """Whether no other node holds the chunk yet, although one could."""
+        return self.holders == 0 and self.candidates > 0
+
+    @property
+    def awaited(self) -> int:
+        """The number of replicas to wait for: those that are lacking and have a healthy taker."""
+        shortfall = max(0, REPLICAS - self.holders)
+        achievable = min(shortfall, self.healthy_candidates)
+        # Wait for an unhealthy node only if the chunk would otherwise be lost.
+        return max(achievable, 1) if self.is_only_here else achievable
+
+
+class _FetchRound(msgspec.Struct):
+    """One attempt to fetch all missing chunks, shared by the tasks that carry it out."""
+
+    queue: Iterator[ClosedChunk]
+    """The chunks that no task has taken yet. Any that fails waits for the next round."""
+    sources: dict[NodeId, ChunkInventory]
+    """The nodes that are still worth asking."""
+    has_stored: bool = False
+
+
+class _Stall:
+    """A run of consecutive rounds in which no chunk was stored."""
+
+    def __init__(self) -> None:
+        self._retries = 0
+        self._since: float | None = None
+        """When the rounds began to suggest that the chunks are unavailable, if they do."""
+
+    def has_lasted(self, seconds: float, now: float) -> bool:
+        return self._since is not None and now - self._since >= seconds
+
+    def add_round(self, now: float, *, suggests_unavailable: bool) -> None:
+        if not suggests_unavailable:
+            self._since = None
+        elif self._since is None:
+            self._since = now
+
+    def next_delay(self, backoff: Backoff) -> float:
+        """Count a retry, and return the seconds to wait before it."""
+        delay = backoff.delay(self._retries)
+        if delay < backoff.maximum:
+            self._retries += 1
+        return delay
+
 
 _decode_inventory: Decoder[ChunkInventory] = Decoder(ChunkInventory)
 _decode_range: Decoder[ChunkRange] = Decoder(ChunkRange)
@@ -148,30 +196,30 @@ class ChunkReplication:
         """The latest inventory reported by each handover recipient."""
         self._unresponsive: set[NodeId] = set()
         """The recipients that neither responded to the last poll nor fetched anything."""
-        self._catching_up: dict[NodeId, tuple[int, int]] = {}
+        self._log_progress: dict[NodeId, tuple[int, int]] = {}
         """The highest `ChunkInventory.progress` that each recipient reported while catching up."""
-        self._fetched: Counter[NodeId] = Counter()
-        """The number of distinct bytes that each node has fetched during the handover."""
-        self._fetched_ends: dict[tuple[NodeId, str], int] = {}
-        """How far each node has fetched each file, so that a repeated part counts only once."""
+        self._sent_bytes: Counter[NodeId] = Counter()
+        """The number of distinct bytes sent to each node during the handover."""
+        self._sent_until: dict[tuple[NodeId, str], int] = {}
+        """How far each file has been sent to each node, so that a repeated part counts once."""
 
-        self._served: dict[str, bytes] = {}
+        self._partly_sent: dict[str, bytes] = {}
         """The chunk files that other nodes are in the middle of fetching, by name."""
 
         store.on_damage = self.wake
         kernel.calls.serve(CHUNK, self._send_chunk, while_draining=True)
         kernel.calls.serve_inline(HOLDINGS, self._send_inventory)
-        kernel.telemetry.subscribe(NodeReady, self._joined)
+        kernel.telemetry.subscribe(NodeReady, self._on_joined)
         kernel.tasks.on_start(self._run)
         kernel.shutdown.on_leave(self._include_last_events)
         kernel.readiness.add_condition(self._why_not_ready)
-        kernel.shutdown.add_handover("events", self._backlog)
+        kernel.shutdown.add_handover("events", self._advance_handover)
 
     def wake(self) -> None:
         """Look for missing chunks without waiting for the backoff to end."""
         self._wakeup.set()
 
-    def _joined(self, note: NodeReady) -> None:
+    def _on_joined(self, note: NodeReady) -> None:
         self._has_joined = True
         self.wake()
 
@@ -212,8 +260,7 @@ class ChunkReplication:
         If the rounds stop making progress, the missing chunks are reported as unavailable, so that
         they no longer block readiness. Even then, this keeps trying.
         """
-        retries = 0
-        stalled_since: float | None = None  # When the current run of fruitless rounds began.
+        stall = _Stall()
         while True:
             self._wakeup = trio.Event()
             # Flush chunks to disk first, because a snapshot from the leader may replace the Raft
@@ -229,33 +276,28 @@ class ChunkReplication:
             inventories = await self._request_inventories(peers)
             has_stored = await self._fetch_all(missing, inventories)
             if has_stored:
-                retries = 0
-                stalled_since = None
-                continue
+                stall = _Stall()
+            else:
+                now = self._clock.now()
+                # Check before adding this round, so that the first fruitless one never suffices:
+                # a chunk may have moved between nodes while we were querying them.
+                if stall.has_lasted(_patience(missing, peers, inventories), now):
+                    self._give_up(missing)
+                # Until the node has joined, its list of peers is incomplete. After a storage error,
+                # the fault is ours.
+                is_conclusive = self._has_joined and not self._storage_error
+                stall.add_round(now, suggests_unavailable=is_conclusive)
+                await self._back_off(stall, now)
 
-            # The round was fruitless. The first such round only starts the clock, because a chunk
-            # may have moved between nodes while we were querying them.
-            now = self._clock.now()
-            patience = _patience(missing, peers, inventories)
-            if stalled_since is not None and now - stalled_since >= patience:
-                self._give_up(missing)
-
-            # Until the node has joined, its list of peers is incomplete. After a storage error, the
-            # fault is ours. In neither case does the round show that the chunks are unavailable.
-            if not self._has_joined or self._storage_error:
-                stalled_since = None
-            elif stalled_since is None:
-                stalled_since = now
-
-            backoff = UNAVAILABLE_BACKOFF if self._unavailable else FETCH_BACKOFF
-            delay = backoff.delay(retries)
-            if delay < backoff.maximum:
-                retries += 1
-            # `wake` can cut the delay short, but not its first part. Otherwise, a stopping peer,
-            # whose every poll wakes us, would make this loop spin.
-            await self._clock.sleep_until(now + backoff.initial)
-            with self._clock.timeout_at(now + delay):
-                await self._wakeup.wait()
+    async def _back_off(self, stall: _Stall, now: float) -> None:
+        """Wait until the next round is due."""
+        backoff = UNAVAILABLE_BACKOFF if self._unavailable else FETCH_BACKOFF
+        delay = stall.next_delay(backoff)
+        # `wake` can cut the delay short, but not its first part. Otherwise, a stopping peer, whose
+        # every poll wakes us, would make `_catch_up` spin.
+        await self._clock.sleep_until(now + backoff.initial)
+        with self._clock.timeout_at(now + delay):
+            await self._wakeup.wait()
 
     def _give_up(self, missing: Sequence[ClosedChunk]) -> None:
         files = {closed.file for closed in missing}
@@ -294,39 +336,35 @@ class ChunkReplication:
         self, missing: Sequence[ClosedChunk], inventories: dict[NodeId, ChunkInventory]
     ) -> bool:
         """Fetch chunks from the nodes that hold them, and return whether any were stored."""
-        queue = iter(missing)  # The workers share this iterator, so each chunk goes to only one.
-        sources = dict(inventories)  # The nodes that are still worth asking in this round.
-        has_stored = False
-
-        async def work() -> None:
-            """Fetch and store one chunk after another. Any that fails waits for the next round."""
-            nonlocal has_stored
-            for closed in queue:
-                nodes = _holders(closed, sources)
-                if not nodes:
-                    continue
-
-                node_id = self._random.choice(nodes)
-                data = await self._fetch_from(node_id, closed)
-                if data is None:
-                    # Skip this node for the remaining chunks, to avoid a separate timeout for each
-                    # one.
-                    sources.pop(node_id, None)
-                    continue
-
-                try:
-                    await self._store.add(closed, data)
-                except StorageError as error:
-                    self._storage_error = str(error)
-                    sources.clear()  # This stops the other workers too.
-                    return
-                has_stored = True
-
         self._storage_error = ""
+        fetch_round = _FetchRound(queue=iter(missing), sources=dict(inventories))
         async with trio.open_nursery() as nursery:
             for _ in range(CONCURRENT_FETCHES):
-                nursery.start_soon(work)
-        return has_stored
+                nursery.start_soon(self._fetch_queued, fetch_round)
+        return fetch_round.has_stored
+
+    async def _fetch_queued(self, fetch_round: _FetchRound) -> None:
+        """Take one chunk after another from a round's queue, and try one of its holders."""
+        for closed in fetch_round.queue:
+            holders = _holders(closed, fetch_round.sources)
+            if holders:
+                await self._fetch_and_store(fetch_round, self._random.choice(holders), closed)
+
+    async def _fetch_and_store(
+        self, fetch_round: _FetchRound, node_id: NodeId, closed: ClosedChunk
+    ) -> None:
+        data = await self._fetch_from(node_id, closed)
+        if data is None:
+            # Skip this node for the remaining chunks, to avoid a separate timeout for each one.
+            fetch_round.sources.pop(node_id, None)
+            return
+        try:
+            await self._store.add(closed, data)
+        except StorageError as error:
+            self._storage_error = str(error)
+            fetch_round.sources.clear()  # Without sources, no task starts another fetch.
+        else:
+            fetch_round.has_stored = True
 
     async def fetch(self, closed: ClosedChunk) -> bytes | None:
         """Fetch a chunk's file from any other node, or return None if none can supply it."""
@@ -339,23 +377,27 @@ class ChunkReplication:
         return None
 
     async def _fetch_from(self, node_id: NodeId, closed: ClosedChunk) -> bytes | None:
-        """Fetch a chunk's file in parts that are small enough not to clog the link.
+        """Return a chunk's file, or None if a node fails to supply an intact copy."""
+        data = await self._download(node_id, closed.file)
+        if data is None:
+            self._windows.pop(node_id, None)  # After a failure, start again with a small window.
+            return None
+        return data if xxh3(data) == closed.digest else None
 
-        Return None if the node fails to supply the file, or if the file doesn't match its digest.
-        """
+    async def _download(self, node_id: NodeId, file: str) -> bytes | None:
+        """Fetch a file in parts that are too small to clog the link, or return None on failure."""
         window = self._window_for(node_id)
         data = bytearray()
-        # A short part ends the loop. The limit only stops a faulty node from sending forever.
         while len(data) <= limits.RPC_BODY_MAX:
             # Concurrent fetches from one node share its window.
-            part = ChunkRange(closed.file, len(data), window.size // CONCURRENT_FETCHES)
+            part = ChunkRange(file, len(data), window.size // CONCURRENT_FETCHES)
             sent_at = self._clock.now()
             try:
                 response = await self._kernel.calls.attempt(
                     node_id, CHUNK, encode(part), sent_at + CHUNK_TIMEOUT
                 )
             except MicroosError:
-                break
+                return None
             data += response.body
 
             # Adapt the window to the link, assuming that the other fetches have as much in flight.
@@ -365,9 +407,8 @@ class ChunkReplication:
             )
 
             if len(response.body) < part.size:  # This is the end of the file.
-                return bytes(data) if xxh3(bytes(data)) == closed.digest else None
-        self._windows.pop(node_id, None)  # After a failure, start again with a small window.
-        return None
+                return bytes(data)
+        return None  # No chunk is this large, so the node is faulty and might send forever.
 
     def _window_for(self, node_id: NodeId) -> TransferWindow:
         if node_id not in self._windows:
@@ -384,13 +425,11 @@ class ChunkReplication:
         if self._handover_end is not None:
             self._handover_end = self._state_machine.last
 
-    def _backlog(self) -> HandoverBacklog | None:
-        """Return the backlog of closed chunks that are under-replicated on the remaining nodes.
+    def _advance_handover(self) -> HandoverBacklog | None:
+        """Start the handover once there are both chunks and recipients, and return what remains.
 
         The open chunk is part of the Raft state, so it is handed over by
         `_cluster/shutdown/vote_handover.py`. The result is None if there is nothing to wait for.
-
-        The first call that finds both chunks and recipients also starts the handover.
         """
         held = [closed for closed in self._state_machine.closed if self._store.holds(closed)]
         staying = self._staying()
@@ -400,20 +439,19 @@ class ChunkReplication:
             self._handover_end = self._state_machine.last
             # Polling tells the recipients that we are stopping, which makes them fetch our chunks.
             self._kernel.tasks.spawn(self._poll_recipients)
+        return self._backlog(held, staying)
 
-        # Count the replicas to wait for: those that each chunk is short of, as far as there are
-        # healthy nodes to take them.
+    def _backlog(
+        self, held: Sequence[ClosedChunk], staying: Mapping[NodeId, RingAdvert]
+    ) -> HandoverBacklog | None:
+        """Describe the replicas of our chunks that the staying nodes have yet to fetch, if any."""
         remaining = 0
         only_here = []
         for closed in held:
             replicas = self._count_replicas(closed, staying)
-            shortfall = max(0, REPLICAS - replicas.holders)
-            awaited = min(shortfall, replicas.healthy_candidates)
-            if replicas.candidates and not replicas.holders:
+            remaining += replicas.awaited
+            if replicas.is_only_here:
                 only_here.append(closed)
-                # Wait for an unhealthy node only if the chunk would otherwise be lost.
-                awaited = max(awaited, 1)
-            remaining += awaited
         if not remaining:
             return None
 
@@ -422,7 +460,7 @@ class ChunkReplication:
             description=_describe(only_here) if only_here else f"{remaining} chunk replicas",
             has_recipient=True,
             # This changes whenever a recipient makes progress, even if `remaining` doesn't.
-            marker=(dict(self._catching_up), self._fetched.total()),
+            marker=(dict(self._log_progress), self._sent_bytes.total()),
             obstacle=self._obstacle(staying),
             is_at_risk=bool(only_here),
         )
@@ -481,17 +519,17 @@ class ChunkReplication:
                 for member in self._kernel.members.staying()
                 if advert_of(member).has_log
             ]
-            fetched_before = self._fetched.copy()
+            sent_before = self._sent_bytes.copy()
             inventories = await self._request_inventories(nodes)
             self._recipients |= inventories
             # On a slow link, the inventory may time out while the chunks are still moving.
-            fetching = set(self._fetched - fetched_before)
+            fetching = set(self._sent_bytes - sent_before)
             self._unresponsive = set(nodes) - inventories.keys() - fetching
             for node_id, inventory in inventories.items():
                 # A node that is still catching up with the Raft log counts as making progress.
                 if inventory.last < (self._handover_end or 0):
-                    furthest = self._catching_up.get(node_id, inventory.progress)
-                    self._catching_up[node_id] = max(furthest, inventory.progress)
+                    furthest = self._log_progress.get(node_id, inventory.progress)
+                    self._log_progress[node_id] = max(furthest, inventory.progress)
             await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
 
     # Request handling.
@@ -516,17 +554,17 @@ class ChunkReplication:
 
     async def _send_chunk(self, call: IncomingCall) -> bytes:
         part = _decode_range(call.body)
-        data = self._served.pop(part.file, None) or await self._read_chunk(part.file)
+        data = self._partly_sent.pop(part.file, None) or await self._read_chunk(part.file)
         end = part.offset + part.size
         if end <= len(data):  # The caller will ask for another part.
-            self._served[part.file] = data
-            if len(self._served) > SERVED_MAX:
-                del self._served[next(iter(self._served))]
+            self._partly_sent[part.file] = data
+            if len(self._partly_sent) > SERVED_MAX:
+                del self._partly_sent[next(iter(self._partly_sent))]
         if self._handover_end is not None:
             key = call.caller, part.file
-            before = self._fetched_ends.get(key, 0)
-            self._fetched_ends[key] = max(before, min(end, len(data)))
-            self._fetched[call.caller] += self._fetched_ends[key] - before
+            before = self._sent_until.get(key, 0)
+            self._sent_until[key] = max(before, min(end, len(data)))
+            self._sent_bytes[call.caller] += self._sent_until[key] - before
         return data[part.offset : end]
 
     async def _read_chunk(self, file: str) -> bytes:

@@ -243,16 +243,22 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         finally:
             self._remove_old(stamp, events)  # Retention applies even to a rejected command.
 
-    def _publish(self, body: PublishEvents, stamp: CommandStamp, events: list[object]) -> Result:
-        """Append a command's events, except for duplicates, which get their original's position."""
-        records = [decode_record(data) for data in body.records]
+    def _publish(
+        self, command: PublishEvents, stamp: CommandStamp, notifications: list[object]
+    ) -> Result:
+        """Append a command's events, except for duplicates, which get their original's position.
+
+        Args:
+            notifications: Collects what the state machine reports to the node's other parts.
+        """
+        records = [decode_record(data) for data in command.records]
         self._ids.expire(stamp.time)
-        self._require_room(records, body.records)
+        self._require_room(records, command.records)
 
         # Nothing below may fail, because a command's events are appended atomically.
         positions: list[int] = []
         repeated: list[int] = []  # The indexes of the duplicates.
-        for index, (record, data) in enumerate(zip(records, body.records, strict=True)):
+        for index, (record, data) in enumerate(zip(records, command.records, strict=True)):
             # Look each ID up only now, because it may repeat an earlier one of the same command.
             original = self._ids.find(record.topic, record.id) if record.id else None
             if original is not None:
@@ -267,8 +273,9 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             positions.append(position)
             if record.id:
                 self._ids.add(record.topic, record.id, position, stamp.time)
-            self._append(record, StoredEvent(position, key_hash(record.key, position), data), stamp)
-        events.append(EventsAppended())
+            stored = StoredEvent(position, key_hash(record.key, position), data)
+            self._append(record, stored, stamp)
+        notifications.append(EventsAppended())
         return PublishResult(tuple(positions), tuple(repeated))
 
     def _require_room(self, records: list[EventRecord], encoded: tuple[bytes, ...]) -> None:

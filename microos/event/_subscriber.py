@@ -74,7 +74,7 @@ from microos.event._record import (
     decode_record,
     effective_id,
 )
-from microos.event._store import EventStore
+from microos.event._store import EventPage, EventStore
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
     PLATFORM_PREFIX,
@@ -134,7 +134,7 @@ class ConsumerGroups:
         kernel.state_machines.register(self.state_machine, self._on_event)
         kernel.state_machines.add_audit_trail(lambda: self.state_machine.audit)
         self.consumers: list[GroupConsumer] = []
-        self._expired = Counter(
+        self._expired_counter = Counter(
             "microos_events_expired",
             "Events deleted by the retention policy before a consumer group processed them.",
             ["group"],
@@ -217,7 +217,7 @@ class ConsumerGroups:
 
     def report_expired(self, group: str, count: int, advice: str) -> None:
         """Count and log events that were removed before a group had handled them."""
-        self._expired.labels(group).inc(count)
+        self._expired_counter.labels(group).inc(count)
         log_event(
             self.kernel.runtime.observe,
             "warning",
@@ -292,22 +292,25 @@ class GroupConsumer:
         self._number = len(groups.consumers) + 1
         """Tells this consumer apart from the node's others, which may share its session."""
         self._filter = EventFilter(declared.patterns)
+        """Selects the events to read. Joining replaces it with the group's own filter."""
 
         # How the tasks that dispatch, commit and read wake each other.
         self._changed = trio.Event()
         """Wakes the dispatch task."""
-        self._is_assigned = False
-        """Whether the core's partitions are up to date with the replicated assignment."""
+        self._is_up_to_date = False
+        """Whether the dispatch task has seen the latest assignment and operators' requests."""
         self._progressed = trio.lowlevel.ParkingLot()
         """The commit task parks here until there is progress to commit."""
         self._urgent_commit = trio.lowlevel.ParkingLot()
         """The commit task parks here for `COMMIT_INTERVAL`, or until a commit becomes urgent."""
         self._has_room = trio.Event()
         """Wakes the read task once the core can take more events."""
-        self._reading = trio.CancelScope()
+        self._read_scope = trio.CancelScope()
         """Cancels the current read if it is out of date."""
-        self._reads_from: NodeId | None = None
+        self._read_source: NodeId | None = None
         """The member that this node was following when the current read started."""
+        self._last_read_error = ""
+        """The read error that was logged last, so that retries don't repeat it."""
 
         # The membership in the group.
         self.core: ConsumerCore | None = None
@@ -339,7 +342,7 @@ class GroupConsumer:
 
     def notify(self) -> None:
         """Wake the consumer to recheck its assignment and its pending events."""
-        self._is_assigned = False
+        self._is_up_to_date = False
         self._changed.set()
 
     def stall(self) -> None:
@@ -351,9 +354,9 @@ class GroupConsumer:
     def resume(self) -> None:
         """Record that this node can read the newest events."""
         self._can_read = True
-        if self._reads_from != self._kernel.log.followed:
+        if self._read_source != self._kernel.log.followed:
             # The read may be blocked on a member that no longer receives events.
-            self._reading.cancel()
+            self._read_scope.cancel()
 
     async def run(self) -> None:
         """Maintain this consumer's group membership, rejoining as needed, until shutdown."""
@@ -416,18 +419,21 @@ class GroupConsumer:
                 await self._run_membership(core, session)
                 await self._submit(session, LeaveGroup(declared.group, self._number))
             finally:
-                self.core = None
-                self.session = None
-                if session.lost:
-                    # The group may still list this membership as the owner of its partitions, so
-                    # remember it for the next membership to release them.
-                    leave = LeaveGroup(declared.group, self._number)
-                    self._lost = LostMembership(session, leave, self._unsettled_attempts())
-                for each in self._groups.consumers:
-                    # Only one consumer at a time may retry an event that is suspected of crashing
-                    # the process, so another one may have been waiting for this one.
-                    each.notify()
+                self._end_membership(session)
                 unregister()
+
+    def _end_membership(self, session: NodeSession) -> None:
+        self.core = None
+        self.session = None
+        if session.lost:
+            # The group may still list this membership as the owner of its partitions, so remember
+            # it for the next membership to release them.
+            leave = LeaveGroup(self.declared.group, self._number)
+            self._lost = LostMembership(session, leave, self._unsettled_attempts())
+        for each in self._groups.consumers:
+            # Only one consumer at a time may retry an event that is suspected of crashing the
+            # process, so another one may have been waiting for this one.
+            each.notify()
 
     async def _run_membership(self, core: ConsumerCore, session: NodeSession) -> None:
         """Read, dispatch and commit until the consumer has released its partitions to leave."""
@@ -470,26 +476,31 @@ class GroupConsumer:
     def _join_command(self, end: int) -> JoinGroup:
         """Return the command to join the group, given the position of the newest event."""
         declared = self.declared
-        if declared.start is None:
-            # By default, a new group replays the application's events but not the platform's.
-            starts_at_end = all(each.startswith(PLATFORM_PREFIX) for each in declared.patterns)
-            skips_platform_events = not starts_at_end  # Starting at the end skips them anyway.
-        else:
-            starts_at_end = declared.start == "latest"
-            skips_platform_events = False
+        is_platform_only = all(each.startswith(PLATFORM_PREFIX) for each in declared.patterns)
+        has_default_start = declared.start is None
+
+        # These say where the group starts if it is new. At 0, they precede every event.
+        position = 0
+        platform_after = 0
+        since = 0.0
+        if declared.start == "latest" or (has_default_start and is_platform_only):
+            position = end
+            since = self._clock.wall()
+        elif has_default_start:
+            platform_after = end  # Replay the application's events, but not the platform's.
 
         service, _, _ = declared.name.rpartition(".")
         local = self._kernel.local
         return JoinGroup(
             group=declared.group,
             consumer=self._number,
-            position=end if starts_at_end else 0,  # 0 precedes every event.
+            position=position,
             node=self._groups.name,
             patterns=declared.patterns,
-            platform_after=end if skips_platform_events else 0,
+            platform_after=platform_after,
             service=service,
             client_id=local.node_id if local.is_untrusted else "",
-            since=self._clock.wall() if starts_at_end else 0.0,
+            since=since,
             time=self._clock.wall(),
         )
 
@@ -517,10 +528,12 @@ class GroupConsumer:
         """Dispatch events until the consumer must leave and has released all its partitions."""
         while not (self._must_leave and not core.partitions):
             self._changed = trio.Event()
-            has_changed = not self._is_assigned
+            has_changed = not self._is_up_to_date
             if has_changed:
-                # Set this first, so that a `notify` during `_assign` causes another round.
-                self._is_assigned = True
+                # Set this first, so that a `notify` during these steps causes another round.
+                self._is_up_to_date = True
+                self._leave_if_evicted(session)
+                self._load_interventions()
                 await self._assign(core, session)
             dispatcher.dispatch(self._interventions if has_changed else None)
             with self._clock.timeout_at(core.deadline):
@@ -529,7 +542,7 @@ class GroupConsumer:
     def _wake_tasks(self, core: ConsumerCore) -> None:
         """Wake the tasks that read and commit, because the core has changed."""
         if core.waits_for_read:
-            self._reading.cancel()
+            self._read_scope.cancel()
             self._has_room.set()
         self._progressed.unpark_all()
         if core.is_urgent:
@@ -567,30 +580,32 @@ class GroupConsumer:
         self._must_rejoin = True
         self.notify()
 
-    async def _assign(self, core: ConsumerCore, session: NodeSession) -> None:
-        """Reconcile the core's partitions with the replicated assignment."""
-        state_machine = self._groups.state_machine
-        name = self.declared.group
-        consumer_id = (session.id, self._number)
-        owned = state_machine.owned(name, consumer_id)
-
-        # A consumer that must rejoin is leaving already, so it needn't react to being evicted.
-        group = state_machine.groups.get(name)
-        is_evicted = group is None or group.consumer(consumer_id) is None
+    def _leave_if_evicted(self, session: NodeSession) -> None:
+        """Leave if the group no longer lists us, because another service has reclaimed its name."""
+        group = self._groups.state_machine.groups.get(self.declared.group)
+        is_evicted = group is None or group.consumer((session.id, self._number)) is None
+        # If we are leaving already, another `notify` would only make `_work` spin.
         if is_evicted and not self._must_rejoin:
-            self._leave_denied()  # Another service has reclaimed the group's name.
+            self._leave_denied()
 
-        failures = state_machine.failures.get(name)
+    def _load_interventions(self) -> None:
+        failures = self._groups.state_machine.failures.get(self.declared.group)
         self._interventions = {} if failures is None else failures.interventions
 
-        must_leave = self._must_leave
-        if not must_leave:
-            new = [owned[number] for number in sorted(owned.keys() - core.partitions)]
-            await self._take_over(core, new)
-        # Start releasing the partitions that another consumer is waiting for, or all of them.
+    async def _assign(self, core: ConsumerCore, session: NodeSession) -> None:
+        """Reconcile the core's partitions with the replicated assignment."""
+        owned = self._groups.state_machine.owned(self.declared.group, (session.id, self._number))
+        if self._must_leave:
+            for number in core.partitions:
+                core.revoke(number)
+            return
+
+        new = [owned[number] for number in sorted(owned.keys() - core.partitions)]
+        await self._take_over(core, new)
+        # Start releasing the partitions that another consumer is waiting for.
         for number in core.partitions:
             has_successor = number in owned and owned[number].next is not None
-            if must_leave or has_successor:
+            if has_successor:
                 core.revoke(number)
 
     async def _take_over(self, core: ConsumerCore, partitions: list[GroupPartition]) -> None:
@@ -610,32 +625,9 @@ class GroupConsumer:
     async def _read(self, core: ConsumerCore, dispatcher: Dispatcher) -> None:
         """Feed the core with the events of its partitions, whenever it has room for them."""
         give_up_at: float | None = None  # When to skip the unavailable events, if there are any.
-        last_failure = ""
+        self._last_read_error = ""
         while True:
-            self._has_room = trio.Event()
-            next_read = core.next_read()
-            if next_read is None:
-                await self._has_room.wait()
-                continue
-
-            after, partitions = next_read
-            event_filter = msgspec.structs.replace(self._filter, partitions=partitions)
-            self._reads_from = self._kernel.log.followed
-            page = None
-            # `_wake_tasks` and `resume` cancel a read that is out of date.
-            with trio.CancelScope() as self._reading:
-                try:
-                    page = await next_page(self._store, self._clock, after, event_filter)
-                except MicroosError as error:
-                    if isinstance(error, UnauthorizedError):
-                        self._leave_denied()
-                    elif str(error) != last_failure:
-                        last_failure = str(error)  # Log each failure once, not on every retry.
-                        self._report_failure("", last_failure)
-                    await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
-            if page is None:  # The read has failed or was cancelled.
-                continue
-
+            page = await self._next_page(core)
             if page.missing:
                 # Accepting the page would skip the missing chunks permanently, so first give the
                 # nodes that hold them time to come back.
@@ -654,6 +646,33 @@ class GroupConsumer:
             core.read_until(page.position)
             dispatcher.dispatch()
             await trio.lowlevel.checkpoint()  # Let the handlers start before the next read.
+
+    async def _next_page(self, core: ConsumerCore) -> EventPage:
+        """Wait until the core has room and return its next events, retrying any failed read."""
+        while True:
+            self._has_room = trio.Event()
+            next_read = core.next_read()
+            if next_read is None:
+                await self._has_room.wait()
+                continue
+
+            after, partitions = next_read
+            event_filter = msgspec.structs.replace(self._filter, partitions=partitions)
+            self._read_source = self._kernel.log.followed
+            # `_wake_tasks` and `resume` cancel a read that is out of date, and we then start over.
+            with trio.CancelScope() as self._read_scope:
+                try:
+                    return await next_page(self._store, self._clock, after, event_filter)
+                except MicroosError as error:
+                    self._on_read_error(error)
+                    await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+
+    def _on_read_error(self, error: MicroosError) -> None:
+        if isinstance(error, UnauthorizedError):
+            self._leave_denied()
+        elif str(error) != self._last_read_error:
+            self._last_read_error = str(error)
+            self._report_failure("", self._last_read_error)
 
     async def _commit_offsets(
         self, core: ConsumerCore, session: NodeSession, dispatcher: Dispatcher
@@ -723,23 +742,32 @@ class GroupConsumer:
         has_reported_rejection = False
         while not self._is_skipped(letter.stored):
             try:
-                position = await self._groups.publish_dead_letter(self.declared.group, letter)
-                has_expired = position == 0
-                if not has_expired:
-                    new = NewDeadLetter(position, record.topic, original=letter.stored.position)
-                    self._dead_letters.append(new)
+                await self._publish_dead_letter(letter, record.topic)
                 return True
-            except MicroosError as error:
-                # Unlike an outage, a rejection needs an operator, so report it, but only once.
-                if isinstance(error, RejectedError) and not has_reported_rejection:
+            except RejectedError as error:
+                if not has_reported_rejection:
                     has_reported_rejection = True
-                    self._report_failure(record.topic, str(error))
-                    reason = f"cannot store the dead letter: {error}; last error: {letter.reason}"
-                    self._record_failure(letter.stored, reason, is_final=True)
+                    self._report_rejected_letter(letter, record.topic, error)
+            except MicroosError:
+                pass  # Unlike a rejection, an outage ends without an operator.
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
             if self._must_leave:
                 return False
         return True  # The event was skipped, so it needs no dead letter.
+
+    async def _publish_dead_letter(self, letter: DeadLetter, topic: str) -> None:
+        """Publish the dead letter of an event on a topic, and include it in the next commit."""
+        position = await self._groups.publish_dead_letter(self.declared.group, letter)
+        has_expired = position == 0
+        if not has_expired:
+            new = NewDeadLetter(position, topic, original=letter.stored.position)
+            self._dead_letters.append(new)
+
+    def _report_rejected_letter(self, letter: DeadLetter, topic: str, error: RejectedError) -> None:
+        """Tell operators that an event is stuck, both in the log and among the failing events."""
+        self._report_failure(topic, str(error))
+        reason = f"cannot store the dead letter: {error}; last error: {letter.reason}"
+        self._record_failure(letter.stored, reason, is_final=True)
 
     def _is_skipped(self, stored: StoredEvent) -> bool:
         request = self._interventions.get(stored.position)

@@ -160,10 +160,13 @@ class Topic(Handle, Generic[T]):
         """
         self._writer.check_publishable(self.name)
 
-        # Each of the three must end up with one item per value, or be empty for the default.
+        all_metadata: Sequence[Mapping[str, str]]
         if isinstance(metadata, Mapping | None):
-            metadata = [metadata or {}] * len(values)
-        for name, items in (("keys", keys), ("ids", ids), ("metadata", metadata)):
+            all_metadata = [metadata or {}] * len(values)
+        else:
+            all_metadata = metadata
+        # Each of the three must have one item per value, or be empty for the default.
+        for name, items in (("keys", keys), ("ids", ids), ("metadata", all_metadata)):
             if items and len(items) != len(values):
                 raise ValueError(
                     f"cannot publish to {self.name!r}: `{name}` must have the same length as "
@@ -176,7 +179,7 @@ class Topic(Handle, Generic[T]):
                 value,
                 key=keys[i] if keys else "",
                 id=ids[i] if ids else "",
-                metadata=metadata[i] if metadata else {},
+                metadata=all_metadata[i] if all_metadata else {},
                 content_type=content_type,
                 codec=self._codec,
             )
@@ -234,11 +237,14 @@ class Topic(Handle, Generic[T]):
         event_filter = EventFilter(
             (self.name,), origin=origin, since=since or 0.0, metadata=dict(metadata or {})
         )
-        # Without a position, a reader starts at the end of the log. To replay, it has to start at
-        # the beginning, and the filter then skips the events that are too old.
-        if after is None and since is not None:
-            after = 0
-        return EventReader(self._reads, event_filter, self._codec, after)
+        start: int | None
+        if after is not None:
+            start = after
+        elif since is not None:
+            start = 0  # Read from the beginning, and let the filter skip what is too old.
+        else:
+            start = None  # Read from the end of the log.
+        return EventReader(self._reads, event_filter, self._codec, after=start)
 
 
 def outbox_record(

@@ -171,10 +171,10 @@ class MessageBus:
 
     async def publish(self, topic: str, data: bytes) -> int:
         """Send a message, and return the number of subscribers and groups that it was sent to."""
-        receivers = self._directory.cache.get(topic)  # This is None if the topic isn't cached.
+        cached_receivers = self._directory.cache.get(topic)
         # A cached topic has been validated before, so skip the check. Platform topics are the
         # exception: forwarded events put them in the cache, but applications may not use them.
-        if receivers is None or topic.startswith(PLATFORM_PREFIX):
+        if cached_receivers is None or topic.startswith(PLATFORM_PREFIX):
             check_publishable(topic)
         if self.access.guards_data:
             require_write(self.access, topic)
@@ -186,8 +186,10 @@ class MessageBus:
                 "publish its key instead"
             )
 
-        # A node that has only just started must first learn who subscribes.
-        if receivers is None:
+        if cached_receivers is not None:
+            receivers = cached_receivers
+        else:
+            # A node that has only just started must first learn who subscribes.
             if not self._directory.is_informed():
                 await self._directory.wait_informed()
             receivers = self._directory.receivers(topic)
@@ -268,7 +270,10 @@ class MessageBus:
         return encode(rejected) if rejected else b""
 
     def _accept(self, envelope: MessageEnvelope, sender: NodeId) -> bool:
-        """Dispatch a message. Return False if the subscription has ended or is overloaded."""
+        """Dispatch a message, or return False to make the publisher fail over.
+
+        That happens if the subscription has ended or is overloaded.
+        """
         name = envelope.subscription
         reader = self._readers.get(name)
         if self.access.guards_data and not self._is_authorized(envelope, sender, reader):
@@ -283,16 +288,15 @@ class MessageBus:
             try:
                 listener.receive(bytes(envelope.value))
             except RemoteProtocolError as error:
-                self.failed(envelope, str(error))
+                self.log_failure(envelope, str(error))
             return True
 
         if reader is not None and reader.matches(envelope.topic):
-            is_queued = reader.put(envelope)
-            if is_queued:
-                self._overloaded.pop(name, None)  # Any overload is over, so log the next one again.
-            else:
+            if not reader.put(envelope):
                 self._report_overload(envelope)
-            return is_queued
+                return False
+            self._overloaded.pop(name, None)  # Any overload is over, so log the next one again.
+            return True
 
         return self._start_handler(envelope, sender)
 
@@ -324,7 +328,7 @@ class MessageBus:
                 f"{name} is overloaded and is rejecting messages; optimize the handler or add "
                 "more subscribers to the group"
             )
-            self.failed(envelope, reason)
+            self.log_failure(envelope, reason)
 
     def _is_authorized(
         self, envelope: MessageEnvelope, sender: NodeId, reader: _MessageInbox | None
@@ -391,10 +395,10 @@ class MessageBus:
         finally:
             self._running[name] -= 1  # `_start_handler` has counted the message.
         if failure is not None:
-            self.failed(envelope, failure)
+            self.log_failure(envelope, failure)
         return b""
 
-    def failed(self, envelope: MessageEnvelope, reason: str) -> None:
+    def log_failure(self, envelope: MessageEnvelope, reason: str) -> None:
         """Log a message that wasn't handled."""
         log_event(
             self._kernel.runtime.observe,
@@ -596,7 +600,7 @@ class MessageReader(ClosableIterator[Message[T]]):
                 return Message(envelope.topic, self._codec.decode(envelope.value))
             except (InvalidValueError, MicroosError) as error:
                 reason = f"the message is not of type {type_name(self._codec.hint)}: {error}"
-                in_node_now(partial(self._messages.failed, envelope, reason))
+                in_node_now(partial(self._messages.log_failure, envelope, reason))
 
     async def _next(self) -> Any:
         # Buffered messages have already been acknowledged, so deliver them even after closing.

@@ -120,41 +120,36 @@ class EventWriter:
         recorder = self._kernel.telemetry.recorder
         with recorder.span("publish", topic, durations=self._durations) as span:
             # A dead letter counts as republished, so that it stays in its failed attempts' trace.
-            if topic.endswith(DEAD_LETTER_SUFFIX):
-                is_republished = True
-            records = self._stamp(records, span.encode_event_context(), is_republished)
+            counts_as_republished = is_republished or topic.endswith(DEAD_LETTER_SUFFIX)
+            stamped = self._stamp(records, span.encode_event_context(), counts_as_republished)
 
             positions: list[int] = []
-            for batch in self._batches(records):
-                stored_count = len(positions)
-                repeated: Collection[int] = ()  # The indexes of the duplicates in this batch.
-                is_for_broker = type(batch[0]) is EventRecord  # The store's batches hold bytes.
+            for batch in self._batches(stamped):
+                first = len(positions)  # The index of the batch's first record.
+                duplicates: Collection[int]  # Their indexes within the batch.
                 try:
-                    if self._broker is not None and is_for_broker:
+                    if self._broker is not None and is_broker_topic(stamped[first].topic):
                         positions += await self._broker.publish(batch, timeout)
+                        duplicates = ()  # A broker doesn't deduplicate.
                     else:
                         published = await self._store.publish(batch, timeout=timeout)
                         positions += published.positions
-                        repeated = frozenset(published.repeated)
+                        duplicates = frozenset(published.repeated)
                 except MicroosError as error:
-                    if stored_count == 0:
+                    if not positions:
                         raise
                     # Whatever the error says about this batch, the call as a whole had an effect.
-                    raise UncertainError(
-                        f"only the first {stored_count} of {len(records)} events published to "
-                        f"{topic!r} were acknowledged: {error}; republish the remaining events",
-                        stored=stored_count,
-                    ) from error
+                    raise _partly_stored(topic, len(positions), len(stamped), error) from error
 
                 # Transient subscribers get each event at most once, so leave out the duplicates.
-                fresh = records[stored_count : len(positions)]
-                if repeated:
-                    fresh = [each for index, each in enumerate(fresh) if index not in repeated]
+                fresh = stamped[first : len(positions)]
+                if duplicates:
+                    fresh = [each for index, each in enumerate(fresh) if index not in duplicates]
                 if fresh and not self._messages.is_prepared:
                     await self._learn_subscribers(timeout)
-                self._notify_subscribers(fresh, is_republished)
+                self._notify_subscribers(fresh, counts_as_republished)
 
-            ids = list(map(effective_id, records, positions))
+            ids = list(map(effective_id, stamped, positions))
             span.fields = {EVENT_ID: " ".join(ids[:TRACED_IDS_MAX])[: limits.SPAN_TEXT_MAX]}
         return Appended(positions, ids)
 
@@ -250,7 +245,8 @@ class EventWriter:
             TypeError, ValueError, LimitError: If an argument is invalid.
         """
         _check_attributes(topic, key, id, content_type)
-        if type(metadata) is not dict or metadata:  # Skip the call for the usual empty dict.
+        is_empty_dict = type(metadata) is dict and not metadata
+        if not is_empty_dict:  # The usual case needs no checking, so save the call.
             _check_metadata(topic, metadata)
 
         # A content type means that the publisher has already encoded the value.
@@ -273,6 +269,14 @@ class EventWriter:
         origin = origin or self._origin
         time = 0  # `append` sets it.
         return EventRecord(topic, key, id, time, origin, data, content_type, dict(metadata))
+
+
+def _partly_stored(topic: str, stored: int, total: int, error: MicroosError) -> UncertainError:
+    return UncertainError(
+        f"only the first {stored} of {total} events published to {topic!r} were acknowledged: "
+        f"{error}; republish the remaining events",
+        stored=stored,
+    )
 
 
 def _check_attributes(topic: str, key: str, id: str, content_type: str) -> None:

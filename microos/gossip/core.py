@@ -184,10 +184,10 @@ class Gossip:
         `sender` may be None for driver results.
         """
         if isinstance(message, DialCompleted):
-            self._detect_stall(now)
+            self._advance_to(now)
             self._on_dial_completed(message, now)
         elif isinstance(message, LinkClosed):
-            self._detect_stall(now)
+            self._advance_to(now)
             self._on_link_lost(message, now)
         elif sender is None or sender.boot == self._state.me.boot:
             self._state.out.emit(diagnostics.GossipDropped("sender"))
@@ -201,7 +201,7 @@ class Gossip:
     def _receive_on_link(
         self, message: LinkMessage, sender: GossipSender, node_id: NodeId, now: float
     ) -> None:
-        self._detect_stall(now)
+        self._advance_to(now)
         put_bounded(self._state.linked, node_id, sender.boot)
         handler = self._on_link[type(message)]
         handler(message, sender, node_id, now)
@@ -221,7 +221,7 @@ class Gossip:
         """Handle the messages in one datagram, processing probe messages first."""
         if sender.boot == self._state.me.boot:
             return  # One of our own datagrams has come back to us.
-        self._detect_stall(now)
+        self._advance_to(now)
 
         digest: int | None = None  # The digest of the sender's member table, if it has sent one.
         for message in sorted(messages, key=_priority):
@@ -252,7 +252,7 @@ class Gossip:
     def wake(self, now: float) -> None:
         """Run all timers that are due at `now`."""
         self._state.awareness.add_lateness(now - self._state.timers.deadline, now)
-        self._detect_stall(now)
+        self._advance_to(now)
         while (key := self._state.timers.pop(now)) is not None:
             kind, subject = key
             self._on_timer[kind](subject, now)
@@ -317,7 +317,8 @@ class Gossip:
         """Replace this node's record and disseminate it to all members.
 
         Args:
-            is_serving: Whether the record invites calls. If so, a leaf permanently joins the ring.
+            is_serving: Whether the record invites calls. If so, this node permanently stops being a
+                leaf, which is a client that serves none.
 
         Raises:
             LimitError: If `record` is longer than `limits.RECORD_MAX`.
@@ -337,10 +338,7 @@ class Gossip:
             return
 
         if is_serving and me.is_leaf:
-            # Clearing the label's value turns a leaf into an ordinary client. Don't modify the
-            # labels in place, because earlier snapshots of this member share them.
-            me.labels = me.labels | {CLIENT: ""}
-            state.table.changed(me)
+            self._become_ordinary_client()
         state.table.set_record(me, bytes(record), hash)
         me.announced_hash = hash
         me.announced_size = len(record)
@@ -350,6 +348,13 @@ class Gossip:
         else:
             # Peers only accept new content under a higher incarnation. This also broadcasts it.
             state.raise_incarnation(me.incarnation + 1, now)
+
+    def _become_ordinary_client(self) -> None:
+        """Stop being a leaf, which is a client whose `CLIENT` label has the value `LEAF`."""
+        me = self._state.me
+        # Don't modify the labels in place, because earlier snapshots of this member share them.
+        me.labels = me.labels | {CLIENT: ""}
+        self._state.table.changed(me)
 
     def supersede(self, incarnation: int, now: float) -> None:
         """Raise this node's incarnation above one that it used in a previous run."""
@@ -444,13 +449,8 @@ class Gossip:
         """Treat a dial's result as evidence about the members at its address, whoever dialed."""
         state = self._state
         address = result.address
-        # The result doesn't say which dial it belongs to, so it ends all those to the address.
-        for purpose in ("join", "probe", "evidence"):
-            state.dialing.pop((address, purpose), None)
         is_joining = address in state.joining
-        if is_joining:
-            del state.joining[address]
-            state.record_join_outcome(address, JoinOutcome(result.outcome, result.node_id))
+        self._end_dials(result)
 
         match result.outcome:
             case "ok":
@@ -465,6 +465,16 @@ class Gossip:
                     self._prober.dial_timed_out(entry, now)
             case _:
                 pass  # The remaining outcomes are no evidence that a member has failed.
+
+    def _end_dials(self, result: DialCompleted) -> None:
+        """End all dials to a result's address, because it doesn't say which one it belongs to."""
+        state = self._state
+        address = result.address
+        for purpose in ("join", "probe", "evidence"):
+            state.dialing.pop((address, purpose), None)
+        if address in state.joining:
+            del state.joining[address]
+            state.record_join_outcome(address, JoinOutcome(result.outcome, result.node_id))
 
     def _on_dial_ok(self, result: DialCompleted, now: float, *, is_joining: bool) -> None:
         """Compare the process that accepted a connection with those we expected at its address."""
@@ -525,23 +535,23 @@ class Gossip:
         if digest is None or state.has_left:
             return
         is_quiet = len(state.queue) == 0 and now >= state.settle_until
-        needs_repair = state.repairs.compare(state.table.digest.total, digest, now, quiet=is_quiet)
-        if needs_repair:
+        ours = state.table.digest.total
+        has_started = state.repairs.start_on_mismatch(ours, digest, now, quiet=is_quiet)
+        if has_started:
             state.send_buckets(entry.node_id)
 
-    def _detect_stall(self, now: float) -> None:
-        """After a stall, discard pending probes and postpone all other deadlines.
-
-        A stall shows in the next timer being long overdue. This runs before any message or timer is
-        handled, so it also records the current time in `state.now`.
-        """
+    def _advance_to(self, now: float) -> None:
+        """Record the time before a message or timer is handled, and recover from any stall."""
         state = self._state
         state.now = now
-        gap = now - state.timers.deadline  # This is negative unless a timer is overdue.
-        interval = state.settings.probe_interval
-        if gap <= STALL_RATIO * interval:
-            return
+        overdue_by = now - state.timers.deadline  # This is negative unless a timer is overdue.
+        has_stalled = overdue_by > STALL_RATIO * state.settings.probe_interval
+        if has_stalled:
+            self._recover_from_stall(overdue_by, now)
 
+    def _recover_from_stall(self, gap: float, now: float) -> None:
+        """After a stall of `gap` seconds, discard pending probes and postpone other deadlines."""
+        state = self._state
         state.awareness.add_lateness(gap, now)
         self._prober.discard_all()
         # We couldn't have heard a refutation during the stall, so that time doesn't count.
@@ -554,7 +564,7 @@ class Gossip:
 
         # Accuse nobody for a grace period, which ends early once a ping sent after the stall is
         # acknowledged. By then, every packet that arrived during the stall has been read.
-        state.settle_until = now + interval
+        state.settle_until = now + state.settings.probe_interval
         state.settle_seq = state.seq
         state.out.emit(diagnostics.GossipStalled(round(gap, 3)))
 

@@ -66,18 +66,18 @@ class RepairScheduler:
 
     def __init__(self, *, interval: float, tick: float) -> None:
         self._interval = interval
-        self._tick = tick
+        self._mismatch_delay = tick
         """Seconds for which a mismatch must persist before it is repaired."""
         self._differs_since: float | None = None
         """When the current run of mismatches began, or None if there is none."""
         self._started_at = float("-inf")
-        self._pairs: dict[tuple[int, int], float] = {}
+        self._repaired_at: dict[tuple[int, int], float] = {}
         """When each pair of mismatched digests was last repaired, oldest first."""
         self._served_at = float("-inf")
         self._served = 0
 
-    def compare(self, ours: int, theirs: int, now: float, *, quiet: bool) -> bool:
-        """Compare digests with a peer and return whether to start a repair now.
+    def start_on_mismatch(self, ours: int, theirs: int, now: float, *, quiet: bool) -> bool:
+        """Like `start`, but only if our digest has differed from our peers' for a while.
 
         A result of True counts as a repair for the rate limits, so the caller must act on it.
 
@@ -94,22 +94,25 @@ class RepairScheduler:
         if self._differs_since is None:
             self._differs_since = now
             return False
-        if now - self._differs_since < self._tick:
+        if now - self._differs_since < self._mismatch_delay:
             return False  # An update that is still in flight could explain the mismatch.
 
         pair = (min(ours, theirs), max(ours, theirs))
-        repaired_at = self._pairs.get(pair, float("-inf"))
+        repaired_at = self._repaired_at.get(pair, float("-inf"))
         if now - repaired_at < REPAIR_COOLDOWN:
             return False  # We have only just tried to repair this very mismatch.
         if not self.start(now):
             return False  # Another repair has started within this interval.
 
-        # Reinsert the pair, so that the first key is always the oldest one.
-        self._pairs.pop(pair, None)
-        self._pairs[pair] = now
-        if len(self._pairs) > PAIRS_MAX:
-            del self._pairs[next(iter(self._pairs))]
+        self._remember_repair(pair, now)
         return True
+
+    def _remember_repair(self, pair: tuple[int, int], now: float) -> None:
+        # Reinsert the pair, so that the first key is always the oldest one.
+        self._repaired_at.pop(pair, None)
+        self._repaired_at[pair] = now
+        if len(self._repaired_at) > PAIRS_MAX:
+            del self._repaired_at[next(iter(self._repaired_at))]
 
     def start(self, now: float) -> bool:
         """Return whether a repair may start now, allowing at most one per interval."""

@@ -54,6 +54,11 @@ class _SentNotice(NamedTuple):
     incarnation: int
     sent_at: float
 
+    def has_expired(self, now: float) -> bool:
+        """Return whether the member has had its time to refute the notice."""
+        # The next merge is scheduled exactly `MERGE_DELAY` later, so allow for rounding.
+        return now - self.sent_at >= MERGE_DELAY * 0.999
+
 
 class StateExchange:
     """Exchanges member tables with peers and merges them into the local table."""
@@ -84,21 +89,11 @@ class StateExchange:
         if not state.same_cluster(sender.boot, push.cluster):
             state.out.stream(node_id, JoinRejection("other_cluster"))
             return
-        if push.cluster != 0 and state.cluster == 0:  # 0 means that the cluster ID is unknown.
-            # If our cluster ID isn't known yet, adopt the first ID that a peer reports. Otherwise,
-            # we could leak the members of one cluster into another.
-            state.cluster = push.cluster
-            state.cluster_from = node_id
+        state.adopt_cluster_if_unknown(push.cluster, source=node_id)
 
-        # Turn away a joining node whose name a live member already has.
         holder = self._name_holder(push, node_id)
         if holder is not None:
-            state.out.stream(
-                node_id, JoinRejection("name", holder.address.host, holder.address.port)
-            )
-            # The name is often still held by a previous instance of the joining node that crashed.
-            if holder is not state.me:
-                self._prober.investigate(holder, now)
+            self._reject_name(node_id, holder, now)
             return
 
         self._merge(push.records, sender, node_id, now)
@@ -115,6 +110,14 @@ class StateExchange:
         if not isinstance(announcement, AliveUpdate) or announcement.node_id != node_id:
             return None
         return self._state.table.with_name(announcement.name, other_than=node_id)
+
+    def _reject_name(self, node_id: NodeId, holder: MemberEntry, now: float) -> None:
+        """Turn away a joining node whose name another member holds, and check on that member."""
+        rejection = JoinRejection("name", holder.address.host, holder.address.port)
+        self._state.out.stream(node_id, rejection)
+        # The name is often still held by a previous instance of the joining node that crashed.
+        if holder is not self._state.me:
+            self._prober.investigate(holder, now)
 
     def on_join_rejection(
         self, rejection: JoinRejection, sender: GossipSender, node_id: NodeId, now: float
@@ -239,8 +242,7 @@ class StateExchange:
                 disputed.append(record)
             else:
                 self._updates.on_update(record, sender, now)
-        for record in self._notify_accused(disputed, node_id, now):
-            self._verify_death(record, node_id, now)
+        self._settle_disputes(disputed, node_id, now)
 
     def _disputes(self, record: DeadUpdate) -> bool:
         """Return whether the record declares a member dead that we consider live."""
@@ -252,43 +254,39 @@ class StateExchange:
             and entry.overridden_by(record.incarnation, MemberState.DEAD)
         )
 
-    def _notify_accused(
-        self, disputed: list[DeadUpdate], node_id: NodeId, now: float
-    ) -> list[DeadUpdate]:
-        """If several members are reported dead, notify them so that they can refute the report.
+    def _settle_disputes(self, disputed: list[DeadUpdate], node_id: NodeId, now: float) -> None:
+        """Verify reported deaths. If there are several, first let the members refute them.
 
         Args:
             disputed: The reported deaths of members that we consider live.
             node_id: The peer that has reported them.
-
-        Returns:
-            The records to verify immediately. A single disputed record is returned right away. If
-            there are several, each is returned once its member has had time to refute it.
         """
-        due: list[DeadUpdate] = []
+        suggests_partition = len(disputed) > 1
+        to_verify: list[DeadUpdate] = []
         has_notified = False
         for record in disputed:
-            earlier = self._notified.get(record.node_id)
-            if earlier is not None and earlier.incarnation >= record.incarnation:
-                # The member has been notified of this death, and hasn't refuted it so far. The
-                # next merge is scheduled exactly `MERGE_DELAY` later, so allow for rounding.
-                has_had_time = now - earlier.sent_at >= MERGE_DELAY * 0.999
-                if has_had_time:
-                    due.append(record)
-            elif len(disputed) == 1:
-                # A single death is no sign of a partition.
-                due.append(record)
-            else:
-                sent = _SentNotice(int(record.incarnation), now)
-                put_bounded(self._notified, record.node_id, sent)
-                notice = DeadNotice(record.incarnation, int(MemberState.DEAD))
-                self._state.send(self._state.table.entries[record.node_id], notice)
+            notice = self._notified.get(record.node_id)
+            if notice is not None and notice.incarnation >= record.incarnation:
+                # The member has been notified of this death, and hasn't refuted it so far.
+                if notice.has_expired(now):
+                    to_verify.append(record)
+            elif suggests_partition:
+                self._notify_accused(record, now)
                 has_notified = True
+            else:
+                to_verify.append(record)
 
         # Compare tables with the peer again later, which brings back the unrefuted records.
         if has_notified:
             self._state.timers.set(("merge", node_id), now + MERGE_DELAY)
-        return due
+        for record in to_verify:
+            self._verify_death(record, node_id, now)
+
+    def _notify_accused(self, record: DeadUpdate, now: float) -> None:
+        """Tell a member that it has been reported dead, so that it can refute that."""
+        put_bounded(self._notified, record.node_id, _SentNotice(int(record.incarnation), now))
+        notice = DeadNotice(record.incarnation, int(MemberState.DEAD))
+        self._state.send(self._state.table.entries[record.node_id], notice)
 
     def on_merge(self, node_id: NodeId, now: float) -> None:
         entry = self._state.table.entries.get(node_id)

@@ -217,6 +217,18 @@ class GossipState:
         """Return whether this node or the given member is a leaf, so that they never use UDP."""
         return entry.is_leaf or self.me.is_leaf
 
+    def adopt_cluster_if_unknown(self, hash: int, source: NodeId) -> None:
+        """Provisionally adopt the cluster ID that a peer reports, unless we already have one.
+
+        Without an ID, we would accept every peer, and could leak the members of one cluster into
+        another.
+        """
+        peer_knows_id = hash != 0
+        we_know_id = self.cluster != 0
+        if peer_knows_id and not we_know_id:
+            self.cluster = hash
+            self.cluster_from = source
+
     def forget_cluster(self) -> None:
         """Give up the cluster ID that we adopted provisionally."""
         self.cluster = 0

@@ -54,7 +54,7 @@ async def test_a_replica_on_a_node_that_is_stopping_too_does_not_count(
     replication = ChunkReplication(kernel, state_machine, ChunkStore(Mock(), state_machine))
     replication._recipients = inventories
 
-    backlog = replication._backlog()
+    backlog = replication._advance_handover()
 
     assert backlog is not None
     assert backlog.is_at_risk

@@ -32,32 +32,32 @@ def repairs() -> RepairScheduler:
 
 
 def test_single_difference_starts_no_repair() -> None:
-    assert not repairs().compare(1, 2, 0.0, quiet=True)
+    assert not repairs().start_on_mismatch(1, 2, 0.0, quiet=True)
 
 
 def test_persistent_difference_is_repaired() -> None:
     node = repairs()
 
-    assert not node.compare(1, 2, 0.0, quiet=True)
-    assert not node.compare(1, 2, 0.1, quiet=True)
-    assert node.compare(1, 2, 0.3, quiet=True)
+    assert not node.start_on_mismatch(1, 2, 0.0, quiet=True)
+    assert not node.start_on_mismatch(1, 2, 0.1, quiet=True)
+    assert node.start_on_mismatch(1, 2, 0.3, quiet=True)
 
 
 def test_equal_digest_or_queued_update_resets_the_wait() -> None:
     node = repairs()
 
     for ours, quiet in ((1, True), (2, True), (1, True), (1, False), (1, True)):
-        assert not node.compare(ours, 2, 0.0, quiet=quiet)
+        assert not node.start_on_mismatch(ours, 2, 0.0, quiet=quiet)
 
-    assert not node.compare(1, 2, 0.1, quiet=True)
+    assert not node.start_on_mismatch(1, 2, 0.1, quiet=True)
 
 
 def test_repaired_pair_of_digests_is_not_repaired_again_soon() -> None:
     node = repairs()
-    assert [node.compare(1, 2, at, quiet=True) for at in (0.0, 1.0)] == [False, True]
+    assert [node.start_on_mismatch(1, 2, at, quiet=True) for at in (0.0, 1.0)] == [False, True]
 
-    assert not any(node.compare(2, 1, at, quiet=True) for at in (2.0, 3.0, 30.0))
-    assert node.compare(1, 3, 30.5, quiet=True)
+    assert not any(node.start_on_mismatch(2, 1, at, quiet=True) for at in (2.0, 3.0, 30.0))
+    assert node.start_on_mismatch(1, 3, 30.5, quiet=True)
 
 
 def test_at_most_eight_repairs_are_served_per_interval() -> None:

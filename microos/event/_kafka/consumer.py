@@ -218,9 +218,9 @@ class KafkaConsumer(GroupConsumer):
         """Start the redeliveries that are due, and notice when the session expires."""
         while not session.lost:
             self._changed = trio.Event()
-            has_changed = not self._is_assigned
+            has_changed = not self._is_up_to_date
             if has_changed:
-                self._is_assigned = True
+                self._is_up_to_date = True
                 failures = self._groups.state_machine.failures.get(self.declared.group)
                 if failures is not None:
                     self._interventions = failures.interventions

@@ -68,11 +68,11 @@ class _PublishCall(msgspec.Struct, eq=False):
     scheduler: Scheduler
     done: Waiter[None]
     positions: list[int]
-    missing: int
+    unreported: int
     """The number of records without a delivery report."""
-    error: KafkaError | None = None
+    report_error: KafkaError | None = None
     """The error in a delivery report."""
-    failure: Exception | None = None
+    aborted_by: Exception | None = None
     """Why the call ended without its delivery reports, unless it timed out."""
 
 
@@ -119,7 +119,7 @@ class _LoopCalls:
         """Fail the calls that are waiting for a producer that has been closed."""
         for call in list(self._calls):
             if call.producer is producer and not call.done.is_settled:
-                call.failure = _uncertain("the Kafka producer was closed", "connection_lost")
+                call.aborted_by = _uncertain("the Kafka producer was closed", "connection_lost")
                 call.done.settle(None)
 
     def _queue_batch(self) -> None:
@@ -130,7 +130,7 @@ class _LoopCalls:
             try:
                 self._queue(call)
             except Exception as error:  # It belongs to this caller, and mustn't stop the others.
-                call.failure = error
+                call.aborted_by = error
                 call.done.settle(None)
         self._alarm.check_by(min([call.deadline for call in batch], default=inf))
 
@@ -151,7 +151,7 @@ class KafkaProducer:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._producer: Producer | None = None
-        self._topics: set[str] = set()
+        self._known_topics: set[str] = set()
         """The topics that are known to exist."""
         self._preparing = trio.StrictFIFOLock()
         self._is_down = False
@@ -188,20 +188,14 @@ class KafkaProducer:
         # Connecting, creating a topic and ending an outage all need the node's thread.
         topics = {record.topic for record in records}
         producer = self._producer
-        if producer is None or self._is_down or not topics <= self._topics:
-            producer = await scheduler.in_node(self._prepare_by(deadline, topics))
-            if producer is None:
-                raise UnavailableError(
-                    f"event.backend: Kafka did not respond within {timeout:g} s, so nothing was "
-                    "published; check that Kafka is running",
-                    reason="deadline",
-                )
+        if producer is None or self._is_down or not topics <= self._known_topics:
+            producer = await scheduler.in_node(self._prepare_by(deadline, topics, timeout))
 
         # The calls of one loop iteration are queued together; see `_LoopCalls`.
         count = len(records)
         done = scheduler.waiter()
         call = _PublishCall(
-            producer, records, deadline, scheduler, done, positions=[0] * count, missing=count
+            producer, records, deadline, scheduler, done, positions=[0] * count, unreported=count
         )
         calls = self._loops.get(scheduler)
         if calls is None:
@@ -213,11 +207,11 @@ class KafkaProducer:
         finally:
             calls.remove(call)
 
-        if call.failure is not None:
-            raise call.failure
-        has_timed_out = call.missing > 0
-        if has_timed_out or call.error is not None:
-            self._topics -= topics  # Somebody may have deleted them.
+        if call.aborted_by is not None:
+            raise call.aborted_by
+        has_timed_out = call.unreported > 0
+        if has_timed_out or call.report_error is not None:
+            self._known_topics -= topics  # Somebody may have deleted them.
             raise self._not_delivered(call, timeout)
         return call.positions
 
@@ -238,30 +232,34 @@ class KafkaProducer:
                 raise self._not_queued(error, index) from None
 
     def _not_delivered(self, call: _PublishCall, timeout: float) -> MicroosError:
-        if call.missing or call.error is None:
+        if call.unreported or call.report_error is None:
             # A hung broker keeps its connections open, so only a timeout reveals it.
             self._is_down = True
             return _uncertain(f"no response within {timeout:g} s", "deadline")
-        failure = self._cluster.translate(call.error)
+        failure = self._cluster.translate(call.report_error)
         if isinstance(failure, RejectedError | LimitError) and not any(call.positions):
             return failure
-        return _uncertain(self._cluster.describe(call.error), "connection_lost")
+        return _uncertain(self._cluster.describe(call.report_error), "connection_lost")
 
-    async def _prepare_by(self, deadline: float, topics: set[str]) -> Producer | None:
-        """Like `_prepare`, but return None once the deadline has passed."""
+    async def _prepare_by(self, deadline: float, topics: set[str], timeout: float) -> Producer:
+        """Like `_prepare`, but fail at the deadline. `timeout` is only for the error message."""
         with self._clock.timeout_at(deadline):
             return await self._prepare(topics)
         self._is_down = True
-        return None
+        raise UnavailableError(
+            f"event.backend: Kafka did not respond within {timeout:g} s, so nothing was "
+            "published; check that Kafka is running",
+            reason="deadline",
+        )
 
     async def _prepare(self, topics: set[str]) -> Producer:
         """Wait until Kafka is reachable and has the topics. Callers proceed in order."""
         async with self._preparing:
             if self._is_down:
                 await self._require_recovery()
-            if len(self._topics) > limits.TOPIC_CACHE_SIZE:
-                self._topics.clear()
-            for topic in topics - self._topics:
+            if len(self._known_topics) > limits.TOPIC_CACHE_SIZE:
+                self._known_topics.clear()
+            for topic in topics - self._known_topics:
                 if not LEGAL_TOPIC.fullmatch(topic.removesuffix(".dlq")):
                     raise RejectedError(f"event.backend: {topic!r} is not a valid topic in Kafka")
                 try:
@@ -269,7 +267,7 @@ class KafkaProducer:
                 except UnavailableError:
                     self._is_down = True
                     raise
-                self._topics.add(topic)
+                self._known_topics.add(topic)
             return self._producer or self._connect()
 
     async def _require_recovery(self) -> None:
@@ -294,7 +292,7 @@ class KafkaProducer:
             failure = OverloadedError("event.backend: the Kafka producer's queue is full")
         else:
             failure = self._cluster.translate(error.args[0])
-            self._topics.clear()
+            self._known_topics.clear()
             if error.args[0].code() == KafkaError._FATAL:
                 self.close()
         if not queued:
@@ -316,10 +314,10 @@ class KafkaProducer:
         if error is None:
             base = base_position(call.records[index].topic, message.partition())
             call.positions[index] = base + (message.offset() or 0)
-        elif call.error is None or error.code() < 0:  # A local error is uncertain.
-            call.error = error
-        call.missing -= 1
-        if not call.missing:
+        elif call.report_error is None or error.code() < 0:  # A local error is uncertain.
+            call.report_error = error
+        call.unreported -= 1
+        if not call.unreported:
             self._finished.append(call)
 
     def _poll(self, producer: Producer, token: trio.lowlevel.TrioToken) -> None:

@@ -54,30 +54,36 @@ def to_commit(progress: PartitionProgress, base: int) -> tuple[int, str]:
     pending = sorted(progress.pending, key=attrgetter("position"))
     read_until = progress.position
     first_unhandled = pending[0].position if pending else read_until + 1
+    text = _encode_metadata(progress, pending, first_unhandled, read_until)
 
-    # Shorten the list of pending events until the metadata fits. An empty one always does.
-    while True:
-        positions = [first_unhandled, *(each.position for each in pending)]
-        metadata = _OffsetMetadata(
-            position=read_until - first_unhandled,
-            crashes=progress.crashes,
-            is_released=progress.releases,
-            gaps=[later - earlier for earlier, later in pairwise(positions)],
-            attempted={
-                each.position - first_unhandled: (each.attempts, each.is_running, each.crashes)
-                for each in pending
-                if each.attempts or each.is_running or each.crashes
-            },
-        )
-        compressed = zlib.compress(msgspec.msgpack.encode(metadata), level=1)
-        text = MARK + b64encode(compressed).decode()
-        if len(text) <= METADATA_MAX:
-            return first_unhandled - base, text
-
-        # Treat the later half of the events as unread, at the price of redelivering some.
+    # Until the metadata fits, treat the later half of the pending events as unread, at the price of
+    # redelivering some. Without pending events, it always fits.
+    while len(text) > METADATA_MAX:
         half = len(pending) // 2
         read_until = pending[half].position - 1
         pending = pending[:half]
+        text = _encode_metadata(progress, pending, first_unhandled, read_until)
+    return first_unhandled - base, text
+
+
+def _encode_metadata(
+    progress: PartitionProgress, pending: list[UnackedEvent], first_unhandled: int, read_until: int
+) -> str:
+    """Encode a partition's progress, with `pending` and `read_until` in place of its own."""
+    positions = [first_unhandled, *(each.position for each in pending)]
+    metadata = _OffsetMetadata(
+        position=read_until - first_unhandled,
+        crashes=progress.crashes,
+        is_released=progress.releases,
+        gaps=[later - earlier for earlier, later in pairwise(positions)],
+        attempted={
+            each.position - first_unhandled: (each.attempts, each.is_running, each.crashes)
+            for each in pending
+            if each.attempts or each.is_running or each.crashes
+        },
+    )
+    compressed = zlib.compress(msgspec.msgpack.encode(metadata), level=1)
+    return MARK + b64encode(compressed).decode()
 
 
 def from_commit(offset: int, text: str | None, base: int) -> PartitionProgress:

@@ -48,54 +48,54 @@ WINDOW_GROWTH = 8
 
 
 def scan(
-    cluster: KafkaCluster, ranges: dict[Partition, range]
+    cluster: KafkaCluster, unfinished: dict[Partition, range]
 ) -> Iterator[tuple[Partition, StoredEvent]]:
-    """Yield the events in some offset ranges.
+    """Yield the events in some offset ranges, until `unfinished` is empty.
 
-    `ranges` is also the list of what remains to be read: the scan deletes each partition that it
-    has finished, and the caller can delete one to skip its rest.
+    The scan deletes each partition that it has finished, and the caller can delete one to skip its
+    rest.
     """
-    for partition, offsets in list(ranges.items()):
+    for partition, offsets in list(unfinished.items()):
         if not offsets:
-            del ranges[partition]
-    if not ranges:
+            del unfinished[partition]
+    if not unfinished:
         return
 
-    starts = {partition: offsets.start for partition, offsets in ranges.items()}
+    starts = {partition: offsets.start for partition, offsets in unfinished.items()}
     with cluster.reading(starts) as consumer:
         deadline = monotonic() + STALL_TIMEOUT
-        fetching = set(ranges)
-        while ranges:
+        unpaused = set(unfinished)
+        while unfinished:
             trio.from_thread.check_cancelled()
             if monotonic() > deadline:
                 raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
 
             for message in poll(consumer, POLL_TIMEOUT):
-                is_at_end = _is_end_of_partition(message)
+                # librdkafka reports the end of a partition as an error.
+                error = message.error()
+                is_at_end = error is not None and error.code() == KafkaError._PARTITION_EOF
+                if error is not None and not is_at_end:
+                    raise KafkaException(error)
                 partition = (cluster.topic_of(message), message.partition())
-                if partition not in ranges:
+                if partition not in unfinished:
                     continue  # It was fetched before the partition was finished.
-                offsets = ranges[partition]
-                deadline = monotonic() + STALL_TIMEOUT
-                if not is_at_end and message.offset() in offsets:
-                    yield partition, cluster.event_of(message)
-                # Offsets can have gaps, so the range's last one may never arrive. A later offset or
-                # the end of the partition therefore finishes it too.
-                if is_at_end or message.offset() + 1 >= offsets.stop:
-                    ranges.pop(partition, None)  # The caller may have deleted it already.
 
-            finished = fetching - ranges.keys()
+                # Offsets can have gaps, so a range's last one may never arrive. The end of the
+                # partition or a later offset therefore finishes it too.
+                deadline = monotonic() + STALL_TIMEOUT
+                offsets = unfinished[partition]
+                if is_at_end:
+                    del unfinished[partition]
+                    continue
+                if message.offset() in offsets:
+                    yield partition, cluster.event_of(message)
+                if message.offset() >= offsets[-1]:
+                    unfinished.pop(partition, None)  # The caller may have deleted it already.
+
+            finished = unpaused - unfinished.keys()
             if finished:  # Otherwise, librdkafka would go on fetching them.
                 consumer.pause([cluster.topic_partition(each) for each in finished])
-                fetching -= finished
-
-
-def _is_end_of_partition(message: Any) -> bool:
-    """Return whether a message marks the end of its partition, and raise any other error."""
-    error = message.error()
-    if error is not None and error.code() != KafkaError._PARTITION_EOF:
-        raise KafkaException(error)
-    return error is not None
+                unpaused -= finished
 
 
 def search(
@@ -105,26 +105,14 @@ def search(
     partitions = cluster.partitions(event_filter.patterns) if count != 0 else []
     starts = cluster.offsets(partitions, event_filter.since)
     ends = cluster.end_offsets(partitions, stable=True)
-    unread = {each: range(starts[each], ends[each]) for each in partitions}
-    results = _PartitionMatches(cluster, event_filter, count, reverse=reverse)
+    ranges = {each: range(starts[each], ends[each]) for each in partitions}
 
-    # Kafka can only read forward, so a reverse search reads ever larger windows from the end. A
-    # forward search needs only one round.
-    window = count
-    while True:
-        ranges = {}
-        for partition, offsets in unread.items():
-            if offsets and not results.has_enough(partition):
-                ranges[partition] = offsets[-window:] if reverse else offsets
-        if not ranges:
-            return results.merged()
-
-        # Only what precedes this round's ranges stays unread, which is nothing in a forward search.
-        # This must come before `read`, which removes each range that it has finished.
-        for partition, offsets in ranges.items():
-            unread[partition] = range(starts[partition], offsets.start)
-        results.read(ranges)
-        window *= WINDOW_GROWTH
+    matches = _PartitionMatches(cluster, event_filter, count, reverse=reverse)
+    if reverse:
+        matches.read_from_end(ranges)
+    else:
+        matches.read(ranges)
+    return matches.merged()
 
 
 class _PartitionMatches:
@@ -140,8 +128,23 @@ class _PartitionMatches:
         self._events: defaultdict[Partition, list[StoredEvent]] = defaultdict(list)
         self._size = 0
 
-    def has_enough(self, partition: Partition) -> bool:
-        return len(self._events[partition]) >= self._count
+    def read_from_end(self, unread: dict[Partition, range]) -> None:
+        """Add the last matches in some offset ranges.
+
+        Kafka can only read forward, so this reads ever larger windows from the end of each range.
+        """
+        window_size = self._count
+        while True:
+            windows = {
+                partition: offsets[-window_size:]
+                for partition, offsets in unread.items()
+                if offsets and len(self._events[partition]) < self._count
+            }
+            if not windows:
+                return
+            unread = {partition: unread[partition][:-window_size] for partition in windows}
+            self.read(windows)
+            window_size *= WINDOW_GROWTH
 
     def read(self, ranges: dict[Partition, range]) -> None:
         """Add the matches in some offset ranges, which precede those that were read earlier."""

@@ -19,7 +19,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 from zlib import crc32
 
@@ -39,6 +39,10 @@ from microos.event._record import (
     BROKER_POSITIONS,
     FAILED_GROUP,
     FAILED_ID,
+    SPAN_FLAGS_AT,
+    SPAN_HEADERS_AT,
+    SPAN_ID,
+    SPAN_TRACE_ID,
     EventRecord,
     StoredEvent,
     key_hash,
@@ -88,8 +92,6 @@ def _source(cluster: str, origin: str) -> str:
 
 def to_kafka(record: EventRecord, cluster: str) -> tuple[bytes, list[tuple[str, Any]]]:
     """Return the value and the headers of an event's Kafka record."""
-    value = record.data
-    content_type = record.content_type
     timestamp = _EPOCH + record.time * _MICROSECOND
     # The client library cuts a string at a NUL, so arbitrary text is passed as bytes.
     headers: list[tuple[str, Any]] = [
@@ -100,22 +102,24 @@ def to_kafka(record: EventRecord, cluster: str) -> tuple[bytes, list[tuple[str, 
         ("ce_time", msgspec.json.encode(timestamp)[1:-1]),  # RFC 3339, without the quotes.
     ]
 
-    # Without a content type, the value is our own MessagePack, so translate it for other consumers.
-    # The checksum lets `from_kafka` tell whether anybody has changed it since.
-    if not content_type:
+    if record.content_type:  # The publisher has encoded the value itself.
+        value = record.data
+        headers.append(("content-type", record.content_type))
+    else:
+        # The value is our own MessagePack, so translate it for other consumers. The checksum lets
+        # `from_kafka` tell whether anybody has changed it since.
         value, content_type, is_lossless = _render(record.data)
         checksum = b"%08x" % crc32(value)
         original = b"" if is_lossless else b64encode(record.data)
         headers.append((EXACT_VALUE, checksum + original))
-    headers.append(("content-type", content_type))
+        headers.append(("content-type", content_type))
 
     if span := record.span:
-        # The trace ID (16 bytes) is followed by the span ID (8), the flags (1) and any headers.
-        flags = span[24] if len(span) > 24 else 0
-        parent = format_traceparent(span[:16], int.from_bytes(span[16:24]), flags)
+        flags = span[SPAN_FLAGS_AT] if len(span) > SPAN_FLAGS_AT else 0
+        parent = format_traceparent(span[SPAN_TRACE_ID], int.from_bytes(span[SPAN_ID]), flags)
         headers.append(("traceparent", parent))
-        if len(span) > 25:
-            headers += unpack_headers(span[25:]).items()
+        if len(span) > SPAN_HEADERS_AT:
+            headers += unpack_headers(span[SPAN_HEADERS_AT:]).items()
 
     for name, text in record.metadata.items():
         escaped = ESCAPE + name if name.startswith(_RESERVED_PREFIXES) else name
@@ -153,19 +157,23 @@ def from_kafka(message: Any, topic: str, cluster: str, hint: Any = Any) -> Store
     Args:
         hint: The type that the reader expects, which decides how to read a value of unknown type.
     """
+    # Each step pops the headers that it has used, so that only the metadata remains.
     headers = _headers(message)
-    # This is the publishing service or node, or None if the record comes from outside the cluster.
-    own_origin = _own_origin(cluster, headers.get("ce_source", ""))
+    value = message.value()
+    declared_type = headers.pop("content-type", "")
 
-    data = message.value()
-    content_type = headers.pop("content-type", "")
     # An event in structured mode has its attributes in the value. If this cluster published the
-    # record, however, such a value is just the application's payload. The comparison with `JSON`
-    # only saves parsing the usual content type.
-    if own_origin is None and content_type != JSON and media_type(content_type) == STRUCTURED:
-        data, content_type = _unwrap(data, headers)
-        own_origin = _own_origin(cluster, headers.get("ce_source", ""))
-    data, content_type = _value(data, content_type, headers.pop(EXACT_VALUE, ""), hint)
+    # record, however, such a value is just the application's payload.
+    own_prefix = _source(cluster, "")
+    is_foreign = not headers.get("ce_source", "").startswith(own_prefix)
+    is_plain_json = declared_type == JSON  # This saves parsing the usual content type.
+    if is_foreign and not is_plain_json and media_type(declared_type) == STRUCTURED:
+        structured = _parse_structured(value)
+        value = structured.value
+        declared_type = structured.content_type
+        headers |= structured.headers
+
+    data, content_type = _value(value, declared_type, headers.pop(EXACT_VALUE, ""), hint)
     if len(data) > limits.EVENT_MAX:
         # Reading must not fail, so substitute empty JSON, which no handler can decode. The header
         # that explains this goes first, so that it survives if the metadata is truncated.
@@ -173,18 +181,17 @@ def from_kafka(message: Any, topic: str, cluster: str, hint: Any = Any) -> Store
         data = b""
         content_type = JSON
 
-    # Each step removes the headers that it has used, so that only the metadata remains.
     partition = message.partition()
     offset = message.offset()
     id = headers.pop("ce_id", "") or f"{partition}-{offset}"
     source = headers.pop("ce_source", "")
-    origin = source if own_origin is None else own_origin
+    origin = unquote(source.removeprefix(own_prefix)) if source.startswith(own_prefix) else source
     time = _time(headers.pop("ce_time", ""), message)
     headers.pop("ce_specversion", None)
     # A type that differs from the topic is information, so it stays in the metadata.
     if headers.get("ce_type") == topic:
         del headers["ce_type"]
-    span = _span(headers)
+    span = _pop_span(headers)
     metadata = _metadata(headers) if headers else headers
 
     key = (message.key() or b"").decode("utf-8", _INVALID_TEXT)
@@ -209,12 +216,6 @@ def _headers(message: Any) -> dict[str, str]:
         return {name: text.decode("utf-8", _INVALID_TEXT) if text else "" for name, text in pairs}
     except (UnicodeDecodeError, SystemError):  # The client library can't decode a header's name.
         return {}
-
-
-def _own_origin(cluster: str, source: str) -> str | None:
-    """Reverse `_source`, or return None if an event didn't come from this cluster."""
-    prefix = _source(cluster, "")
-    return unquote(source.removeprefix(prefix)) if source.startswith(prefix) else None
 
 
 def _value(data: bytes | None, content_type: str, exact: str, hint: Any) -> tuple[bytes, str]:
@@ -250,7 +251,7 @@ def _metadata(headers: dict[str, str]) -> dict[str, str]:
     }
 
 
-def _span(headers: dict[str, str]) -> bytes:
+def _pop_span(headers: dict[str, str]) -> bytes:
     """Remove the trace context from the headers, and return it as an `EventRecord.span`."""
     if not headers:
         return b""
@@ -279,8 +280,16 @@ def _guess_type(data: bytes, hint: Any) -> str:
     return "text/plain" if hint is str else BINARY
 
 
-def _unwrap(data: bytes | None, headers: dict[str, str]) -> tuple[bytes | None, str]:
-    """Return a structured CloudEvent's value and media type, and add its attributes as headers."""
+class _StructuredEvent(NamedTuple):
+    """The contents of a CloudEvent in structured mode, as binary mode would carry them."""
+
+    value: bytes | None
+    content_type: str
+    headers: dict[str, str]
+
+
+def _parse_structured(data: bytes | None) -> _StructuredEvent:
+    """Take a structured CloudEvent apart. If it is malformed, all of it becomes the value."""
     try:
         fields = msgspec.json.decode(data or b"", type=dict[str, msgspec.Raw])
         value = bytes(fields.pop("data")) if "data" in fields else None
@@ -290,7 +299,7 @@ def _unwrap(data: bytes | None, headers: dict[str, str]) -> tuple[bytes | None, 
             value = b64decode(encoded)
             content_type = str(attributes.get("datacontenttype", BINARY))
     except (*DECODE_ERRORS, ValueError, TypeError):
-        return data, STRUCTURED
+        return _StructuredEvent(data, STRUCTURED, headers={})
     attributes.pop("datacontenttype", None)
-    headers |= {f"ce_{name}": str(each) for name, each in attributes.items() if each is not None}
-    return value, content_type
+    headers = {f"ce_{name}": str(each) for name, each in attributes.items() if each is not None}
+    return _StructuredEvent(value, content_type, headers)
