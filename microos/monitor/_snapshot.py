@@ -190,6 +190,15 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
         return f"run `microos status --node {node.address}`"
 
 
+class _RingStatus(msgspec.Struct, frozen=True):
+    """What the local node knows about replication. The defaults apply if that can't be read."""
+
+    owners: frozenset[NodeId] = frozenset()
+    """The replica owners that haven't been decommissioned."""
+    under_replicated: int = 0
+    is_paused: bool = False
+
+
 async def take_snapshot(
     node: HealthSources, timeout: float, earlier: ClusterSnapshot | None
 ) -> ClusterSnapshot:
@@ -304,21 +313,27 @@ class _SnapshotReader:
         node = self._node
         kernel = self._kernel
         members = kernel.members.all()
-        owners = self._read_ring()  # This also adds to `_fields` or `_unknown`.
+        try:
+            ring = self._ring_status()
+        except MicroosError as error:
+            self._unknown["the KV store"] = str(error)
+            ring = _RingStatus()
         outages = node.inventory.outages()
 
-        nodes = [
-            self._describe_member(member, owners)
+        listed = [
+            self._describe_member(member, ring.owners)
             for member in listed_members(members)
             if member.node_id in settled
         ]
         # The ring may still depend on owners that gossip has forgotten. They are listed as dead.
-        unlisted_owners = owners - {member.node_id for member in members}
-        nodes += _describe_lost_owners(unlisted_owners, outages)
+        forgotten_owners = ring.owners - {member.node_id for member in members}
+        lost = _describe_lost_owners(forgotten_owners, outages)
 
         return ClusterSnapshot(
             own=kernel.statistics(),
-            nodes=tuple(nodes),
+            nodes=(*listed, *lost),
+            under_replicated=ring.under_replicated,
+            is_paused=ring.is_paused,
             time=self._clock.wall(),
             # A stale replica may still show leases that expired long ago.
             locks=() if kernel.log.is_stale else tuple(node.lease_ages.usage()),
@@ -336,23 +351,29 @@ class _SnapshotReader:
             **self._fields,
         )
 
-    def _read_ring(self) -> set[NodeId]:
-        """Record the state of replication, and return the IDs of the replica owners."""
-        try:
-            ring, _ = self._kernel.ring.current()
-            store = self._node.kv.statistics()
-        except MicroosError as error:
-            self._unknown["the KV store"] = str(error)
-            return set()
-        self._fields["under_replicated"] = store.under_replicated
-        self._fields["is_paused"] = bool(ring.paused)
-        return {owner.node_id for owner in ring.holdings if owner not in ring.decommissioned}
+    def _ring_status(self) -> _RingStatus:
+        ring, _ = self._kernel.ring.current()
+        store = self._node.kv.statistics()
+        owners = [owner.node_id for owner in ring.holdings if owner not in ring.decommissioned]
+        return _RingStatus(
+            owners=frozenset(owners),
+            under_replicated=store.under_replicated,
+            is_paused=bool(ring.paused),
+        )
 
-    def _describe_member(self, member: GossipMember, owners: set[NodeId]) -> NodeSnapshot:
+    def _describe_member(self, member: GossipMember, owners: frozenset[NodeId]) -> NodeSnapshot:
         """Combine what gossip knows about a member with its report, in this node's Unix time."""
         usage, symptoms = self._report_of(member)
         seconds_ahead = self._clock_offset(usage)
+
         health = health_of(member)
+        if health.phase == "ready":
+            # The member gossips this time by its own clock, so convert it to ours.
+            ready_since = health.since - seconds_ahead
+        else:
+            ready_since = inf  # It is starting or stopping.
+
+        # `member.since`, in contrast, is a reading of our own monotonic clock.
         monotonic_to_unix = self._clock.wall() - self._clock.now()
         return NodeSnapshot(
             name=member.name,
@@ -366,8 +387,7 @@ class _SnapshotReader:
             symptoms=symptoms,
             node_id=member.node_id,
             since=monotonic_to_unix + member.since,
-            # The member gossips this time by its own clock, so convert it to ours.
-            ready_since=health.since - seconds_ahead if health.phase == "ready" else inf,
+            ready_since=ready_since,
             may_hold_log=may_hold_log(member),
         )
 
@@ -407,7 +427,9 @@ class _SnapshotReader:
         return None
 
 
-def _describe_lost_owners(owners: set[NodeId], outages: tuple[Outage, ...]) -> list[NodeSnapshot]:
+def _describe_lost_owners(
+    owners: frozenset[NodeId], outages: tuple[Outage, ...]
+) -> list[NodeSnapshot]:
     """Describe replica owners that are missing from the member list, as after disaster recovery.
 
     Only the inventory may still know their names.

@@ -77,22 +77,15 @@ _decode: Decoder[Symptoms] = Decoder(Symptoms)
 def collect_symptoms(kernel: Kernel, routing: Routing, kv: Kv) -> Symptoms:
     """Return this node's symptoms, without any I/O."""
     clock = kernel.runtime.clock
-    group = kernel.log.group
     lines = recent.read(LogQuery("warning", limit=limits.LOG_RECENT_MAX), kernel.name)
+    store_memory = _store_memory(kernel, kv)
 
-    # A node that stores no keys, or holds no Raft log, reports zeros for them.
-    store_memory = 0.0
-    if kernel.settings.ring.participate:
-        with suppress(NoQuorumError):  # The node hasn't started yet.
-            store = kv.statistics()
-            store_memory = store.bytes_kept / store.bytes_max
-    sync_latency = sync_pending = 0.0
-    if group is not None:
+    group = kernel.log.group
+    if group is None:  # This node holds no Raft log.
+        sync_latency = 0.0
+        sync_pending = 0.0
+    else:
         sync_latency, sync_pending = group.disk_latency
-
-    # Each item reads `PATTERN=URL`, where the URL `cluster` stands for the embedded store.
-    backends = (item.partition("=") for item in kernel.settings.kv.backends)
-    embedded_buckets = tuple(pattern for pattern, _, url in backends if url == "cluster")
 
     return Symptoms(
         circuits=tuple(routing.open_circuits()[:ITEMS_MAX]),
@@ -103,8 +96,26 @@ def collect_symptoms(kernel: Kernel, routing: Routing, kv: Kv) -> Symptoms:
         sync_latency=sync_latency,
         sync_pending=sync_pending,
         engines=tuple(kernel.engines.report())[:ITEMS_MAX],
-        embedded_buckets=embedded_buckets[:ITEMS_MAX],
+        embedded_buckets=_embedded_buckets(kernel)[:ITEMS_MAX],
     )
+
+
+def _store_memory(kernel: Kernel, kv: Kv) -> float:
+    """Return the fraction of its memory limit that this node's KV store uses."""
+    if not kernel.settings.ring.participate:
+        return 0.0  # The node stores no keys.
+    try:
+        store = kv.statistics()
+    except NoQuorumError:
+        return 0.0  # The node hasn't started yet.
+    return store.bytes_kept / store.bytes_max
+
+
+def _embedded_buckets(kernel: Kernel) -> tuple[str, ...]:
+    """Return the bucket patterns that `kv.backends` assigns to the embedded store."""
+    # Each item reads `PATTERN=URL`, where the URL `cluster` stands for the embedded store.
+    backends = (item.partition("=") for item in kernel.settings.kv.backends)
+    return tuple(pattern for pattern, _, url in backends if url == "cluster")
 
 
 def read_symptoms(body: bytes, *, is_trusted: bool) -> Symptoms | None:

@@ -8,6 +8,7 @@ from microos._base import limits
 from microos.monitor._event_rules import Backlog, is_falling_behind
 from microos.monitor._findings import Finding, FindingLink, format_names, pluralize
 from microos.monitor._snapshot import ClusterSnapshot
+from microos.task._inspector import TaskReading
 from microos.task._summary import TaskCounts
 from microos.task._table import SHARE_OF_FREE_SPACE
 
@@ -59,30 +60,43 @@ def _check_overdue_tasks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 def _check_backlog(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report the functions whose tasks wait because workers are broken, absent or too slow."""
     for each in snapshot.tasks.counts:
+        age = snapshot.tasks.now - each.queued_since
+        has_old_backlog = each.queued > 0 and age >= snapshot.thresholds.consumer_delay
         if each.handed_back:
             yield _handed_back_finding(each)
-            continue
+        elif has_old_backlog and not each.has_workers:
+            yield _no_workers_finding(each)
+        elif has_old_backlog and _is_function_behind(each, snapshot):
+            yield _slow_workers_finding(each, age)
 
-        age = snapshot.tasks.now - each.queued_since
-        if not each.queued or age < snapshot.thresholds.consumer_delay:
-            continue
 
-        name = each.name
-        waiting = pluralize(each.queued, "waiting task")
-        if not each.has_workers:
-            problem = f"{name} has {waiting}, but no running service declares it"
-            advice = f"start one that does, or cancel the tasks in `microos task list {name}`"
-        elif _is_function_behind(each, snapshot):
-            problem = f"{name} has {waiting}, and the oldest has been due for {age:.0f} s"
-            advice = (
-                "check whether a task in `microos task list --state running` hangs; if they are "
-                "only slow, start more workers, or raise `task.processes` or the function's limits"
-            )
-        else:
-            continue  # The backlog is old, but the workers aren't falling behind.
-        yield Finding(
-            "task_backlog", "warning", "task", name, problem, advice, since=each.queued_since
-        )
+def _no_workers_finding(counts: TaskCounts) -> Finding:
+    name = counts.name
+    waiting = pluralize(counts.queued, "waiting task")
+    return Finding(
+        check="task_backlog",
+        level="warning",
+        kind="task",
+        subject=name,
+        problem=f"{name} has {waiting}, but no running service declares it",
+        advice=f"start one that does, or cancel the tasks in `microos task list {name}`",
+        since=counts.queued_since,
+    )
+
+
+def _slow_workers_finding(counts: TaskCounts, age: float) -> Finding:
+    name = counts.name
+    waiting = pluralize(counts.queued, "waiting task")
+    return Finding(
+        check="task_backlog",
+        level="warning",
+        kind="task",
+        subject=name,
+        problem=f"{name} has {waiting}, and the oldest has been due for {age:.0f} s",
+        advice="check whether a task in `microos task list --state running` hangs; if they are "
+        "only slow, start more workers, or raise `task.processes` or the function's limits",
+        since=counts.queued_since,
+    )
 
 
 def _handed_back_finding(counts: TaskCounts) -> Finding:
@@ -165,15 +179,9 @@ def _check_quota(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     if tasks.largest_size == 0:
         return  # No function has a backlog.
 
-    # A backlog may grow to `SHARE_OF_FREE_SPACE` times the space that it leaves free, so its limit
-    # is the solution of `limit = SHARE_OF_FREE_SPACE * (available - limit)`.
-    used_by_others = tasks.backlog_size - tasks.largest_size
-    available = tasks.quota - used_by_others
-    limit = available * SHARE_OF_FREE_SPACE / (SHARE_OF_FREE_SPACE + 1)
-    # The limit is zero or less if the other backlogs fill the whole quota.
-    fraction_used = tasks.largest_size / max(1.0, limit)
-
+    fraction_used = tasks.largest_size / _largest_backlog_limit(tasks)
     if fraction_used > QUOTA_WARNING:
+        # The name is blank if the caller isn't allowed to see that function.
         function = tasks.largest or "one function"
         yield Finding(
             check="task_quota",
@@ -186,6 +194,17 @@ def _check_quota(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             advice="add workers, cancel waiting tasks, or raise `task.quota` on the voters",
             links=(FindingLink("Tasks", "#/tasks"),),
         )
+
+
+def _largest_backlog_limit(tasks: TaskReading) -> float:
+    """Return the size in bytes to which the largest backlog may grow, which is at least 1."""
+    used_by_others = tasks.backlog_size - tasks.largest_size
+    available = tasks.quota - used_by_others
+    # A backlog may grow to `SHARE_OF_FREE_SPACE` times the space that it leaves free, so its limit
+    # is the solution of `limit = SHARE_OF_FREE_SPACE * (available - limit)`.
+    limit = available * SHARE_OF_FREE_SPACE / (SHARE_OF_FREE_SPACE + 1)
+    # That is zero or less if the other backlogs fill the whole quota, but we have to divide by it.
+    return max(1.0, limit)
 
 
 def _check_remembered_ids(snapshot: ClusterSnapshot) -> Iterator[Finding]:

@@ -239,29 +239,42 @@ def _learners(view: AutopilotInput) -> ConfigurationChange | None:
     ]
     learners = [node_id for node_id in holders if node_id not in configuration.voters]
     outside = _live_outsiders(view)
-
-    # Learners fill the places among the `log_replicas` that the voters leave.
-    voter_count = len(holders) - len(learners)
-    room = max(0, view.log_replicas - voter_count)
-    wanted = set(_best_learners(view, learners, outside, room))
-    # Holders that are shutting down still take up places. Exceed the limit if too few others
-    # remain, or the log could be lost when they have all stopped.
-    wanted.update(_staying_holders(view, holders, outside))
+    wanted = _wanted_holders(view, holders=holders, learners=learners, outside=outside)
 
     # Additions come first, so that a learner is only removed once its replacement is in the group.
     added = sorted(wanted.intersection(outside))
     if added:
         return ConfigurationChange(add_learners=tuple(added[:LEARNERS_PER_CHANGE]))
 
-    # Remove the decommissioned learners, and then the surplus ones. The leader never
-    # removes itself, because `next_action` has it transfer leadership first.
-    removed = [node_id for node_id in configuration.learners if _is_decommissioned(view, node_id)]
-    removed += [node_id for node_id in learners if node_id not in wanted]
-    if view.me in removed:
-        removed.remove(view.me)
+    decommissioned = [
+        node_id for node_id in configuration.learners if _is_decommissioned(view, node_id)
+    ]
+    surplus = [node_id for node_id in learners if node_id not in wanted]
+    # The leader never removes itself, because `next_action` has it transfer leadership first.
+    removed = [node_id for node_id in (*decommissioned, *surplus) if node_id != view.me]
     if removed:
         return ConfigurationChange(remove=tuple(removed[:LEARNERS_PER_CHANGE]))
     return None
+
+
+def _wanted_holders(
+    view: AutopilotInput, *, holders: list[NodeId], learners: list[NodeId], outside: list[NodeId]
+) -> set[NodeId]:
+    """Return the nodes that should hold the Raft log even if they don't vote.
+
+    Args:
+        holders: The members that hold the log now, and haven't been decommissioned.
+        learners: Those of the `holders` that don't vote.
+        outside: The live nodes that could be added to the group.
+    """
+    # Learners fill the places among the `log_replicas` that the voters leave.
+    voter_count = len(holders) - len(learners)
+    room = max(0, view.log_replicas - voter_count)
+    within_limit = _best_learners(view, learners, outside, room)
+    # Holders that are shutting down still take up places. Exceed the limit if too few others
+    # remain, or the log could be lost when they have all stopped.
+    indispensable = _staying_holders(view, holders, outside)
+    return {*within_limit, *indispensable}
 
 
 def _live_outsiders(view: AutopilotInput) -> list[NodeId]:
@@ -314,11 +327,11 @@ def _best_learners(
 
     # Each of these sorts is stable, so it takes precedence over the ones before it. Voters are
     # promoted from the learners, which is why we spread the learners across regions and zones.
-    ranked = sorted(candidates, key=seniority)
-    ranked = _spread(ranked, zones, view.configuration.voters)
-    ranked = _spread(ranked, regions, view.configuration.voters)
-    ranked.sort(key=is_in_memory)
-    return ranked[:room]
+    by_seniority = sorted(candidates, key=seniority)
+    across_zones = _spread(by_seniority, zones, view.configuration.voters)
+    across_regions = _spread(across_zones, regions, view.configuration.voters)
+    durable_first = sorted(across_regions, key=is_in_memory)
+    return durable_first[:room]
 
 
 def _spread(
@@ -422,27 +435,7 @@ def _swap_voter(view: AutopilotInput) -> list[NodeId]:
 
 def _drop_voters(view: AutopilotInput, voting: list[NodeId]) -> list[NodeId]:
     """Return `voting` without its least suitable surplus voters, always keeping the leader."""
-    # Count dead voters too, because a node failure must not reduce the target number of voters.
-    dead_count = sum(_is_decommissioned(view, node_id) for node_id in voting)
-    target_size = voters_for(max(1, _count_eligible(view) + dead_count), view.desired)
-    excess = max(0, len(voting) - target_size)
-
-    def suitability(node_id: NodeId) -> tuple[object, ...]:
-        """Return a key that sorts the least suitable voter first. Earlier criteria weigh more."""
-        others = [other for other in voting if other != node_id]
-        # A higher penalty makes a voter less suitable, so it has to sort first.
-        fit = [-penalty for penalty in _penalties(view, node_id, others)]
-        return (
-            not _is_decommissioned(view, node_id),
-            not _is_stopping(view, node_id),
-            _is_eligible(view, node_id),
-            _is_healthy(view, node_id),
-            fit,
-        )
-
-    # The second sort is stable, so among equally suitable voters, the highest ID is dropped first.
-    followers = sorted((node_id for node_id in voting if node_id != view.me), reverse=True)
-    surplus = sorted(followers, key=suitability)[:excess]
+    surplus = _surplus_voters(view, voting)
 
     # One change demotes only as many healthy voters as the current group could afford to lose, or
     # one if that is none. The rest follow in later changes.
@@ -451,6 +444,30 @@ def _drop_voters(view: AutopilotInput, voting: list[NodeId]) -> list[NodeId]:
     postponed = healthy_surplus[demotions_max:]
     dropped = [node_id for node_id in surplus if node_id not in postponed]
     return [node_id for node_id in voting if node_id not in dropped]
+
+
+def _surplus_voters(view: AutopilotInput, voting: list[NodeId]) -> list[NodeId]:
+    """Return the followers by which `voting` exceeds its target size, least suitable first."""
+    # Count dead voters too, because a node failure must not reduce the target number of voters.
+    dead_count = sum(_is_decommissioned(view, node_id) for node_id in voting)
+    target_size = voters_for(max(1, _count_eligible(view) + dead_count), view.desired)
+    excess = max(0, len(voting) - target_size)
+
+    def reasons_to_drop(node_id: NodeId) -> tuple[object, ...]:
+        """Return what counts against a voter, weightiest first. The ID only breaks ties."""
+        others = [other for other in voting if other != node_id]
+        return (
+            _is_decommissioned(view, node_id),
+            _is_stopping(view, node_id),
+            not _is_eligible(view, node_id),
+            not _is_healthy(view, node_id),
+            _penalties(view, node_id, others),
+            node_id,
+        )
+
+    followers = [node_id for node_id in voting if node_id != view.me]
+    worst_first = sorted(followers, key=reasons_to_drop, reverse=True)
+    return worst_first[:excess]
 
 
 def _change(view: AutopilotInput, voting: Iterable[NodeId]) -> ConfigurationChange | None:
@@ -570,23 +587,27 @@ def _best_spares(
         for node_id in view.configuration.learners
         if node_id not in voting and _is_promotable(view, node_id, long_lived=long_lived)
     ]
+    # We can't just sort the spares, because each choice changes the penalties of the others.
     best: list[NodeId] = []
+    while spares and len(best) < count:
+        choice = _next_to_promote(view, spares, voting=[*voting, *best])
+        spares.remove(choice)
+        best.append(choice)
+    return best
+
+
+def _next_to_promote(view: AutopilotInput, spares: list[NodeId], voting: list[NodeId]) -> NodeId:
+    """Prefer a spare that is staying, then one that fits `voting`, and then the oldest."""
 
     def rank(node_id: NodeId) -> tuple[object, ...]:
-        """Prefer a node that is staying, then one that fits the voters so far, then the oldest."""
         return (
             _is_stopping(view, node_id),
-            _penalties(view, node_id, [*voting, *best]),
+            _penalties(view, node_id, voting),
             view.members[node_id].since,
             node_id,
         )
 
-    # We can't just sort the spares, because each choice changes the penalties of the others.
-    while spares and len(best) < count:
-        choice = min(spares, key=rank)
-        spares.remove(choice)
-        best.append(choice)
-    return best
+    return min(spares, key=rank)
 
 
 def _is_promotable(view: AutopilotInput, node_id: NodeId, *, long_lived: bool) -> bool:

@@ -257,9 +257,11 @@ class Bootstrap:
         self._cluster_id = cluster_id
         self._out = BootstrapEffects()
 
-        # The acceptor's state. If the seed list has changed, `_resumed` may clear `_may_vote`.
+        # The acceptor's state.
         self._may_vote = bool(seeds.entries)
-        self._state = self._resumed(state)
+        self._state = BootstrapState(seeds)
+        if state is not None:
+            self._resume(state)
         self._highest = self._state.promised
         """The highest ballot seen so far."""
 
@@ -267,8 +269,8 @@ class Bootstrap:
         self._acceptors = AcceptorSet()
         self._eligible: tuple[NodeId, ...] = ()
         """The live nodes that may become the new cluster's voters."""
-        self._quorum_since = inf
-        """When a quorum of the acceptors became reachable, or infinity if there is none."""
+        self._quorum_since: float | None = None
+        """When a quorum of the acceptors became reachable, or None if there is none."""
         self._next_leap = now
         """The earliest time at which `_highest` may take another implausibly large step."""
         self._not_before = now
@@ -277,20 +279,19 @@ class Bootstrap:
         self._cluster: InitialCluster | None = None
         """The result, once the bootstrap has completed."""
 
-    def _resumed(self, state: BootstrapState | None) -> BootstrapState:
-        fresh = BootstrapState(self._seeds)
-        if state is None:
-            return fresh
-        if state.seeds == self._seeds:
-            return state
-        if state.value is not None:
+    def _resume(self, saved: BootstrapState) -> None:
+        """Continue from the state before a restart, or stop voting if that isn't safe."""
+        if saved.seeds == self._seeds:
+            self._state = saved
+        elif saved.value is None:
+            # A promise without an accepted value can be discarded, because ballots for the previous
+            # seed list are ignored from now on.
+            pass
+        else:
             # A majority of the previous acceptors may have chosen this value, so voting again could
             # bootstrap a second cluster.
-            self._out.diagnostics.append(AcceptorsChanged(state.seeds, self._seeds))
+            self._out.diagnostics.append(AcceptorsChanged(saved.seeds, self._seeds))
             self._may_vote = False
-        # A promise without an accepted value can be discarded, because ballots for the previous
-        # seed list are ignored from now on.
-        return fresh
 
     # Requests.
 
@@ -307,8 +308,8 @@ class Bootstrap:
         self._acceptors = acceptors
         self._eligible = tuple(sorted(eligible)) or (self._me,)
         if self._me not in acceptors.nodes or len(acceptors.nodes) < acceptors.quorum:
-            self._quorum_since = inf
-        elif self._quorum_since == inf:
+            self._quorum_since = None
+        elif self._quorum_since is None:
             self._quorum_since = now
 
     def cluster_discovered(self, cluster: InitialCluster, now: float) -> None:
@@ -326,20 +327,29 @@ class Bootstrap:
 
     def receive(self, message: BootstrapMessage, sender: NodeId, now: float) -> None:
         """Process a message from another node. Invalid messages are ignored."""
-        # The result isn't tied to a ballot or a seed list, so even a node that can't vote takes it.
         if isinstance(message, BootstrapChosen):
+            # The result isn't tied to a ballot or a seed list, so every node takes it.
             if _is_valid(message.cluster):
                 self._finish(message.cluster, chosen_here=False)
-            return
-        if isinstance(message, SeedView):
-            return  # These are meant for `SeedCensus`.
+        elif isinstance(message, SeedView):
+            pass  # These are meant for `SeedCensus`.
+        else:
+            self._receive_paxos(message, sender, now)
 
-        # The rest is Paxos. A proposer records its own votes directly, without any messages.
-        if not self._may_vote or sender == self._me:
+    def _receive_paxos(self, message: _PaxosMessage, sender: NodeId, now: float) -> None:
+        if not self._may_vote:
             return
-        if not self._has_same_seeds(message, sender):
-            return  # Quorums of different seed lists needn't overlap.
-        if self._throttles_ballot(message, now):
+        if sender == self._me:
+            return  # A proposer records its own votes directly, without any messages.
+        if not self._has_same_seeds(message):
+            # Quorums of different seed lists needn't overlap, so we must not take part.
+            if isinstance(message, BootstrapPrepare):  # The others only carry the list's digest.
+                self._out.diagnostics.append(AcceptorsDiffer(sender, message.seeds, self._seeds))
+            return
+
+        highest_named = message.promised if isinstance(message, BootstrapReject) else message.ballot
+        if is_leap(highest_named.counter, self._highest.counter):
+            self._leap_ahead(now)
             return
 
         match message:
@@ -352,19 +362,15 @@ class Bootstrap:
             case BootstrapReject():
                 self._rejected(message, now)
 
-    def _throttles_ballot(self, message: _PaxosMessage, now: float) -> bool:
-        """Return whether to drop a message because its ballot is implausibly high.
+    def _leap_ahead(self, now: float) -> None:
+        """Take one step toward an implausibly high ballot, instead of adopting it.
 
-        We approach such a ballot by one step per second, so that a flood of bogus messages can't
-        exhaust the ballot numbers, while a node that is far behind still catches up.
+        The steps are limited to one per second, so that a flood of bogus messages can't exhaust the
+        ballot numbers, while a node that is far behind still catches up.
         """
-        ballot = message.promised if isinstance(message, BootstrapReject) else message.ballot
-        if not is_leap(ballot.counter, self._highest.counter):
-            return False
         if now >= self._next_leap:
             self._next_leap = now + LEAP_INTERVAL
             self._highest = PaxosBallot(self._highest.counter + LEAP)
-        return True
 
     def wake(self, now: float) -> None:
         """Abandon the current round if it has timed out, and start a new round if one is due."""
@@ -414,16 +420,28 @@ class Bootstrap:
             self._end_round()
 
         if isinstance(message, BootstrapPrepare):
-            self._promise(ballot)
-            state = self._state
-            self._send(sender, BootstrapPromise(ballot, self._digest, state.accepted, state.value))
-        elif ballot == self._state.accepted and message.value != self._state.value:
+            self._respond_to_prepare(ballot, sender)
+        else:
+            self._respond_to_accept(ballot, message.value, sender)
+
+    def _respond_to_prepare(self, ballot: PaxosBallot, proposer: NodeId) -> None:
+        self._promise(ballot)
+        state = self._state
+        self._send(proposer, BootstrapPromise(ballot, self._digest, state.accepted, state.value))
+
+    def _respond_to_accept(
+        self, ballot: PaxosBallot, value: InitialCluster, proposer: NodeId
+    ) -> None:
+        is_ballot_reused = ballot == self._state.accepted and value != self._state.value
+        if is_ballot_reused:
             # A proposer that lost its persistent state may reuse a ballot. Rejecting the ballot
             # forces the proposer to retry with a higher one and learn the accepted value.
-            self._send(sender, BootstrapReject(ballot, self._digest, ballot))
-        elif _is_valid(message.value):
-            self._accept(ballot, message.value)
-            self._send(sender, BootstrapAccepted(ballot, self._digest))
+            self._send(proposer, BootstrapReject(ballot, self._digest, promised=ballot))
+        elif not _is_valid(value):
+            pass  # Only a faulty proposer sends such a value, and it gets no response.
+        else:
+            self._accept(ballot, value)
+            self._send(proposer, BootstrapAccepted(ballot, self._digest))
 
     def _promise(self, ballot: PaxosBallot) -> None:
         """Record a promise. The promised ballot never decreases (Lamport §2.2, P1a)."""
@@ -444,7 +462,7 @@ class Bootstrap:
 
     def _proposal_time(self) -> float:
         """Return when this acceptor may propose, giving higher-ranked acceptors a head start."""
-        if self._quorum_since == inf:
+        if self._quorum_since is None:
             return inf
         rank = self._acceptors.nodes.index(self._me)
         return self._quorum_since + self._settings.quiet + RANK_DELAY * rank
@@ -551,13 +569,10 @@ class Bootstrap:
     def _round_timeout(self) -> float:
         return jittered(ROUND_TIMEOUT, (1.0, 2.0), self._random)
 
-    def _has_same_seeds(self, message: _PaxosMessage, sender: NodeId) -> bool:
-        if not isinstance(message, BootstrapPrepare):
-            return message.seed_digest == self._digest
-        if message.seeds == self._seeds:
-            return True
-        self._out.diagnostics.append(AcceptorsDiffer(sender, message.seeds, self._seeds))
-        return False
+    def _has_same_seeds(self, message: _PaxosMessage) -> bool:
+        if isinstance(message, BootstrapPrepare):
+            return message.seeds == self._seeds
+        return message.seed_digest == self._digest
 
     def _broadcast(self, message: BootstrapMessage) -> None:
         for acceptor in self._acceptors.nodes:

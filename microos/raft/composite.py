@@ -167,18 +167,10 @@ class CompositeStateMachine:
         # Clamp the timestamp. State machines rely on monotonic time, but a faulty leader can commit
         # an entry with an earlier timestamp, and every member must still apply that entry.
         self.time = max(self.time, entry.time)
-        stamp = CommandStamp(self.epoch, entry.index, entry.term, self.time)
         self.applied = entry.index
 
-        # Raft's own entries never reach a state machine, and have no result.
-        if entry.kind == EntryKind.CONFIGURATION:
-            self.configuration = decode_configuration(entry.data)
-        if entry.kind == EntryKind.EMPTY:
-            # Each leader begins its tenure with a no-op entry, which holds its boot ID.
-            boot = int.from_bytes(entry.data[:8])
-            tenure = Tenure(entry.index, boot)
-            self.tenures = (*self.tenures, tenure)[-TENURES_MAX:]
         if entry.kind != EntryKind.COMMAND:
+            self._apply_raft_entry(entry)
             return ApplyResult(entry.index)
 
         # A malformed command is committed like any other, so raising would halt every member.
@@ -187,9 +179,21 @@ class CompositeStateMachine:
         except RemoteProtocolError:
             result = rejected("RejectedError", "bad_request", "expected a LogCommand")
             return ApplyResult(entry.index, result=result)
+
+        stamp = CommandStamp(self.epoch, entry.index, entry.term, self.time)
         events: list[tuple[int, object]] = []
         result = self._apply_once(command, stamp, events)
         return ApplyResult(entry.index, command.session, command.sequence, result, tuple(events))
+
+    def _apply_raft_entry(self, entry: RaftEntry) -> None:
+        """Apply one of Raft's own entries, which reach no state machine and have no result."""
+        if entry.kind == EntryKind.CONFIGURATION:
+            self.configuration = decode_configuration(entry.data)
+        elif entry.kind == EntryKind.EMPTY:
+            # Each leader begins its tenure with a no-op entry, which holds its boot ID.
+            boot = int.from_bytes(entry.data[:8])
+            tenure = Tenure(entry.index, boot)
+            self.tenures = (*self.tenures, tenure)[-TENURES_MAX:]
 
     def _apply_once(
         self, command: LogCommand, stamp: CommandStamp, events: list[tuple[int, object]]
@@ -206,14 +210,14 @@ class CompositeStateMachine:
         self, command: LogCommand, stamp: CommandStamp, events: list[tuple[int, object]]
     ) -> bytes:
         """Apply a command that needs no session: `OpenSession` or a leader-only command."""
-        body = _system_command(command.body) if command.state_machine == SYSTEM else None
+        body = _system_command_or_none(command.body) if command.state_machine == SYSTEM else None
         if not isinstance(
             body, OpenSession | ExpireSessions | CheckpointSession | RaiseClusterVersion
         ):
             return rejected(
                 "RejectedError", "bad_request", "this command requires a session; open one first"
             )
-        return self._system(body, stamp, events)
+        return self._apply_system_command(body, stamp, events)
 
     def _perform(
         self, command: LogCommand, stamp: CommandStamp, events: list[tuple[int, object]]
@@ -223,14 +227,14 @@ class CompositeStateMachine:
         The events that it causes are appended to `events`, each with its state machine's number.
         """
         if command.state_machine == SYSTEM:
-            body = _system_command(command.body)
+            body = _system_command_or_none(command.body)
             if body is None:
                 return rejected(
                     "RejectedError",
                     "bad_request",
                     "expected a command for the system state machine",
                 )
-            return self._system(body, stamp, events)
+            return self._apply_system_command(body, stamp, events)
 
         state_machine = self._state_machines.get(command.state_machine)
         if state_machine is None:
@@ -256,13 +260,13 @@ class CompositeStateMachine:
         infos = self._sessions.infos.items()
         ended = tuple(id for id, info in infos if registered_id(info.node_id) in change.revoked)
         if ended:
-            self._system(ExpireSessions(ended), stamp, events)
+            self._apply_system_command(ExpireSessions(ended), stamp, events)
         for number, state_machine in self._state_machines.items():
             for event in state_machine.on_admission_changed(change):
                 self.changed_at[number] = stamp.index
                 events.append((number, event))
 
-    def _system(
+    def _apply_system_command(
         self, body: SystemCommand, stamp: CommandStamp, events: list[tuple[int, object]]
     ) -> bytes:
         """Apply a system command, and tell all state machines of the sessions that it ended."""
@@ -280,14 +284,19 @@ class CompositeStateMachine:
                 system_events = ()
         events.extend((SYSTEM, event) for event in system_events)
 
-        # What a session held, such as its locks, is released at the same index at which it ends.
         ended = tuple(event.session for event in system_events if isinstance(event, SessionEnded))
         if ended:
-            for number, state_machine in self._state_machines.items():
-                for event in state_machine.on_sessions_ended(ended, stamp):
-                    self.changed_at[number] = stamp.index
-                    events.append((number, event))
+            self._release_ended(ended, stamp, events)
         return encode(result)
+
+    def _release_ended(
+        self, ended: tuple[SessionId, ...], stamp: CommandStamp, events: list[tuple[int, object]]
+    ) -> None:
+        """Release what these sessions held, such as locks, at the same index at which they end."""
+        for number, state_machine in self._state_machines.items():
+            for event in state_machine.on_sessions_ended(ended, stamp):
+                self.changed_at[number] = stamp.index
+                events.append((number, event))
 
     # Reads.
 
@@ -324,25 +333,23 @@ class CompositeStateMachine:
         self, without: Collection[int] = (), *, hides_results: bool = False
     ) -> Iterator[bytes]:
         """Like `snapshot`, but copy the serialized state into chunks only as they are consumed."""
-        system = encode(
-            _SystemState(
-                index=self.applied,
-                time=self.time,
-                configuration=self.configuration,
-                sessions=self._sessions.snapshot(hides_results=hides_results),
-                cluster_version=self.cluster_version,
-                tenures=self.tenures,
-            )
+        system = _SystemState(
+            index=self.applied,
+            time=self.time,
+            configuration=self.configuration,
+            sessions=self._sessions.snapshot(hides_results=hides_results),
+            cluster_version=self.cluster_version,
+            tenures=self.tenures,
         )
+        chunk_iterators = [_encode_chunks(SYSTEM, SYSTEM_VERSION, encode(system))]
 
-        # Serialize every state machine now, because entries may be applied while the caller is
-        # still consuming the chunks.
-        chunks = [
-            _encode_chunks(number, state_machine.version, state_machine.snapshot())
-            for number, state_machine in self._state_machines.items()
-            if number not in without
-        ]
-        return chain(_encode_chunks(SYSTEM, SYSTEM_VERSION, system), *chunks)
+        for number, state_machine in self._state_machines.items():
+            if number not in without:
+                # Serialize the state now, because entries may be applied while the caller is still
+                # consuming the chunks. That is why this method must not be a generator itself.
+                state = state_machine.snapshot()
+                chunk_iterators.append(_encode_chunks(number, state_machine.version, state))
+        return chain.from_iterable(chunk_iterators)
 
     def snapshot_only(self, numbers: Iterable[int]) -> list[bytes]:
         """Serialize only the given state machines into chunks."""
@@ -465,27 +472,33 @@ class CompositeStateMachine:
         Raises:
             RemoteProtocolError: If a chunk is malformed, or has an unknown number or version.
         """
-        parts: dict[int, list[_SnapshotChunk]] = {}
+        chunks_by_number: dict[int, list[_SnapshotChunk]] = {}
         for data in chunks:
             chunk = _decode_chunk(data)
-            parts.setdefault(chunk.state_machine, []).append(chunk)
+            chunks_by_number.setdefault(chunk.state_machine, []).append(chunk)
 
-        joined = {}
-        for number, its_chunks in parts.items():
-            if number != SYSTEM and number not in self._state_machines:
-                raise RemoteProtocolError(
-                    f"expected a snapshot of state machines {list(self._state_machines)}, "
-                    f"got {number}; register the same state machines on every node"
-                )
-            expected = SYSTEM_VERSION if number == SYSTEM else self._state_machines[number].version
-            versions = {chunk.version for chunk in its_chunks}
-            if versions != {expected}:
-                raise RemoteProtocolError(
-                    f"expected snapshot version {expected} for state machine {number}, "
-                    f"got {sorted(versions)}"
-                )
-            joined[number] = b"".join(chunk.payload for chunk in its_chunks)
-        return joined
+        states = {}
+        for number, its_chunks in chunks_by_number.items():
+            self._check_versions(number, {chunk.version for chunk in its_chunks})
+            states[number] = b"".join(chunk.payload for chunk in its_chunks)
+        return states
+
+    def _check_versions(self, number: int, versions: set[int]) -> None:
+        """Raise `RemoteProtocolError` unless we have this state machine, in just that version."""
+        if number == SYSTEM:
+            expected = SYSTEM_VERSION
+        elif number in self._state_machines:
+            expected = self._state_machines[number].version
+        else:
+            raise RemoteProtocolError(
+                f"expected a snapshot of state machines {list(self._state_machines)}, "
+                f"got {number}; register the same state machines on every node"
+            )
+        if versions != {expected}:
+            raise RemoteProtocolError(
+                f"expected snapshot version {expected} for state machine {number}, "
+                f"got {sorted(versions)}"
+            )
 
     def restored(self) -> tuple[tuple[int, object], ...]:
         """Return the events to deliver to each state machine's listeners after `restore`."""
@@ -511,7 +524,7 @@ def _encode_chunks(state_machine: int, version: int, state: bytes) -> Iterator[b
         yield encode(_SnapshotChunk(state_machine, version, state[start : start + _PAYLOAD_MAX]))
 
 
-def _system_command(body: bytes) -> SystemCommand | None:
+def _system_command_or_none(body: bytes) -> SystemCommand | None:
     try:
         return decode_system_command(body)
     except RemoteProtocolError:

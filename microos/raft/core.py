@@ -158,6 +158,7 @@ class Raft:
             boot: This process's random boot ID, which marks its tenures (see `lineage.py`).
         """
         assert settings.heartbeat_interval <= settings.election_timeout_max / 8
+        # The state machines must have loaded the snapshot, and the log must continue from there.
         snapshot_index = log.mark.index if log.mark is not None else 0
         assert max(snapshot_index, log.first_index - 1) <= applied <= log.last_index
 
@@ -473,14 +474,10 @@ class Raft:
 
         if message.term < self.term:
             self._respond_to_lower_term(message, sender)
-            return
-        if message.term > self.term:
-            if self._ignores_term(message, sender):
-                return  # We don't trust this sender to raise our term.
-            may_process = self._handle_higher_term(message, sender)
-            if not may_process:
-                return  # The term is implausibly high, and we only approach it step by step.
-        self._dispatch(message, sender)
+        elif message.term > self.term:
+            self._receive_higher_term(message, sender)
+        else:
+            self._dispatch(message, sender)
 
     def _receive_forwarded(
         self, request: ProposeRequest | ReadIndexRequest | TransferLeader, sender: NodeId
@@ -545,37 +542,37 @@ class Raft:
             return self.has_active_leader(self._now) and not self._is_voter(sender)
         return not self._is_member(sender)
 
-    def _handle_higher_term(self, message: Message, sender: NodeId) -> bool:
-        """Adopt a higher term, unless the message belongs to a pre-vote.
+    def _receive_higher_term(self, message: Message, sender: NodeId) -> None:
+        """Adopt a message's higher term unless it belongs to a pre-vote, and then dispatch it."""
+        if self._ignores_term(message, sender):
+            return  # We don't trust this sender to raise our term.
 
-        Returns:
-            False if the message can't be processed yet.
-        """
         match message:
             case PreVoteRequest() | PreVoteResponse(granted=True):
                 pass  # These carry the term that a pre-candidate proposes, not the sender's own.
             case _ if message.term > max(TERM_MAX, self.term + TERM_LEAP):
-                return self._leap_toward(message.term)
+                self._leap_toward(message.term)
+                if self.term < message.term:
+                    return  # We haven't reached the message's term yet, so we can't act on it.
             case AppendRequest() | HeartbeatRequest() | InstallSnapshot():
                 self._become_follower(message.term, leader=sender, reason="higher_term")
             case _:
                 self._become_follower(message.term, reason="higher_term")
-        return True
+        self._dispatch(message, sender)
 
-    def _leap_toward(self, target: Term) -> bool:
-        """Take one step toward an implausibly high term, and return whether that reached it.
+    def _leap_toward(self, target: Term) -> None:
+        """Take one step toward an implausibly high term, unless we have just taken one.
 
         The steps are limited to one per second. That way, a flood of bogus messages can neither
         exhaust the term space nor push one member's term far beyond the rest of the group, while a
         member that is far behind still catches up.
         """
         if self._now < self._next_leap:
-            return False
+            return
         self._next_leap = self._now + LEAP_INTERVAL
         highest_allowed = Term(max(TERM_MAX, self.term + LEAP))
         term = min(target, highest_allowed)
         self._become_follower(term, reason="higher_term")
-        return term == target
 
     def _respond_to_lower_term(self, message: Message, sender: NodeId) -> None:
         """Respond to a stale message if its sender needs to learn the current term."""
@@ -821,8 +818,8 @@ class Raft:
         # Appending or truncating entries may have changed which configuration is the latest.
         self._adopt_configuration()
 
-        commit_before = self.commit
         self.leader_commit = message.commit
+        commit_before = self.commit
         # Committing can't be undone, so we only take the word of a node that may really lead.
         if not response.reject and self._may_lead(sender):
             # Local entries beyond the appended range may conflict with the leader's log, so don't
@@ -831,9 +828,8 @@ class Raft:
 
         # An empty append either announces a commit index, which needs no response, or asks whether
         # our log matches the leader's. We take it for the former if it advanced our commit index.
-        is_announcement = not message.entries and self.commit != commit_before
-        needs_response = response.reject or not is_announcement
-        if needs_response:
+        is_announcement = not message.entries and self.commit > commit_before
+        if not is_announcement:
             self._writes.promise(sender, response)
 
     def _receive_heartbeat(self, heartbeat: HeartbeatRequest, sender: NodeId) -> None:
@@ -990,7 +986,7 @@ class Raft:
     def _is_removed(self, leadership: Leadership) -> bool:
         """Return whether this leader has committed a configuration in which it does not vote."""
         return (
-            self._apply_queue.applied >= leadership.pending_change
+            self._apply_queue.applied >= leadership.pending_change_index
             and not configurations.is_voter(self.configuration, self.id)
         )
 
@@ -1015,8 +1011,8 @@ class Raft:
     def _persisted(self, token: PersistToken) -> None:
         """Act on the batches up to `token` being durable, and send the promises they held back."""
         for batch in self._writes.persisted(token, self._now):
-            if batch.snapshot:
-                self._restored(batch.snapshot)
+            if batch.snapshot_index is not None:
+                self._restored(batch.snapshot_index)
             # Ignore batches from earlier terms, because the Raft log may since have been truncated
             # and extended to the same length.
             if batch.term == self.term:

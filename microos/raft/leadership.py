@@ -44,16 +44,19 @@ class Leadership:
         self._term = term
         self._settings = settings
         self._elected_at = now
-        self._start_time = log.latest_time()
-        """The log time at the election, in microseconds, from which `log_time` counts on."""
+        self._log_time_at_election = log.latest_time()
+        """The time in microseconds from which `log_time` counts on."""
         self.replication = LogReplication(
             id, log, configuration, term=term, settings=settings, emit=emit
         )
+
         self.heartbeat_deadline = now + settings.heartbeat_interval
+        """When to send the next heartbeats."""
         self.quorum_deadline = now + settings.election_timeout_max / 2
+        """When to check next that a majority of the voters is still responding."""
         self.transferee: NodeId | None = None
         """The target of the leadership transfer in progress, if there is one."""
-        self.pending_change = Index(0)
+        self.pending_change_index = Index(0)
         """Further configuration changes are rejected until this index has been applied."""
         self.uncommitted_bytes = 0
         """The size of this leader's own uncommitted entries, not counting its no-op."""
@@ -70,7 +73,7 @@ class Leadership:
         Args:
             boot: This process's boot ID, with which the entry marks the tenure (see `lineage.py`).
         """
-        self.pending_change = self._append(EntryKind.EMPTY, [boot.to_bytes(8)], now).last
+        self.pending_change_index = self._append(EntryKind.EMPTY, [boot.to_bytes(8)], now).last
 
     def propose(self, data: Sequence[bytes], now: float) -> ProposalAppended | ProposalDropped:
         """Append commands, unless too many bytes are uncommitted or a transfer is in progress."""
@@ -102,7 +105,7 @@ class Leadership:
         """
         if self.transferee is not None:
             return ProposalDropped("transfer", self.transferee)
-        if applied < self.pending_change:
+        if applied < self.pending_change_index:
             return ProposalRejected("pending")
         reason = configurations.rejection_reason(configuration, change)
         if reason:
@@ -111,11 +114,11 @@ class Leadership:
 
     def leave_joint(self, configuration: Configuration, *, applied: Index, now: float) -> None:
         """Append the final configuration once the joint one has been applied."""
-        if configuration.outgoing and applied >= self.pending_change:
+        if configuration.outgoing and applied >= self.pending_change_index:
             self._append_configuration(configurations.leave_joint(configuration), now)
 
     def _append_configuration(self, configuration: Configuration, now: float) -> ProposalAppended:
-        self.pending_change = Index(self._log.last_index + 1)
+        self.pending_change_index = Index(self._log.last_index + 1)
         return self._append(EntryKind.CONFIGURATION, [encode(configuration)], now)
 
     def _append(self, kind: EntryKind, data: Sequence[bytes], now: float) -> ProposalAppended:
@@ -134,7 +137,7 @@ class Leadership:
 
     def log_time(self, now: float) -> int:
         """Return the current log time in microseconds, which advances with the leader's clock."""
-        return self._start_time + int(max(0.0, now - self._elected_at) * 1e6)
+        return self._log_time_at_election + int(max(0.0, now - self._elected_at) * 1e6)
 
     # Heartbeats and the quorum check.
 
@@ -190,7 +193,7 @@ class Leadership:
             return True
         self.quorum_deadline = now + self._settings.election_timeout_max / 2
         responded = self.replication.is_quorum_active(configuration)
-        if applied >= self.pending_change:
+        if applied >= self.pending_change_index:
             self.replication.forget_removed(configuration)
         if not responded:
             return False

@@ -66,8 +66,8 @@ class RaftLog:
         self.mark = mark
         self.pending: SnapshotMark | None = None
         """A snapshot from the leader that has yet to be stored and loaded."""
-        self._pending_submitted = True
-        """False while there is a `pending` snapshot that `take_batch` hasn't returned."""
+        self._has_unsubmitted_snapshot = False
+        """Whether `take_batch` has yet to return the `pending` snapshot."""
 
         # The position that precedes the first entry in memory.
         self._offset = Index(0)
@@ -84,7 +84,9 @@ class RaftLog:
 
         # Everything that was recovered is durable, so nothing is left to write.
         self.stable = self.last_index
+        """Index of the last entry that is durable."""
         self.submitted = self.last_index
+        """Index of the last entry that has been handed to storage, whether or not it is durable."""
 
     def _recover(self, entries: list[RaftEntry], mark: SnapshotMark) -> None:
         """Fill the empty log with those of `entries` that are consistent with the snapshot."""
@@ -271,7 +273,7 @@ class RaftLog:
         self._start_after(mark)
         self.mark = mark
         self.pending = mark
-        self._pending_submitted = False
+        self._has_unsubmitted_snapshot = True
         self.stable = mark.index
         self.submitted = mark.index
 
@@ -301,9 +303,9 @@ class RaftLog:
     def take_batch(self) -> tuple[tuple[RaftEntry, ...], SnapshotMark | None]:
         """Return the entries and snapshot not yet written, and mark them as submitted."""
         entries = tuple(self._entries[self.submitted - self._offset :])
-        snapshot = None if self._pending_submitted else self.pending
+        snapshot = self.pending if self._has_unsubmitted_snapshot else None
         self.submitted = self.last_index
-        self._pending_submitted = True
+        self._has_unsubmitted_snapshot = False
         return entries, snapshot
 
     def persisted(self, index: Index, term: Term) -> None:

@@ -272,11 +272,13 @@ def _check_append(message: AppendRequest) -> None:
         previous_term = entry.term
 
         # Non-monotonic timestamps are accepted here and clamped when the entry is applied.
-        if not 0 <= entry.time <= TIME_MAX or len(entry.data) > limits.COMMAND_MAX:
+        is_within_limits = 0 <= entry.time <= TIME_MAX and len(entry.data) <= limits.COMMAND_MAX
+        if not is_within_limits:
             raise RemoteProtocolError(
                 f"expected an entry with time 0..{TIME_MAX} and up to {limits.COMMAND_MAX} bytes, "
                 f"got time {entry.time} and {len(entry.data)} bytes"
             )
+
         if entry.kind == EntryKind.CONFIGURATION:
             _check_configuration(decode_configuration(entry.data))
         elif entry.kind not in (EntryKind.COMMAND, EntryKind.EMPTY):

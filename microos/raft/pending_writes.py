@@ -34,8 +34,8 @@ class InflightBatch(NamedTuple):
     term: Term
     last: Index
     last_term: Term
-    snapshot: Index
-    """The index of the snapshot in this batch, or 0 if there is none."""
+    snapshot_index: Index | None
+    """The index of the snapshot in this batch, or None if there is none."""
     since: float
     """When the batch was submitted."""
 
@@ -53,7 +53,7 @@ class PendingWrites:
         self.stall_after = stall_after
         """Seconds that a batch may be in flight before the disk is considered stalled."""
         self._sync_times: deque[float] = deque(maxlen=SYNC_SAMPLES)
-        self._number = 0
+        self._last_number = 0
         self._new_promises: list[tuple[NodeId, Message]] = []
         self._held_messages: deque[tuple[int, NodeId, Message]] = deque()
         """The number of the batch that each promise waits for, its recipient and the message."""
@@ -75,31 +75,32 @@ class PendingWrites:
         entries, snapshot = log.take_batch()
         # The commit index is left out of this comparison. It can be learned from the leader again,
         # so it doesn't justify a write of its own.
-        vote_changed = state.term != self.submitted.term or state.vote != self.submitted.vote
-        if not entries and snapshot is None and not vote_changed:
+        has_new_term_or_vote = (
+            state.term != self.submitted.term or state.vote != self.submitted.vote
+        )
+        if not entries and snapshot is None and not has_new_term_or_vote:
             return None
 
         # Since we have to write anyway, a new commit index is included too.
         hard_state = state if state != self.submitted else None
-        snapshot_index = snapshot.index if snapshot is not None else Index(0)
         self.submitted = state
-        self._number += 1
+        self._last_number += 1
 
         # Each batch records the last log index and the current term. If an earlier batch is
         # invalidated by a truncation or a term change, a later batch can still mark the surviving
         # entries as durable (see the ABA race described in etcd-io/raft).
         self.batches.append(
             InflightBatch(
-                number=self._number,
+                number=self._last_number,
                 term=state.term,
                 last=log.last_index,
                 last_term=log.last_term,
-                snapshot=snapshot_index,
+                snapshot_index=None if snapshot is None else snapshot.index,
                 since=now,
             )
         )
         return PersistBatch(
-            token=PersistToken(self._number, state.term),
+            token=PersistToken(self._last_number, state.term),
             entries=entries,
             hard_state=hard_state,
             snapshot=snapshot,
@@ -168,5 +169,5 @@ class PendingWrites:
 
     def check(self) -> None:
         numbers = [batch.number for batch in self.batches]
-        assert numbers == list(range(self._number - len(numbers) + 1, self._number + 1))
+        assert numbers == list(range(self._last_number - len(numbers) + 1, self._last_number + 1))
         assert not self._held_messages or self.batches

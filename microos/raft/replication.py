@@ -155,26 +155,26 @@ class LogReplication:
         """Build the scheduled messages to followers, and record them as sent."""
         out: list[tuple[NodeId, AppendRequest | InstallSnapshot]] = []
         for node_id, empty in self._scheduled.items():
-            message = self._next_message(node_id, commit, empty=empty)
+            message = self._next_message(node_id, commit, even_if_empty=empty)
             while message is not None:
                 out.append((node_id, message))
-                message = self._next_message(node_id, commit, empty=False)
+                message = self._next_message(node_id, commit, even_if_empty=False)
         self._scheduled.clear()
         return out
 
     def _next_message(
-        self, node_id: NodeId, commit: Index, *, empty: bool
+        self, node_id: NodeId, commit: Index, *, even_if_empty: bool
     ) -> AppendRequest | InstallSnapshot | None:
         """Return the next message for a follower and record it as sent, or None if there is none.
 
         Args:
-            empty: Whether to return an append even if it carries no entries.
+            even_if_empty: Whether to return an append even if it carries no entries.
         """
         progress = self.progress[node_id]
         if progress.is_paused:
             return None
         lacks_entries = progress.next <= self._log.last_index
-        if not lacks_entries and not empty:
+        if not lacks_entries and not even_if_empty:
             return None
 
         # An append names the entry that precedes it, so that the follower can check for a match.
@@ -184,7 +184,7 @@ class LogReplication:
             return self._snapshot_message(node_id, progress)
 
         has_entries_to_send = lacks_entries and not progress.window.full
-        if not has_entries_to_send and not empty:
+        if not has_entries_to_send and not even_if_empty:
             return None  # The window is full, so the entries have to wait for a response.
 
         entries: tuple[RaftEntry, ...] = ()
@@ -196,18 +196,19 @@ class LogReplication:
                 bytes_max=min(APPEND_BYTES_MAX, progress.window.limit.size // 2),
                 count_max=self._settings.append_entries_max,
             )
-        elif progress.state is ProgressState.BACKTRACK:
-            # Backtracking needs a response, and a follower doesn't respond to an empty append that
-            # advances its commit index. So we leave the commit index out.
-            commit = Index(0)
+
+        # Backtracking needs a response, and a follower doesn't respond to an empty append that
+        # advances its commit index. So we send index 0, which can't advance it.
+        withholds_commit = not has_entries_to_send and progress.state is ProgressState.BACKTRACK
+        announced_commit = Index(0) if withholds_commit else commit
 
         last = Index(previous + len(entries))
         size = sum(map(entry_size, entries))
         # Note which heartbeat preceded this append. If the follower responds to a later one without
         # having responded to the append, the append was lost.
         progress.prior_heartbeat_ms = self.heartbeat_ms
-        progress.sent(last, len(entries), size, commit)
-        return AppendRequest(self._term, previous, previous_term, commit, entries)
+        progress.sent(last, len(entries), size, announced_commit)
+        return AppendRequest(self._term, previous, previous_term, announced_commit, entries)
 
     def _snapshot_message(
         self, node_id: NodeId, progress: FollowerProgress
@@ -249,9 +250,12 @@ class LogReplication:
         elif is_backtracking:
             # We have found where the logs match, so appends can be pipelined from here on.
             progress.become_replicate()
-        elif progress.match + 1 >= self._log.first_index:
-            # We were sending a snapshot, and the log now holds all that the follower still lacks.
-            progress.become_replicate()
+        else:
+            # We are sending a snapshot. It is only needed while the follower lacks entries that
+            # have been compacted.
+            needs_snapshot = progress.match + 1 < self._log.first_index
+            if not needs_snapshot:
+                progress.become_replicate()
 
         # Send what the follower still lacks. A new commit index is worth an append without entries.
         lacks_commit = progress.can_bump_commit(commit)
@@ -326,26 +330,29 @@ class LogReplication:
 
         if not behind:
             return first
-        return self._retain_for(behind, last, first)
+        return self._retain_for(behind, snapshot_index=last, kept_anyway=first)
 
-    def _retain_for(self, behind: dict[NodeId, CatchUp], last: Index, first: Index) -> Index:
-        """Like `retain`, for followers that need entries before `first`.
+    def _retain_for(
+        self, behind: dict[NodeId, CatchUp], *, snapshot_index: Index, kept_anyway: Index
+    ) -> Index:
+        """Return the first entry to keep for followers that need entries before `kept_anyway`.
 
         We keep at most `catch_up_bytes` of entries, and give up on a follower that needs more.
         """
-        oldest_affordable = self._log.first_within(last, self._settings.catch_up_bytes)
-        retained = first
+        oldest_affordable = self._log.first_within(snapshot_index, self._settings.catch_up_bytes)
+        retained = kept_anyway
         for node_id, catch_up in behind.items():
             progress = self.progress[node_id]
             needed = progress.needed
             is_over_budget = needed < oldest_affordable
-
-            # Report a follower that keeps losing ground, or that this compaction cuts off.
-            lag = last + 1 - needed
+            lag = snapshot_index + 1 - needed
             if progress.state is ProgressState.REPLICATE:
                 catch_up.record_lag(lag)
-            loses_entries_now = is_over_budget and needed >= self._log.first_index
-            if catch_up.setbacks == SETBACKS_MAX or loses_entries_now:
+
+            # Testing for equality keeps us from reporting every further setback as well.
+            keeps_losing_ground = catch_up.setbacks == SETBACKS_MAX
+            is_being_cut_off = is_over_budget and needed >= self._log.first_index
+            if keeps_losing_ground or is_being_cut_off:
                 self._emit(FollowerTooSlow(node_id, lag))
 
             if is_over_budget:

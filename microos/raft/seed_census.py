@@ -75,15 +75,11 @@ class SeedCensus:
 
     def update(self, survey: SeedSurvey) -> None:
         """Recompute `view`, `audience`, `acceptors` and `problem`."""
-        entries = self._seeds.entries
-
-        # Find the nodes that we reach ourselves. A name that may stand for a second node nominates
-        # nobody, unless `bootstrap_expect` is set, which allows several nodes per name.
-        doubtful: list[str] = []
-        if not self._seeds.expected:
-            doubtful = [entry for entry in entries if _is_doubtful(entry, survey)]
+        # Find the nodes that we reach ourselves.
+        doubtful = self._doubtful_entries(survey)
         nominated = {
-            entry: () if entry in doubtful else _nodes_at(entry, survey) for entry in entries
+            entry: () if entry in doubtful else _nodes_at(entry, survey)
+            for entry in self._seeds.entries
         }
         self.view = SeedView(self._seeds, tuple(nominated.values()))
 
@@ -92,17 +88,15 @@ class SeedCensus:
         seed_nodes = {node_id for nodes in nodes_by_entry for node_id in nodes}
 
         # They all get our view. So does the node behind a doubtful name, which may nominate itself.
-        audience = set(seed_nodes)
-        for entry in doubtful:
-            audience.update(_nodes_at(entry, survey))
-        self.audience = sorted(audience)
+        doubted_nodes = {node_id for entry in doubtful for node_id in _nodes_at(entry, survey)}
+        self.audience = sorted(seed_nodes | doubted_nodes)
 
         if self._seeds.expected:
             quorum, self.problem = self._quorum_by_expectation(len(seed_nodes), survey)
         else:
             quorum, self.problem = self._quorum_by_entries(
                 node_count=len(seed_nodes),
-                filled=sum(1 for nodes in nodes_by_entry if nodes),
+                filled_count=sum(1 for nodes in nodes_by_entry if nodes),
                 nominated=nominated,
                 doubtful=doubtful,
                 live=survey.live,
@@ -110,6 +104,12 @@ class SeedCensus:
         # The acceptors take turns at proposing, and sorting gives every node the same order.
         by_address = sorted(seed_nodes, key=lambda node_id: survey.live[node_id])
         self.acceptors = AcceptorSet(tuple(by_address), quorum)
+
+    def _doubtful_entries(self, survey: SeedSurvey) -> list[str]:
+        """Return the entries that nominate nobody, because they may stand for a second node."""
+        if self._seeds.expected:
+            return []  # With `bootstrap_expect`, a name is allowed to stand for several nodes.
+        return [entry for entry in self._seeds.entries if _is_doubtful(entry, survey)]
 
     def _combine_views(self, live: Mapping[NodeId, Address]) -> list[set[NodeId]]:
         """Return the live nodes that each entry reaches, according to us or any live peer."""
@@ -135,7 +135,7 @@ class SeedCensus:
     def _quorum_by_entries(
         self,
         node_count: int,
-        filled: int,
+        filled_count: int,
         nominated: Mapping[str, Collection[NodeId]],
         doubtful: Sequence[str],
         live: Mapping[NodeId, Address],
@@ -144,34 +144,36 @@ class SeedCensus:
 
         Args:
             node_count: The number of live seed nodes.
-            filled: The number of entries that reach at least one of them.
+            filled_count: The number of entries that reach at least one of them.
             nominated: The nodes that each entry reaches from this node.
             doubtful: The entries that nominate nobody, because they may stand for a second node.
             live: The advertised address of every live node.
         """
         entry_count = len(self._seeds.entries)
         majority = entry_count // 2 + 1
-        quorum = majority
 
         # If several entries reach the same node, there may be too few nodes for a majority. Exactly
         # half then suffices, provided that it includes the nodes that are listed by IP address.
         # Any other such half includes them too, so two quorums still can't be disjoint.
-        has_duplicates = filled > node_count
+        has_duplicates = filled_count > node_count
         is_tie = 2 * node_count == entry_count and has_duplicates
-        if is_tie and self._has_literals(live):
+        if is_tie and self._are_listed_ips_live(live):
             quorum = node_count
+        else:
+            quorum = majority
 
-        problem = _ambiguity(nominated, node_count)
-        if problem or filled < majority:
-            # We can't rule out a second cluster, so block the vote with an unattainable quorum.
-            quorum = max(quorum, node_count + 1)
+        # While we can't rule out a second cluster, we block the vote by asking for more nodes than
+        # there are.
+        unattainable = max(quorum, node_count + 1)
+        ambiguity = _ambiguity(nominated, node_count)
+        if ambiguity:
+            return unattainable, ambiguity
+        if filled_count < majority or node_count < quorum:
+            are_all_filled = entry_count > 0 and filled_count == entry_count
+            return unattainable, _shortfall(doubtful, is_filled=are_all_filled)
+        return quorum, ""
 
-        if node_count < quorum and not problem:
-            are_all_filled = entry_count > 0 and filled == entry_count
-            problem = _shortfall(doubtful, is_filled=are_all_filled)
-        return quorum, problem
-
-    def _has_literals(self, live: Mapping[NodeId, Address]) -> bool:
+    def _are_listed_ips_live(self, live: Mapping[NodeId, Address]) -> bool:
         """Return whether some entries are IP addresses, and live nodes advertise all of them."""
         literals = {parse_address(entry) for entry in self._seeds.entries if is_ip_address(entry)}
         return bool(literals) and literals <= set(live.values())

@@ -311,19 +311,14 @@ class SessionTable:
             return rejection, ()
 
         # End the old sessions before checking the limit, so that a restart can reuse their places.
-        ended = []
-        for old_session in command.ended:
-            old_info = self._infos.get(old_session)
-            # A node can only vouch for the exit of its own processes.
-            if old_info is not None and old_info.node_id == command.node_id:
-                ended.append(self._end(old_session))
+        end_events = self._end_predecessors(command)
         if len(self._sessions) >= limits.SESSIONS_MAX:
             rejection = CommandRejected(
                 "OverloadedError",
                 "queue_full",
                 f"the limit of {limits.SESSIONS_MAX} sessions has been reached; try again later",
             )
-            return rejection, tuple(ended)
+            return rejection, end_events
 
         # No other command has this position in the log, so the ID is never reused.
         session = SessionId(pack_position(stamp.epoch, stamp.index))
@@ -332,7 +327,17 @@ class SessionTable:
         )
         self._infos[session] = info
         self._sessions[session] = _SessionState()
-        return OpenSessionResult(session), (*ended, SessionOpened(session, info))
+        return OpenSessionResult(session), (*end_events, SessionOpened(session, info))
+
+    def _end_predecessors(self, command: OpenSession) -> tuple[SessionEnded, ...]:
+        """End the sessions of the earlier processes that `command` reports as having exited."""
+        events = []
+        for session in command.ended:
+            info = self._infos.get(session)
+            # A node can only vouch for the exit of its own processes.
+            if info is not None and info.node_id == command.node_id:
+                events.append(self._end(session))
+        return tuple(events)
 
     def end(self, sessions: tuple[SessionId, ...]) -> tuple[SystemResult, tuple[object, ...]]:
         """End the given sessions, ignoring any that have already ended."""

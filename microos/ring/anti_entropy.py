@@ -120,7 +120,7 @@ class AntiEntropy:
         self._fills: dict[int, ReplicaFill] = {}
         """The progress of each replica that is not in sync, by slot."""
         self._fill_at = inf
-        """When to compare those replicas with their sources next."""
+        """When to compare those replicas with their sources next, or infinity if not planned."""
         self._out_of_memory_at = -inf
         """The time at which filling a replica last failed for lack of memory."""
         self._out_of_memory_slots: dict[int, None] = {}
@@ -134,13 +134,14 @@ class AntiEntropy:
         self._last_compared = context.replica.me
         """The owner that the most recent periodic digest comparison was sent to."""
         self._compare_at = now + self._compare_delay()
+        """When to send the next one."""
 
         # Transfers and their flow control.
-        self._transfers: deque[SlotTransfer] = deque()
+        self._queued_transfers: deque[SlotTransfer] = deque()
         """Transfers that are waiting to start."""
         self._busy_slots: dict[int, None] = {}
         """Slots with a queued or running transfer."""
-        self._running = 0
+        self._running_count = 0
         """The number of transfers that have started and not yet ended."""
         self._pacers: dict[ReplicaOwner, TransferPacer] = {}
         """The flow control for each owner, until no transfers are left."""
@@ -151,6 +152,7 @@ class AntiEntropy:
         self._pages_per_request = 1.0
         """The recent peak size of a transfer request, in full pages. It decays over time."""
         self.bytes_pulled = 0
+        """The total size of the pages fetched from other owners, for the statistics."""
 
         # Handing over.
         self._drop_grace = settings.drop_grace
@@ -158,14 +160,15 @@ class AntiEntropy:
         self._foreign: dict[int, float] = {}
         """The earliest time to drop each slot that this node stores but no longer owns."""
         self._drop_at = inf
-        """The earliest of those times."""
+        """The earliest of those times, or infinity if there are no such slots."""
 
         # Purging tombstones.
         self._purging: dict[int, None] = {}
         """Slots with a purge in progress."""
-        self._last_searched = -1
-        """The slot most recently scanned for purgeable tombstones."""
+        self._last_scanned_slot = -1
+        """The slot most recently scanned for purgeable tombstones. At first, it precedes slot 0."""
         self._purge_at = now + PURGE_INTERVAL
+        """When to scan the next few slots."""
 
     @property
     def deadline(self) -> float:
@@ -240,7 +243,7 @@ class AntiEntropy:
                 )
         self._update_foreign(now)
         for slot in list(self._fills):
-            self._check_fill(slot, now)
+            self._complete_fill_if_ready(slot, now)
         if self._fills:
             self._fill_at = min(self._fill_at, now)
 
@@ -297,7 +300,7 @@ class AntiEntropy:
             self._throttled.popleft().fetch(now)
         if now >= self._fill_at:
             self._fill_at = inf
-            self._compare_with_sources(now)
+            self._advance_fills(now)
         if now >= self._compare_at:
             self._compare_at = now + self._compare_delay()
             self._compare_with_next()
@@ -320,7 +323,7 @@ class AntiEntropy:
             if owner != me and owner not in ring.decommissioned
         ]
 
-    def _check_fill(self, slot: int, now: float) -> None:
+    def _complete_fill_if_ready(self, slot: int, now: float) -> None:
         """Mark the replica as in sync if enough sources have been merged into it."""
         fill = self._fills.get(slot)
         if fill is None:
@@ -328,7 +331,7 @@ class AntiEntropy:
         ring = self.replica.ring
         me = self.replica.me
 
-        # Find the other live owners that haven't been merged while they were in sync. This inlines
+        # Find the sources that haven't been merged while they were in sync. This inlines
         # `_sources`, because it runs for every filling slot ten times per second.
         uncounted = []
         for owner in ring.current(slot):
@@ -344,10 +347,13 @@ class AntiEntropy:
             # Together, these sources have every acknowledged write. An old entry of ours that none
             # of them lists must therefore have been deleted.
             self._drop_unconfirmed(slot, fill)
-        elif any(owner not in fill.merged for owner in uncounted):
-            return
-        # Otherwise too few sources are in sync, but we have merged them all, so waiting is useless.
+            self._complete_fill(slot)
+        elif all(owner in fill.merged for owner in uncounted):
+            # Too few sources are in sync, but we have merged them all, so waiting is useless. Our
+            # unconfirmed entries stay, because nothing proves that they were deleted.
+            self._complete_fill(slot)
 
+    def _complete_fill(self, slot: int) -> None:
         del self._fills[slot]
         self._out_of_memory_slots.pop(slot, None)
         self.replica.mark_in_sync(slot)
@@ -375,6 +381,15 @@ class AntiEntropy:
             if entry is not None and self.replica.is_too_old(slot, entry):
                 store.forget(slot, name)
 
+    def _advance_fills(self, now: float) -> None:
+        """Ask for what the filling replicas still lack, and complete those that are ready."""
+        self._compare_with_sources(now)
+        if self._fills:
+            self._fill_at = min(self._fill_at, now + FILL_RETRY_DELAY)
+        # A fill can also complete without a response, when its wait for extra sources ends.
+        for slot in list(self._fills):
+            self._complete_fill_if_ready(slot, now)
+
     def _compare_with_sources(self, now: float) -> None:
         """Compare each filling replica with the sources that it hasn't merged yet."""
         ring = self.replica.ring
@@ -394,12 +409,6 @@ class AntiEntropy:
                     digests[slot] = self.replica.store.digest(slot)
         for owner, digests in digests_by_owner.items():
             self._compare(owner, digests)
-
-        if self._fills:
-            self._fill_at = min(self._fill_at, now + FILL_RETRY_DELAY)
-        # A fill can also complete without a response, when its wait for extra sources ends.
-        for slot in list(self._fills):
-            self._check_fill(slot, now)
 
     def _is_available_source(self, owner: ReplicaOwner) -> bool:
         return (
@@ -450,7 +459,7 @@ class AntiEntropy:
             fill.merged[owner] = None
             if synced:
                 fill.counted[owner] = None
-            self._check_fill(slot, now)
+            self._complete_fill_if_ready(slot, now)
 
     def confirm(self, slot: int, names: Iterable[bytes] | None) -> None:
         """Record that an in-sync source stores these keys, or all local keys if `names` is None."""
@@ -481,18 +490,18 @@ class AntiEntropy:
 
     def _begin_transfers(self) -> None:
         window = max(TRANSFERS_MIN, int(PAGES_IN_FLIGHT / self._pages_per_request))
-        while self._transfers and self._running < window:
-            self._running += 1
-            self._transfers.popleft().list_names()
+        while self._queued_transfers and self._running_count < window:
+            self._running_count += 1
+            self._queued_transfers.popleft().list_names()
 
     def transfer_ended(self, transfer: SlotTransfer, now: float) -> None:
         """Retire a finished transfer and start the next one."""
-        self._running -= 1
+        self._running_count -= 1
         self._busy_slots.pop(transfer.slot, None)
         self._begin_transfers()
-        if not self._running:
+        if not self._running_count:
             self._pacers.clear()
-        if self._fills and not self._transfers:
+        if self._fills and not self._queued_transfers:
             self._fill_at = min(self._fill_at, now)
 
     def pacer(self, owner: ReplicaOwner) -> TransferPacer:
@@ -576,7 +585,7 @@ class AntiEntropy:
     def _pull(self, slot: int, owner: ReplicaOwner) -> None:
         if slot not in self._busy_slots and self.replica.me in self.replica.ring.all_owners[slot]:
             self._busy_slots[slot] = None
-            self._transfers.append(SlotPull(self, slot, owner))
+            self._queued_transfers.append(SlotPull(self, slot, owner))
 
     # Slot handover.
 
@@ -596,7 +605,9 @@ class AntiEntropy:
         owners = [owner for owner in self.replica.ring.current(slot) if self.context.is_up(owner)]
         if owners:
             self._busy_slots[slot] = None
-            self._transfers.append(SlotHandover(self, slot, self.context.random.choice(owners)))
+            self._queued_transfers.append(
+                SlotHandover(self, slot, self.context.random.choice(owners))
+            )
             self._begin_transfers()
 
     def drop_slot(self, slot: int) -> None:
@@ -619,10 +630,10 @@ class AntiEntropy:
             count = int(PURGE_SLOTS_MAX * min(pressure, 4.0))
         # Continue after the slot at which the previous scan stopped, and wrap around.
         slots = sorted(store.tombstones)
-        start = bisect_right(slots, self._last_searched)
+        start = bisect_right(slots, self._last_scanned_slot)
         rotated = slots[start:] + slots[:start]
         for slot in rotated[:count]:
-            self._last_searched = slot
+            self._last_scanned_slot = slot
             if slot not in self._purging:
                 self._purge(slot, pressure, now)
 
@@ -645,6 +656,14 @@ class AntiEntropy:
         if not is_our_turn:
             return
 
+        cutoff = self._purge_cutoff(pressure, now)
+        tombstones = replica.store.old_tombstones(slot, before=cutoff)
+        if tombstones:
+            self._purging[slot] = None
+            TombstonePurge(self, slot, owners, tombstones[: limits.KV_PAGE_NAMES]).begin()
+
+    def _purge_cutoff(self, pressure: float, now: float) -> bytes:
+        """Return the version before which tombstones are old enough to be purged."""
         # The higher the pressure, the younger the tombstones that we purge.
         age = self._settings.tombstone_window
         if pressure > 1.0:
@@ -653,12 +672,8 @@ class AntiEntropy:
         # Build the version that a write of that age would have. A version begins with a stamp from
         # the version clock, whose upper bits are the time in milliseconds.
         age_ms = int(age * 1000.0)
-        cutoff_stamp = replica.stamps.peek(now) - (age_ms << COUNTER_BITS)
-        cutoff = version_bytes(max(0, cutoff_stamp), writer=0)
-        tombstones = replica.store.old_tombstones(slot, before=cutoff)
-        if tombstones:
-            self._purging[slot] = None
-            TombstonePurge(self, slot, owners, tombstones[: limits.KV_PAGE_NAMES]).begin()
+        stamp = self.replica.stamps.peek(now) - (age_ms << COUNTER_BITS)
+        return version_bytes(max(0, stamp), writer=0)
 
     def purge_ended(self, slot: int) -> None:
         """Record that a purge has finished, successfully or not."""
@@ -666,10 +681,10 @@ class AntiEntropy:
 
     def check(self) -> None:
         """Assert the invariants."""
-        assert 0 <= self._running <= TRANSFERS_MAX
-        assert len(self._busy_slots) == self._running + len(self._transfers)
+        assert 0 <= self._running_count <= TRANSFERS_MAX
+        assert len(self._busy_slots) == self._running_count + len(self._queued_transfers)
         assert self._out_of_memory_slots.keys() <= self._fills.keys()
-        assert len(self._throttled) <= self._running
+        assert len(self._throttled) <= self._running_count
         for slot in self._fills:
             assert not self.replica.is_in_sync(slot)
             assert self.replica.me in self.replica.ring.all_owners[slot]

@@ -153,7 +153,9 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         # Discard what an earlier attempt has left behind.
         self._entries.clear()
         self._accepting = None
-        up = self._start_votes(self.context.ring.replica_sets[self.slot])
+
+        # The new count of `votes` starts with a failure for each owner that is down.
+        live_owners = self._start_votes(self.context.ring.replica_sets[self.slot])
         if not self.votes.possible:
             self._give_up(now)  # Too few owners are up to form a quorum.
             return
@@ -163,7 +165,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         self._spare = self.context.spare_owners(self.slot)
         if self._spare:
             self._wake_by(now + self.context.hedge_delay)
-        self._send_to_all([owner for owner in up if owner not in self._spare])
+        self._send_to_all([owner for owner in live_owners if owner not in self._spare])
 
     def _begin_phase(self) -> None:
         super()._begin_phase()

@@ -93,6 +93,15 @@ NO_HANDLE = 0
 
 _ABSENT = Version(0)
 
+_OperationRequest = tuple[RingOperation, ReplicaOwner, int]
+"""The operation that sent a request, the recipient, and the operation's generation at the time."""
+
+_BackgroundRequest = tuple[RingResponseHandler, ReplicaOwner, None]
+"""The same for the fast path and anti-entropy, which have no generations."""
+
+_RequestHandler = Callable[[Any, NodeId, float, int], AnyRingResponse | None]
+"""Takes the request, sender, time and handle that `serve` got. Returns None to respond later."""
+
 
 # Messages from the driver.
 
@@ -210,6 +219,7 @@ class StoreCore:
 
         # The clocks and the local replicas.
         self.writer = writer_of(me.node_id)
+        """The number that identifies this node in the versions that it creates."""
         self.stamps = VersionClock(wall, now)
         self._transit = TransitClock(self.stamps, now)
         self.replica = Replica(me, EntryStore(settings.memory), self.stamps)
@@ -221,14 +231,15 @@ class StoreCore:
         # The fast path. A data path (a core in an application thread) has no replicas of its own.
         # It reads from its node's replicas, but writes like a non-owner, so it needs two routes.
         self._routes = SlotRouteCache(self, me)
-        self._read_routes = self._routes
-        if node_replica is not None:
+        if node_replica is None:
+            self._read_routes = self._routes
+        else:
             self._read_routes = SlotRouteCache(self, node_replica.me)
         self.reads = ReadBatcher(self, self._read_routes, node_replica or self.replica)
         self.writes = WriteBatcher(self, self._routes)
 
         # What the last `LiveMembersChanged` said.
-        self._up: Mapping[NodeId, BootId] = {}
+        self._live_boots: Mapping[NodeId, BootId] = {}
         self._in_sync_epochs: Mapping[ReplicaOwner, int] = {}
         self._zones: Mapping[NodeId, str] = {}
         self._with_saved_keys: tuple[BootId, ...] = ()
@@ -236,7 +247,7 @@ class StoreCore:
         """The cached value of `under_replicated`, or None if it must be recomputed."""
 
         # Operations on the slow path.
-        self._number = last_operation
+        self._last_number = last_operation
         self._operations: dict[int, RingOperation] = {}
         self._timers: DeadlineQueue[int] = DeadlineQueue()
         self._armed: dict[int, float] = {}
@@ -245,14 +256,10 @@ class StoreCore:
         """The handover that each handover write belongs to, by operation number."""
 
         # Requests in flight.
-        self._token = 0
+        self._last_token = 0
         """The token of the latest request. The driver returns it with the response."""
-        self._outstanding: dict[
-            int,
-            tuple[RingOperation, ReplicaOwner, int]
-            | tuple[RingResponseHandler, ReplicaOwner, None],
-        ] = {}
-        """By token: who awaits the response, from which owner, and in which generation."""
+        self._outstanding: dict[int, _OperationRequest | _BackgroundRequest] = {}
+        """The requests that await a response, by token."""
         self.outstanding_counts: dict[NodeId, int] = {}
         """The number of outstanding requests to each node that has any."""
 
@@ -269,7 +276,7 @@ class StoreCore:
         self._done: list[tuple[int, object]] = []
         self._responses: list[tuple[int, CoordinateResponse | KeyChangesResponse]] = []
 
-        self._handlers: dict[type, Callable[[Any, NodeId, float, int], AnyRingResponse | None]] = {
+        self._request_handlers: dict[type, _RequestHandler] = {
             CompareDigestsRequest: self._compare_digests,
             CoordinateRequest: self._serve_coordination,
             ForwardToCoordinator: self._serve_coordination,
@@ -320,16 +327,19 @@ class StoreCore:
             is_on_fast_path = self.writes.begin(
                 number, slot, name, entry, consistency_one=consistency_one, deadline=deadline
             )
-            if is_on_fast_path:
-                return number
+            if not is_on_fast_path:
+                self.start(
+                    PutOperation(self, number, slot, name, deadline, consistency_one, entry=entry)
+                )
         else:
             # A retry takes the slow path, because the fast path always chooses a new version.
             entry = _build_entry(version.to_bytes(VERSION_SIZE, "big"), value, ttl_ms, flags)
             # The version may come from another node, and owners reject a version that is ahead of
             # its sender's clock.
             self.stamps.observe(stamp_of(entry), now)
-
-        self.start(PutOperation(self, number, slot, name, deadline, consistency_one, entry=entry))
+            self.start(
+                PutOperation(self, number, slot, name, deadline, consistency_one, entry=entry)
+            )
         return number
 
     def get(
@@ -489,17 +499,17 @@ class StoreCore:
 
     def _take_number(self, now: float) -> int:
         self.now = now
-        self._number += 1  # `_next_number`, inlined because every operation starts here.
-        return self._number
+        self._last_number += 1  # `_next_number`, inlined because every operation starts here.
+        return self._last_number
 
     @property
     def last_operation(self) -> int:
         """The most recently assigned operation number."""
-        return self._number
+        return self._last_number
 
     def _next_number(self) -> int:
-        self._number += 1
-        return self._number
+        self._last_number += 1
+        return self._last_number
 
     def _coordinate(
         self,
@@ -524,15 +534,17 @@ class StoreCore:
         # An update is a read followed by a write. Its read stays at the front of the key's queue,
         # as a reservation for its origin, so that no other write gets between the two.
         is_read = entry is None
-        updater = origin if is_update and is_read else None
+        starts_update = is_update and is_read
+        completes_update = is_update and not is_read
+        updater = origin if starts_update else None
         operation = ConditionalWrite(
             self, number, slot, name, deadline, entry=entry, condition=condition, updater=updater
         )
 
-        # A node completes its update with a write, or abandons it by sending any read.
+        # A node that holds the reservation ends it with its write, or abandons it with any read.
         front = self._queues.front(slot, name)
-        may_end_update = is_update or is_read
-        if may_end_update and front is not None and front.is_held_for(origin):
+        may_end_reservation = completes_update or is_read
+        if may_end_reservation and front is not None and front.is_held_for(origin):
             # This operation jumps the queue. Finishing the read that holds the reservation
             # removes that read from the front, which starts the next operation: ours.
             operation.earlier_read = front
@@ -571,7 +583,7 @@ class StoreCore:
         if received is None:
             code = ReplicaCode.LATE if request.boot == self.me.boot else ReplicaCode.WRONG_BOOT
             return ReplicaResponse(code, self.ring.revision, self.stamp())
-        handler = self._handlers.get(type(received))
+        handler = self._request_handlers.get(type(received))
         if handler is None:
             return self._transit.sending(self.replica.serve(received, now), now)
         response = handler(received, sender, now, handle)
@@ -587,9 +599,9 @@ class StoreCore:
         if (
             isinstance(response, CompareDigestsResponse)
             and response.different
-            and sender in self._up
+            and sender in self._live_boots
         ):
-            owner = ReplicaOwner(sender, self._up[sender])
+            owner = ReplicaOwner(sender, self._live_boots[sender])
             self.anti_entropy.pull_different(owner, response.different)
         return response
 
@@ -824,7 +836,7 @@ class StoreCore:
         """Pass a response, or None for a failure, to whoever sent the request.
 
         Args:
-            sent: Whether the owner may have executed the request.
+            sent: Whether the owner may have executed the request. True if there is a response.
         """
         outstanding = self._outstanding.pop(token, None)
         if outstanding is None:
@@ -835,27 +847,27 @@ class StoreCore:
         if count > 1:  # A node without outstanding requests is left out rather than set to 0.
             self.outstanding_counts[owner.node_id] = count - 1
 
-        # In three cases, we treat a response as if it had been lost.
+        # A response that we can't rely on counts as lost, so it leaves `usable` as None.
+        usable: AnyRingResponse | None = None
         if response is not None:
             try:
                 self.stamps.observe(response.stamp, now)
             except RemoteProtocolError:
-                response = None  # Its timestamp is absurd.
-                sent = True
-        if response is not None and response.code & ReplicaCode.LATE:
-            response = None  # Our request arrived too late, or its outcome isn't known yet.
-        if response is not None:
-            # This returns None if the response itself was in transit for too long.
-            response = self._transit.received(response, owner.node_id, now)
+                pass  # Its timestamp is absurd.
+            else:
+                # `LATE` means that our request arrived too late, or its outcome isn't known yet.
+                if not response.code & ReplicaCode.LATE:
+                    # This returns None if the response itself was in transit for too long.
+                    usable = self._transit.received(response, owner.node_id, now)
 
         if not isinstance(requester, RingOperation):
             # The fast path and anti-entropy have no phases, and expect every outcome.
-            requester.on_response(owner, response, now)
+            requester.on_response(owner, usable, now)
             return
         if requester.number not in self._operations or requester.generation != generation:
             return  # The operation has finished, or has moved on to another phase.
-        if isinstance(response, requester.response_type):
-            requester.on_response(owner, response, now)
+        if isinstance(usable, requester.response_type):
+            requester.on_response(owner, usable, now)
         else:
             requester.on_no_response(owner, sent, now)
         self._update_timer(requester)
@@ -881,11 +893,11 @@ class StoreCore:
                 self._begin(operation)
 
     def _change_members(self, change: LiveMembersChanged, now: float) -> None:
-        self._up = change.boots
+        self._live_boots = change.boots
         self._in_sync_epochs = change.in_sync_epochs
         self._zones = change.zones
         self._with_saved_keys = change.with_saved_keys
-        self._coordinator_links.retain(self._up)
+        self._coordinator_links.retain(self._live_boots)
         self._under_replicated = None
         self._invalidate_routes()
         for operation in list(self._operations.values()):
@@ -905,7 +917,7 @@ class StoreCore:
             self._update_timer(operation)
 
     def is_up(self, owner: ReplicaOwner) -> bool:
-        return owner == self.me or self._up.get(owner.node_id) == owner.boot
+        return owner == self.me or self._live_boots.get(owner.node_id) == owner.boot
 
     def has_restarted(self, owner: ReplicaOwner) -> bool:
         is_restoring = any(boot != self.ring.restorer for boot in self._with_saved_keys)
@@ -913,7 +925,7 @@ class StoreCore:
             return True  # The restoring node succeeds every owner, whatever its node ID was.
         if owner.node_id == self.me.node_id:
             return owner.boot != self.me.boot
-        return owner.node_id in self._up and owner.boot != self._up[owner.node_id]
+        return owner.node_id in self._live_boots and owner.boot != self._live_boots[owner.node_id]
 
     def is_near(self, node_id: NodeId) -> bool:
         return is_in_region(self._zones.get(node_id, ""), self._zones.get(self.me.node_id, ""))
@@ -947,8 +959,8 @@ class StoreCore:
 
     def _send(self, owner: ReplicaOwner, request: RingRequest, deadline: float) -> int:
         """Queue a request for the driver, and return its token."""
-        self._token += 1
-        token = self._token
+        self._last_token += 1
+        token = self._last_token
         self.outstanding_counts[owner.node_id] = self.outstanding_counts.get(owner.node_id, 0) + 1
         self._transit.sending(request, self.now)
         self._requests.append(SendRingRequest(token, owner, request, deadline))

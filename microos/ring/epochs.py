@@ -134,34 +134,28 @@ class RingState(msgspec.Struct, frozen=True):
     def ring(self, before: Ring | None = None) -> Ring:
         """Build a lookup snapshot in about 1 ms, sharing unchanged replica sets with `before`."""
         # Unless the cluster is large, many slots have the same owners, and can share the work.
-        slots_by_sets: dict[tuple[ReplicaSet, ReplicaSet], list[int]] = {}
-        for slot, pair in enumerate(zip(self.current, self.next, strict=True)):
-            slots_by_sets.setdefault(pair, []).append(slot)
+        slots_by_ownership: dict[tuple[ReplicaSet, ReplicaSet], list[int]] = {}
+        for slot, current_and_next in enumerate(zip(self.current, self.next, strict=True)):
+            slots_by_ownership.setdefault(current_and_next, []).append(slot)
 
         # Index the ownership both ways: by slot, and in `holdings`, by owner.
         replica_sets: list[ReplicaSets] = [()] * SLOTS
         all_owners: list[ReplicaSet] = [()] * SLOTS
         holdings: dict[ReplicaOwner, list[int]] = {}
-        for (current, next), slots in slots_by_sets.items():
-            sets = _active_sets(current, next)
-            owners = distinct_owners(sets)
+        for (current, next), slots in slots_by_ownership.items():
+            active_sets = _active_sets(current, next)
+            owners = distinct_owners(active_sets)
             for slot in slots:
-                replica_sets[slot] = sets
+                replica_sets[slot] = active_sets
                 all_owners[slot] = owners
             for owner in owners:
                 holdings.setdefault(owner, []).extend(slots)
-
-        # Where nothing has changed, use the previous ring's object instead of an equal copy.
-        if before is not None:
-            for slot, old_sets in enumerate(before.replica_sets):
-                if old_sets == replica_sets[slot]:
-                    replica_sets[slot] = old_sets
 
         return Ring(
             revision=self.revision,
             number=self.number,
             members=self.members,
-            replica_sets=tuple(replica_sets),
+            replica_sets=_sharing_unchanged(replica_sets, before),
             all_owners=tuple(all_owners),
             positions=self.positions,
             decommissioned=self.decommissioned,
@@ -446,22 +440,27 @@ def _propose(
     after = _with_replica_sets(
         proposed, revision, current, next, changed=changed, decommissioned=decommissioned
     )
+    diagnostics = _proposal_diagnostics(state, after, changed_count=len(changed))
+    return RingTransition(after, _result(after, len(changed)), diagnostics)
 
-    diagnostics: list[RingDiagnostic] = [
-        RingEpochProposed(
-            command.number,
-            revision,
-            members=len(command.members),
-            changed=len(changed),
-            joint=len(after.joint()),
-        )
-    ]
+
+def _proposal_diagnostics(
+    before: RingState, after: RingState, *, changed_count: int
+) -> tuple[RingDiagnostic, ...]:
+    """Report a new epoch, and the owners that it has decommissioned, if there are any."""
+    proposed = RingEpochProposed(
+        after.number,
+        after.revision,
+        members=len(after.members),
+        changed=changed_count,
+        joint=len(after.joint()),
+    )
     newly_decommissioned = tuple(
-        owner for owner in after.decommissioned if owner not in state.decommissioned
+        owner for owner in after.decommissioned if owner not in before.decommissioned
     )
     if newly_decommissioned:
-        diagnostics.append(OwnersDecommissioned(revision, newly_decommissioned))
-    return RingTransition(after, _result(after, len(changed)), tuple(diagnostics))
+        return proposed, OwnersDecommissioned(after.revision, newly_decommissioned)
+    return (proposed,)
 
 
 def _decommissioned_by(
@@ -552,16 +551,21 @@ def _complete(
 
     current = list(state.current)
     next = list(state.next)
-    resets = list(state.resets)
+    last_reset_at = list(state.resets)
     for slot in slots:
         current[slot] = next[slot]
         next[slot] = ()
         if slot in reset:
-            resets[slot] = revision
+            last_reset_at[slot] = revision
+    with_resets = msgspec.structs.replace(state, resets=tuple(last_reset_at))
     after = _with_replica_sets(
-        state, revision, current, next, changed=set(slots), decommissioned=state.decommissioned
+        with_resets,
+        revision,
+        current,
+        next,
+        changed=set(slots),
+        decommissioned=state.decommissioned,
     )
-    after = msgspec.structs.replace(after, resets=tuple(resets))
 
     diagnostics: list[RingDiagnostic] = [
         SlotsSettled(revision, count=len(slots), joint=len(after.joint()))
@@ -647,13 +651,6 @@ def _with_replica_sets(
         owner: decommissioned[owner] for owner in owners if owner in decommissioned
     }
 
-    # A former member's newest boot is remembered for as long as the node owns any slot.
-    newest = dict(state.newest)
-    node_ids = {owner.node_id for owner in owners}
-    for member in state.members:
-        newest[member.node_id] = (member.incarnation, member.boot)
-        node_ids.add(member.node_id)
-
     return msgspec.structs.replace(
         state,
         revision=revision,
@@ -661,8 +658,19 @@ def _with_replica_sets(
         next=tuple(next),
         positions=positions,
         decommissioned=still_decommissioned,
-        newest={node_id: newest[node_id] for node_id in sorted(node_ids)},
+        newest=_newest_boots(state, owners),
     )
+
+
+def _newest_boots(
+    state: RingState, owners: Iterable[ReplicaOwner]
+) -> dict[NodeId, tuple[Incarnation, BootId]]:
+    """Return `state.newest`, brought up to date with the state's members and these owners."""
+    of_members = {member.node_id: (member.incarnation, member.boot) for member in state.members}
+    known = {**state.newest, **of_members}
+    # A former member's newest boot is remembered for as long as the node owns any slot.
+    node_ids = of_members.keys() | {owner.node_id for owner in owners}
+    return {node_id: known[node_id] for node_id in sorted(node_ids)}
 
 
 def _place_replicas(
@@ -675,6 +683,18 @@ def _place_replicas(
         indexes: tuple(owners[index] for index in indexes) for indexes in dict.fromkeys(table)
     }
     return tuple([replica_sets[indexes] for indexes in table])
+
+
+def _sharing_unchanged(
+    replica_sets: list[ReplicaSets], before: Ring | None
+) -> tuple[ReplicaSets, ...]:
+    """Return each slot's replica sets, using the object from `before` instead of an equal copy."""
+    shared = list(replica_sets)
+    if before is not None:
+        for slot, old in enumerate(before.replica_sets):
+            if old == shared[slot]:
+                shared[slot] = old
+    return tuple(shared)
 
 
 def _active_sets(current: ReplicaSet, next: ReplicaSet) -> ReplicaSets:

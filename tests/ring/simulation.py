@@ -442,7 +442,7 @@ class Simulation:
         anti_entropy_names = (
             "_comparing",
             "_busy_slots",
-            "_running",
+            "_running_count",
             "_purging",
             "_throttled",
             "_fills",

@@ -64,7 +64,7 @@ class Group:
             own_term_committed=True,
             configuration=self.configuration,
             leadership=SimpleNamespace(
-                pending_change=0,
+                pending_change_index=0,
                 transferee=None,
                 replication=SimpleNamespace(progress=progress),
             ),

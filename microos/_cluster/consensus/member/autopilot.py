@@ -124,7 +124,7 @@ class AutopilotDriver:
         assert leadership is not None
 
         is_transferring = leadership.transferee is not None
-        is_reconfiguring = raft.applied < leadership.pending_change  # That is a log index.
+        is_reconfiguring = raft.applied < leadership.pending_change_index
         # While no majority responds, the group has been healthy for zero seconds.
         healthy_since = now if self._healthy_since is None else self._healthy_since
         return AutopilotInput(
