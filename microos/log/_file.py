@@ -37,6 +37,12 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
     """
 
     stream: Any
+    _is_regular: bool
+    """False for a pipe or a device, such as /dev/stdout, which is neither locked nor rotated."""
+    _rotate_at: float
+    """The Unix time from which the open file is due for rotation."""
+    _rotate_above: int
+    """The size in bytes above which the open file is due for rotation."""
 
     def __init__(self, path: Path, size_max: int, age_max: float) -> None:
         super().__init__(path, maxBytes=size_max, backupCount=BACKUP_COUNT, delay=True)
@@ -49,17 +55,21 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
 
     def _open(self) -> Any:
         """Open the configured file, or one for this process alone if another has locked it."""
-        stream = _open_for_appending(self._path)
-        # A pipe or a device, such as /dev/stdout, is neither locked nor rotated.
-        self._is_regular = stat.S_ISREG(os.fstat(stream.fileno()).st_mode)
-        if self._is_regular and not _try_lock(stream):
-            # Another process holds the lock. Nobody rotates away the per-process files of those
-            # that have exited, so this is also the time to clean them up.
-            stream.close()
-            own_path = self._path.with_stem(f"{self._path.stem}.{os.getpid()}")
-            stream = _open_for_appending(own_path)
-            self._remove_stale_files()
+        shared = _open_for_appending(self._path)
+        self._is_regular = stat.S_ISREG(os.fstat(shared.fileno()).st_mode)
+        if not self._is_regular or _try_lock(shared):
+            self._track(shared)
+            return shared
 
+        shared.close()
+        own = _open_for_appending(self._path.with_stem(f"{self._path.stem}.{os.getpid()}"))
+        # Nobody rotates away the files of the processes that have exited, so clean them up here.
+        self._remove_stale_files()
+        self._track(own)
+        return own
+
+    def _track(self, stream: BinaryIO) -> None:
+        """Make a newly opened file the one that is watched and rotated."""
         self.baseFilename = os.fspath(stream.name)
         status = os.fstat(stream.fileno())
         # `reopenIfNeeded` compares these with the path, to notice that the file has been moved.
@@ -69,7 +79,6 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
             # Count the age from the file's first line, so that a restart doesn't reset it.
             self._rotate_at = _first_timestamp(self.baseFilename) + self._age_max
             self._rotate_above = self.maxBytes
-        return stream
 
     def _remove_stale_files(self) -> None:
         """Delete other processes' log files that are older than the backup retention period."""

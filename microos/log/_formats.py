@@ -167,10 +167,14 @@ class EcsFormatter(logging.Formatter):
 
     def __init__(self, fields: Mapping[str, Any]) -> None:
         super().__init__()
-        self._fields = {"ecs.version": "1.6.0", **{k: _to_scalar(v) for k, v in fields.items()}}
+        self._constant_fields = {
+            "ecs.version": "1.6.0",
+            **{k: _to_scalar(v) for k, v in fields.items()},
+        }
         self._second = 0
-        self._time = ""
-        """The formatted timestamp of `_second`, cached between records."""
+        """The Unix time of the last record, in whole seconds."""
+        self._second_text = ""
+        """`_second` as a date and a time, which the records of the same second reuse."""
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the record as ECS JSON."""
@@ -178,17 +182,19 @@ class EcsFormatter(logging.Formatter):
         second = int(record.created)
         if second != self._second:  # Format the time only once per second, for speed.
             self._second = second
-            self._time = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
+            self._second_text = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
 
         # Non-ASCII text may contain lone surrogates, which the JSON encoder rejects.
         message = event.text if event.text.isascii() else safe_str(event.text)
+        # A node's event carries the names of its service and node. Others get the current ones.
+        service_and_node = getattr(record, IDENTITY, identity)
         # Later keys win, so the constant fields override the names of the service and the node.
         line: dict[str, Any] = {
-            "@timestamp": f"{self._time}.{int(record.msecs):03}Z",
+            "@timestamp": f"{self._second_text}.{int(record.msecs):03}Z",
             "log.level": record.levelname.lower(),
             "message": message,
-            **getattr(record, IDENTITY, identity),
-            **self._fields,
+            **service_and_node,
+            **self._constant_fields,
             "process.pid": record.process,
             "log.logger": record.name,
         }
@@ -203,7 +209,8 @@ class EcsFormatter(logging.Formatter):
             line["trace.id"] = trace_id
             line["span.id"] = span_id
 
-        # The record's own fields become labels. Nearly all have a name that can be used as it is.
+        # The record's own fields become labels. An identifier is a valid name and can't collide
+        # with another, so only the rare other keys pay for `_label_name`.
         for key, value in event.fields.items():
             if type(key) is str and key.isidentifier():
                 name = f"labels.{key}"

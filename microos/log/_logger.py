@@ -161,11 +161,12 @@ class FastLogRecord(logging.LogRecord):
         self.lineno = call_site.line
         self.funcName = call_site.function
         self.exc_info = error
-        self.exc_text = self.stack_info = None
+        self.exc_text = None
+        self.stack_info = None
 
         self.created = now
         self.msecs = float(int(now * 1000) % 1000)
-        self.relativeCreated = (now - _started) * 1000
+        self.relativeCreated = (now - _imported_at) * 1000
 
         self.thread = get_ident()
         self.threadName = current_thread().name
@@ -175,18 +176,20 @@ class FastLogRecord(logging.LogRecord):
             self.processName = multiprocessing.current_process().name
         else:
             self.processName = "MainProcess"
-        self.process = _process
+        self.process = _process_id
         self.taskName = None
 
 
-_started = time()
-_process = os.getpid()
+_imported_at = time()
+"""When this module was imported, as Unix time, from which `relativeCreated` counts."""
+
+_process_id = os.getpid()
 """The process ID, cached because calling `os.getpid` would add about 10% to each log call."""
 
 
 def _continue_in_child() -> None:
-    global _process
-    _process = os.getpid()
+    global _process_id
+    _process_id = os.getpid()
 
 
 os.register_at_fork(after_in_child=_continue_in_child)
@@ -323,11 +326,14 @@ class Logger:
             call_site.suppressed = 0
 
         # As in `logging`, `exc_info` is an exception, a `sys.exc_info()` tuple or a flag.
-        error = fields.pop("exc_info", None)
-        if isinstance(error, BaseException):
-            error = (type(error), error, error.__traceback__)
-        elif error and not isinstance(error, tuple):
-            error = sys.exc_info()
+        exc_info = fields.pop("exc_info", None)
+        error: Any
+        if isinstance(exc_info, BaseException):
+            error = (type(exc_info), exc_info, exc_info.__traceback__)
+        elif exc_info and not isinstance(exc_info, tuple):
+            error = sys.exc_info()  # A true flag asks for the exception that is being handled.
+        else:
+            error = exc_info  # It is a tuple already, or false if no traceback is wanted.
 
         if arguments:
             text = format_message(text, arguments)

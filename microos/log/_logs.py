@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from math import inf
 
 import msgspec
@@ -99,11 +99,7 @@ class Logs(Handle):
         query = LogQuery(level=level, after=dict(after or {}), text=text, limit=limit, trace=trace)
         self._validate(query)
 
-        # Without a service, `targets` is None, which means all nodes.
-        targets = nodes_serving(self._discovery, service)
-        if node:
-            named = {member.node_id for member in self._kernel.members.all() if member.name == node}
-            targets = named.intersection(targets) if targets else named
+        targets = self._nodes_to_ask(service, node)
         responses, missing = await self._query.ask(encode(query), timeout, nodes=targets)
 
         # Each node has applied the limit to its own lines, so apply it again to the merged ones.
@@ -112,6 +108,16 @@ class Logs(Handle):
             lines += [msgspec.structs.replace(line, node=name) for line in response]
         lines.sort(key=lambda line: line.time, reverse=True)
         return LogQueryResult(take_newest(lines, limit), missing)
+
+    def _nodes_to_ask(self, service: str, node: str) -> Collection[str] | None:
+        """Return the IDs of the nodes that match both filters, or None if both are empty."""
+        serving = nodes_serving(self._discovery, service)
+        if not node:
+            return serving
+        named = {member.node_id for member in self._kernel.members.all() if member.name == node}
+        if serving is None:
+            return named
+        return named.intersection(serving)
 
     def _validate(self, query: LogQuery) -> None:
         """Raise `ValueError` for an invalid query, which would otherwise fail on every node."""

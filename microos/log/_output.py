@@ -48,6 +48,9 @@ DAY = 86_400.0
 SERVERS = ("uvicorn", "uvicorn.error", "uvicorn.access", "gunicorn.error", "gunicorn.access")
 """Web server loggers that have their own handlers and don't propagate by default."""
 
+_STDERR = 2
+"""The file descriptor of standard error."""
+
 
 class StandardStream:
     """Standard output or standard error as a destination for formatted lines.
@@ -259,19 +262,27 @@ def setup(
 
         outputs: list[LogOutput] = []
         if file is not None:
-            from microos.log._file import RotatingLogFile  # It loads `logging.handlers`.
-
-            Path(file).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            destination = RotatingLogFile(Path(file), size_max, age_max)
-            destination.open()  # Raise `OSError` now, rather than in the background thread.
-            outputs.append(LogOutput(EcsFormatter(fields or {}), destination))
+            outputs.append(_open_file_output(Path(file), fields or {}, size_max, age_max))
         if console and sys.stderr is not None:
-            formatter = ConsoleFormatter(has_colors=os.isatty(2))
-            outputs.append(LogOutput(formatter, StandardStream(2, "standard error")))
+            formatter = ConsoleFormatter(has_colors=os.isatty(_STDERR))
+            outputs.append(LogOutput(formatter, StandardStream(_STDERR, "standard error")))
 
         install(outputs, root_level)
         if sys.excepthook is sys.__excepthook__:  # Leave anyone else's hook in place.
             sys.excepthook = _log_uncaught
+
+
+def _open_file_output(
+    path: Path, fields: Mapping[str, Any], size_max: int, age_max: float
+) -> LogOutput:
+    """Return an output that writes ECS JSON to a rotating file. See `setup` for the arguments."""
+    # Import this late, so that a process without a log file needn't load `logging.handlers`.
+    from microos.log._file import RotatingLogFile
+
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    destination = RotatingLogFile(path, size_max, age_max)
+    destination.open()  # Raise `OSError` now, rather than in the background thread.
+    return LogOutput(EcsFormatter(fields), destination)
 
 
 def install(outputs: Sequence[LogOutput], level: int) -> None:

@@ -37,6 +37,7 @@ from microos.metrics._traffic import (
     ArchivedPoint,
     CallerBatches,
     CallKind,
+    HistoryBatch,
     HistoryPoint,
     decode_archived,
     decode_batches,
@@ -188,20 +189,25 @@ def _merge(
         for batch in request.batches:
             belongs_here = start_of(batch.start, length) == start and batch.is_timely(now)
             # Skipping what the point already contains makes a batch safe to resend.
-            if not belongs_here or point.contains(request, batch):
-                continue
-
-            # Beyond the limit, new callers are counted together under one name.
-            has_room = request.caller in point.callers or len(point.callers) < CALLERS_MAX
-            caller = request.caller if has_room else OVERFLOW
-            point.callers.setdefault(caller, HistoryPoint()).add(batch.point)
-            point.since = min(point.since, batch.start)
-            point.merged.pop(request.process, None)  # The most recent process goes last.
-            point.merged[request.process] = batch.number, batch.start
+            if belongs_here and not point.contains(request, batch):
+                _add_batch(point, request, batch)
 
     _forget_old_processes(point, now)
     _trim(point.callers)
     return encode_in_order(point)
+
+
+def _add_batch(point: ArchivedPoint, sender: CallerBatches, batch: HistoryBatch) -> None:
+    """Add a batch's calls to a point, and note that the point now contains it."""
+    # Beyond the limit, new callers are counted together under one name.
+    has_room = sender.caller in point.callers or len(point.callers) < CALLERS_MAX
+    caller = sender.caller if has_room else OVERFLOW
+    point.callers.setdefault(caller, HistoryPoint()).add(batch.point)
+    point.since = min(point.since, batch.start)
+
+    # Move the process to the end, because `_forget_old_processes` drops entries from the front.
+    point.merged.pop(sender.process, None)
+    point.merged[sender.process] = batch.number, batch.start
 
 
 def _trim(callers: dict[str, HistoryPoint]) -> None:

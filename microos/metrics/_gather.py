@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import TypeVar
 
 import trio
 from msgspec import Raw
@@ -40,6 +41,7 @@ from microos.metrics._reports import (
     MetricRequest,
     MetricSets,
     SeriesKey,
+    SeriesSet,
     collector_states,
     cumulative,
     decode_report,
@@ -54,6 +56,8 @@ SCRAPED = "scraped"
 
 SCRAPED_TTL = 300.0
 """Seconds without a scrape after which Prometheus no longer connects a sample with the last."""
+
+T = TypeVar("T")
 
 _decode_hashes: Decoder[list[int]] = Decoder(list[int])
 
@@ -78,7 +82,7 @@ class MetricGathering:
         self._deadline = self._clock.now() + 2 * timeout
         self._collected: MetricSets = {}
         self._states: dict[str, bool] = {}
-        """Whether each step has succeeded, by name."""
+        """Whether each step has succeeded, by name. This becomes `microos_collector_up`."""
         self._scraped: set[int] | None = None
         """The hashes of the series that Prometheus has seen, or None if they are unknown."""
         self.is_recorded = False
@@ -92,28 +96,22 @@ class MetricGathering:
                 for name in self._kernel.telemetry.cluster_collectors:
                     nursery.start_soon(self._run_step, name, self._deadline, self._collect, name)
 
-            # This also reads the ledger, and records the outcome as the step "ledger".
-            reports, missing = await self._ask_nodes(query)
+            reports, missing = await self._ask_nodes_and_read_ledger(query)
             has_ledger = self._states["ledger"]
+            has_stored_values = False
             if has_ledger:
                 # Store the values before showing them. Otherwise, if a process were killed, the
                 # next scrape would show its older, stored counts, and a counter would go back.
-                await self._run_step("ledger", self._deadline, self._store, reports)
+                has_stored_values = await self._run_step(
+                    "ledger", self._deadline, self._store, reports
+                )
 
-            # A node that has left in the meantime isn't missing.
-            absent = [
-                member
-                for member in listed_members(self._kernel.members.all())
-                if member.name in missing and member.state is not MemberState.LEFT
-            ]
-            instances = await self._add_up(reports, absent, has_ledger=has_ledger)
-            has_stored_series = False
-            if self._is_for_prometheus and has_ledger:
-                # This isn't a source of metrics, so its outcome stays out of `_states`, which
-                # becomes `microos_collector_up`.
-                has_stored_series = await self._try(self._deadline, self._start_at_zero, instances)
+            absent = self._absent_members(missing)
+            instances, has_stored_series = await self._instances_to_show(
+                reports, absent, has_ledger=has_ledger
+            )
 
-        self.is_recorded = has_stored_series and self._states["ledger"]
+        self.is_recorded = has_stored_values and has_stored_series
         cluster: MetricSets = {}
         if self._request.is_scrape:
             cluster = self._collected | collector_states(self._states)
@@ -122,10 +120,10 @@ class MetricGathering:
             instances, missing=absent_names, has_ledger=has_ledger, cluster=cluster
         )
 
-    async def _ask_nodes(
+    async def _ask_nodes_and_read_ledger(
         self, query: ClusterQuery[Raw]
     ) -> tuple[list[MetricReport], tuple[str, ...]]:
-        """Return the reports and the names of the nodes without one, and also read the ledger."""
+        """Return the reports and the names of the nodes without one. Sets `_states["ledger"]`."""
         async with trio.open_nursery() as nursery:
             deadline = self._clock.now() + self._timeout
             nursery.start_soon(self._run_step, "ledger", deadline, self._read)
@@ -142,8 +140,37 @@ class MetricGathering:
             await trio.lowlevel.checkpoint()  # Decoding many reports would block the event loop.
         return reports, missing
 
-    async def _add_up(
+    def _absent_members(self, missing: tuple[str, ...]) -> list[GossipMember]:
+        """Return the members that didn't report, except those that have left in the meantime."""
+        return [
+            member
+            for member in listed_members(self._kernel.members.all())
+            if member.name in missing and member.state is not MemberState.LEFT
+        ]
+
+    async def _instances_to_show(
         self, reports: list[MetricReport], absent: list[GossipMember], *, has_ledger: bool
+    ) -> tuple[list[InstanceMetrics], bool]:
+        """Return each instance's metrics, and whether their series have been stored as seen."""
+        # If a node has shown Prometheus values that it couldn't store, the ledger is behind, and
+        # Prometheus takes any step back from what it has already seen for a counter reset.
+        is_behind = self._is_for_prometheus and any(each.has_unrecorded_scrape for each in reports)
+        totals = await self._add_up(reports, absent, is_ledger_current=has_ledger and not is_behind)
+        if not self._is_for_prometheus or not has_ledger:
+            return totals, False
+
+        # If the ledger is behind, its list of the series that Prometheus has seen may be incomplete
+        # too. Disregard it, or an old series could be taken for a new one, and be reset to 0.
+        scraped = None if is_behind else self._scraped
+        # This isn't a source of metrics, so its outcome stays out of `_states`.
+        zeroed = await self._try(self._deadline, self._start_at_zero, totals, scraped)
+        if zeroed is None:
+            # The next scrape would take the same series for new, and they must not stay at 0.
+            return totals, False
+        return zeroed, True
+
+    async def _add_up(
+        self, reports: list[MetricReport], absent: list[GossipMember], *, is_ledger_current: bool
     ) -> list[InstanceMetrics]:
         """Compute the metrics of each instance, in a thread."""
         members = self._kernel.members.all()
@@ -155,14 +182,6 @@ class MetricGathering:
             if member.state is MemberState.DEAD and member.is_client and not member.is_refused
         ]
 
-        # If a node has shown Prometheus values that it couldn't store, the ledger is behind, and
-        # Prometheus takes any step back from what it has already seen for a counter reset.
-        is_behind = self._is_for_prometheus and any(each.has_unrecorded_scrape for each in reports)
-        if is_behind:
-            # The stored list of the series that it has seen may be incomplete too. Disregard it, or
-            # `_start_at_zero` could take an old series for a new one, and reset it to 0.
-            self._scraped = None
-
         combiner = _InstanceCombiner(
             self._request,
             # The thread gets a copy, because a concurrent gathering may store into the original.
@@ -170,30 +189,32 @@ class MetricGathering:
             reports,
             silent=absent + frozen,
             callees=current_callees(members, self._clock.now()),
-            is_ledger_current=has_ledger and not is_behind,
+            is_ledger_current=is_ledger_current,
         )
         instances: list[InstanceMetrics] = await self._kernel.runtime.work(combiner.combine)
         return instances
 
     async def _run_step(
         self, name: str, deadline: float, step: Callable[..., Awaitable[bool]], *arguments: object
-    ) -> None:
-        """Run a step, and note in `_states` whether it succeeded in time."""
+    ) -> bool:
+        """Run a step, and return whether it succeeded in time. `_states` keeps the outcome."""
         self._states[name] = False
-        self._states[name] = await self._try(deadline, step, *arguments)
+        has_succeeded = bool(await self._try(deadline, step, *arguments))
+        self._states[name] = has_succeeded
+        return has_succeeded
 
     async def _try(
-        self, deadline: float, step: Callable[..., Awaitable[bool]], *arguments: object
-    ) -> bool:
-        """Run a step with this node's own authority, and return whether it succeeded in time."""
-        has_succeeded = False
+        self, deadline: float, step: Callable[..., Awaitable[T]], *arguments: object
+    ) -> T | None:
+        """Run a step with this node's own authority. Return None if it fails or times out."""
+        result: T | None = None
         span = self._kernel.telemetry.recorder.span(INTERNAL, "metrics")
         try:
             with on_behalf_of(None), span, self._clock.timeout_at(deadline), suppress(MicroosError):
-                has_succeeded = await step(*arguments)
+                result = await step(*arguments)
         except Exception as error:
             self._kernel.telemetry.internal_error("metrics", error)
-        return has_succeeded
+        return result
 
     async def _collect(self, name: str) -> bool:
         families = await self._kernel.telemetry.cluster_collectors[name](self._timeout)
@@ -210,14 +231,20 @@ class MetricGathering:
     async def _store(self, reports: Sequence[MetricReport]) -> bool:
         return await self._ledger.store(self._snapshot, reports, self._timeout)
 
-    async def _start_at_zero(self, instances: list[InstanceMetrics]) -> bool:
-        """Show each series that has appeared since the last scrape as 0, in this scrape only.
+    async def _start_at_zero(
+        self, instances: list[InstanceMetrics], scraped: set[int] | None
+    ) -> list[InstanceMetrics]:
+        """Store the series as seen, and return the instances with the new ones set to 0.
 
         `rate` and `increase` only see the differences between samples, so they would otherwise miss
         everything that a series counted before its first sample, such as a service's first errors.
+
+        Args:
+            scraped: The hashes of the series that Prometheus has seen. If they are unknown (None),
+                no series counts as new.
         """
         work = self._kernel.runtime.work
-        scraped = self._scraped
+        zeroed: list[InstanceMetrics]
         hashes, zeroed = await work(partial(_zero_new_series, instances, scraped or set()))
 
         def change(data: bytes) -> bytes:
@@ -227,13 +254,10 @@ class MetricGathering:
             kept = merged if len(merged) < 2 * len(hashes) else hashes
             return encode_in_order(sorted(kept))
 
-        # If this write fails, the true values are shown, because a series must not stay at 0.
         await self._ledger.bucket.update(
             SCRAPED, change, initial=b"", ttl=SCRAPED_TTL, timeout=self._timeout
         )
-        if scraped is not None:
-            instances[:] = zeroed
-        return True
+        return instances if scraped is None else zeroed
 
 
 def _zero_new_series(
@@ -244,27 +268,33 @@ def _zero_new_series(
     Args:
         scraped: The hashes of the series that Prometheus has already seen.
     """
-    hashes = set()
+    all_hashes: set[int] = set()
     zeroed = []
     for instance in instances:
         # A process that has no instance label is shown under its node name. Those series are only
         # temporary, so they are left as they are.
-        if instance.instance == instance.node:
+        is_under_node_name = instance.instance == instance.node
+        if is_under_node_name:
             zeroed.append(instance)
             continue
 
         metrics = dict(instance.metrics)
-        for key, metric in cumulative(metrics).items():
-            zeros: dict[SeriesKey, float | Distribution] = {}
-            for labels, value in metric.series.items():
-                series_hash = xxh3(f"{instance.instance} {key} {labels}".encode())
-                hashes.add(series_hash)
-                if series_hash not in scraped:
-                    zeros[labels] = Distribution() if isinstance(value, Distribution) else 0.0
-            if zeros:
-                metrics[key] = replace(metric, series=metric.series | zeros)
+        for metric_key, metric in cumulative(instance.metrics).items():
+            prefix = f"{instance.instance} {metric_key}"
+            hashes = {key: xxh3(f"{prefix} {key}".encode()) for key in metric.series}
+            all_hashes.update(hashes.values())
+            if new_keys := [key for key in metric.series if hashes[key] not in scraped]:
+                metrics[metric_key] = _with_zeros(metric, new_keys)
         zeroed.append(replace(instance, metrics=metrics))
-    return hashes, zeroed
+    return all_hashes, zeroed
+
+
+def _with_zeros(metric: SeriesSet, keys: list[SeriesKey]) -> SeriesSet:
+    """Return a metric with some of its series set to 0, or to an empty histogram."""
+    series = dict(metric.series)
+    for key in keys:
+        series[key] = Distribution() if isinstance(series[key], Distribution) else 0.0
+    return replace(metric, series=series)
 
 
 class _InstanceCombiner:

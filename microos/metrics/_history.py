@@ -176,14 +176,14 @@ class History(Handle):
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._points = PointStore()
-        self._names: dict[str, set[str]] = {"rpc": set(), "http": set()}
-        """The outgoing endpoints and the HTTP routes that are tracked individually."""
+        self._tracked_names: dict[str, set[str]] = {"rpc": set(), "http": set()}
+        """The endpoints (`rpc`) and the routes (`http`) whose calls are counted individually."""
         self._catalog = catalog
 
         self._batches: deque[HistoryBatch] = deque(maxlen=POINTS)
         """The latest calls on their way to the archive, oldest first."""
         self._last_sent = 0
-        """The number of the last batch that was sent."""
+        """The number of the last batch that was sent. Batches are numbered from 1."""
         self._last_archived = 0
         """The number of the last batch that the archive has acknowledged."""
 
@@ -202,7 +202,8 @@ class History(Handle):
             scope="microos:node:read",
             attribute=self._attribute,
         )
-        self._archive = None
+        self._archive: HistoryArchive | None = None
+        """None on a client, because only members store and read the archive."""
         if not kernel.settings.client:
             self._archive = HistoryArchive(kernel, buckets)
         kernel.tasks.on_start(self._run)
@@ -252,12 +253,12 @@ class History(Handle):
         if self._has_unarchived_batches() and self._kernel.members.with_log():
             deadline = self._clock.now() + STORE_TIMEOUT
             with self._kernel.quorum_check.until_cluster_gone(), self._clock.timeout_at(deadline):
-                await self._store(STORE_TIMEOUT / 2)
+                await self._store(attempt_timeout=STORE_TIMEOUT / 2)
 
     def _has_unarchived_batches(self) -> bool:
         return bool(self._batches) and self._batches[-1].number > self._last_archived
 
-    async def _store(self, timeout: float = STORE_TIMEOUT) -> None:
+    async def _store(self, attempt_timeout: float = STORE_TIMEOUT) -> None:
         """Send the unacknowledged batches to the archive. Those that fail are resent later."""
         if not self._has_unarchived_batches():
             return
@@ -270,20 +271,24 @@ class History(Handle):
                 self._kernel,
                 STORE,
                 body,
-                timeout=inf,
-                attempt_timeout=timeout,
+                timeout=inf,  # Only a few members are tried, each for `attempt_timeout`.
+                attempt_timeout=attempt_timeout,
                 # All nodes prefer the same member, so that it can combine their writes.
                 prefer=sorted(self._kernel.members.adverts.with_log()),
                 is_final=is_denial,
             )
         except MicroosError:
-            return
+            return  # The batches remain unacknowledged, so the next call sends them again.
+        self._mark_archived(last_number)
 
-        # The call at shutdown can overlap a periodic one, and may have finished first.
+    def _mark_archived(self, last_number: int) -> None:
+        """Note that the archive has the batches up to `last_number`, and drop most of them."""
+        # The `_store` at shutdown can overlap a periodic one, and may have finished first.
         self._last_archived = max(self._last_archived, last_number)
         # Keep the last two batches. A reader combines ours with the archive, which it may have
         # fetched just before they were stored, so it would otherwise miss them.
-        while self._batches[0].number < last_number - 1:
+        oldest_kept = last_number - 1
+        while self._batches[0].number < oldest_kept:
             self._batches.popleft()
 
     def _batches_after(self, number: int) -> CallerBatches:
@@ -313,7 +318,7 @@ class History(Handle):
         now = self._clock.now()
         cpu_used = cpu_time()
         # Samples are taken just after an interval ends, so file the activity under its midpoint.
-        time = self._clock.wall() - (now - self._sampled_at) / 2
+        midpoint = self._clock.wall() - (now - self._sampled_at) / 2
         point = HistoryPoint(cpu=cpu_used - self._cpu_at_sample)
         self._sampled_at = now
         self._cpu_at_sample = cpu_used
@@ -321,17 +326,22 @@ class History(Handle):
         metrics = self._kernel.telemetry.metrics.by_name
         for kind in KINDS:
             durations = metrics.get(f"microos_{kind}_duration_seconds")
-            if durations is None:
-                continue
-            self._take_calls(kind, durations, into=point)
+            if durations is not None:
+                self._take_calls(kind, durations, into=point)
+        self._forget_former_callees(now)
 
-            # Every recycled worker has a new name, so the attempts' series would pile up forever.
-            if kind == "attempt" and durations.has_series:
-                callees = current_callees(self._kernel.members.all(), now)
-                durations.prune(partial(_is_former_callee, callees))
+        self._points.point_at(midpoint).add(point)
+        self._add_to_batch(start_of(midpoint, LENGTHS[0]), point)
 
-        self._points.point_at(time).add(point)
-        self._add_to_batch(start_of(time, LENGTHS[0]), point)
+    def _forget_former_callees(self, now: float) -> None:
+        """Remove the series of the attempts that were sent to nodes that are long gone.
+
+        Every recycled worker has a new name, so they would otherwise pile up forever.
+        """
+        attempts = self._kernel.telemetry.metrics.by_name.get("microos_attempt_duration_seconds")
+        if attempts is not None and attempts.has_series:
+            callees = current_callees(self._kernel.members.all(), now)
+            attempts.prune(partial(_is_former_callee, callees))
 
     def _take_calls(self, kind: CallKind, durations: Any, *, into: HistoryPoint) -> None:
         """Add to a point the calls that a metric has recorded since the previous sample."""
@@ -351,7 +361,7 @@ class History(Handle):
         """Return the name under which calls are counted."""
         if kind == "handler":
             return service_of(name)
-        names = self._names.get(kind)
+        names = self._tracked_names.get(kind)
         if names is not None and name not in names:
             if len(names) >= NAMES_MAX:
                 name = OVERFLOW

@@ -37,6 +37,7 @@ from microos.metrics._reports import (
     STORED_FACTOR,
     MetricReport,
     MetricSets,
+    SeriesSet,
     cumulative,
     downscale,
     lost_to_reset,
@@ -88,6 +89,15 @@ InstanceDirectory = dict[str, list[InstanceProcess]]
 _ProcessTest = Callable[[InstanceProcess], bool]
 
 
+def _is_news(reported: SeriesSet, stored: SeriesSet | None) -> bool:
+    """Return whether a process's report of a metric changes what is stored for that process."""
+    if stored is None:
+        return True
+    if reported.sequence < stored.sequence:
+        return False  # Reports can overtake each other, and an older one would look like a reset.
+    return reported.series != stored.series
+
+
 class InstanceTotals(msgspec.Struct, frozen=True, array_like=True):
     """The counters and histograms of an instance's processes."""
 
@@ -106,28 +116,27 @@ class InstanceTotals(msgspec.Struct, frozen=True, array_like=True):
             return self  # Its final counts are in `exited`, so a late report would count twice.
 
         entry = self.entries.get(reporter, {})
+        news = {key: metric for key, metric in metrics.items() if _is_news(metric, entry.get(key))}
+        if not news:
+            return self
+
         exited = self.exited
-        changed = {}
-        for key, metric in metrics.items():
+        new_entry = dict(entry)
+        for key, metric in news.items():
             before = entry.get(key)
             if before is None:
-                changed[key] = metric
-                continue
-            # Reports can overtake each other, and an older one would look like a reset.
-            if metric.sequence < before.sequence or metric.series == before.series:
-                continue
-            # A series that the application has removed keeps its count.
-            changed[key] = replace(metric, series=before.series | metric.series)
-            # If the application has reset a series, its earlier count moves to `exited`, so that
-            # the instance's total doesn't go back.
-            if lost := lost_to_reset(before, metric):
-                exited = sum_metrics([exited, {key: replace(metric, series=lost)}])
-        if not changed:
-            return self
+                new_entry[key] = metric
+            else:
+                # A series that the application has removed keeps its count.
+                new_entry[key] = replace(metric, series=before.series | metric.series)
+                # If the application has reset a series, its earlier count moves to `exited`, so
+                # that the instance's total doesn't go back.
+                if lost := lost_to_reset(before, metric):
+                    exited = sum_metrics([exited, {key: replace(metric, series=lost)}])
 
         entries = dict(self.entries)
         entries.pop(reporter, None)  # The most recently changed entry goes last.
-        entries[reporter] = entry | changed
+        entries[reporter] = new_entry
         return replace(self, exited=exited, entries=entries)
 
     def without_entry(self, reporter: str) -> "InstanceTotals":
@@ -135,6 +144,13 @@ class InstanceTotals(msgspec.Struct, frozen=True, array_like=True):
         entries = dict(self.entries)
         entry = entries.pop(reporter, {})
         return replace(self, exited=sum_metrics([self.exited, entry]), entries=entries)
+
+    def without_stale_entries(self) -> "InstanceTotals":
+        """Return the record with all but the `ENTRIES_MAX` newest entries added to `exited`."""
+        totals = self
+        for reporter in list(self.entries)[:-ENTRIES_MAX]:
+            totals = totals.without_entry(reporter)
+        return totals
 
     def with_exit(self, reporter: str) -> "InstanceTotals":
         """Return the record with a process closed, so that its late reports aren't added again."""
@@ -295,7 +311,7 @@ class MetricLedger:
     def _admit(
         self, directory: InstanceDirectory, reports: Sequence[MetricReport]
     ) -> InstanceDirectory:
-        """Return the directory with the reporters added or marked as exited, and pruned."""
+        """Add the reporters to `directory` or mark them as exited, and return a pruned copy."""
         now = self._clock.wall()
         members = {member.node_id: member for member in self._kernel.members.all()}
         is_running = partial(_is_running, members=members, now=now)
@@ -304,17 +320,15 @@ class MetricLedger:
         # process since our caller read it. A second instance would count everything twice.
         instances = instances_by_reporter(directory)
         for report in reports:
-            instance = instances.get(report.reporter)
-            if instance is None:
-                # A new process goes last in its instance, after those that are still remembered.
+            if report.reporter in instances:
+                instance = instances[report.reporter]
+            else:
                 instance = _lowest_free_instance(directory, report, is_running)
-                process = InstanceProcess(report.node_id, report.boot, report.service, since=now)
-                directory[instance] = [*_remembered(directory.get(instance, [])), process]
+                former = _remembered(directory.get(instance, []))
+                current = InstanceProcess(report.node_id, report.boot, report.service, since=now)
+                directory[instance] = [*former, current]
             if report.is_final:
-                directory[instance] = [
-                    replace(each, has_exited=True) if each.reporter == report.reporter else each
-                    for each in directory[instance]
-                ]
+                directory[instance] = _marked_as_exited(directory[instance], report.reporter)
         return self._without_expired_groups(directory, is_running, now)
 
     def _without_expired_groups(
@@ -336,33 +350,26 @@ class MetricLedger:
     ) -> InstanceTotals:
         """Add reports to an instance's totals, renew their TTL, and return the stored record."""
         # The ledger only keeps counters and histograms, the latter at a lower resolution.
-        reports_with_metrics = [
-            (report, downscale(cumulative(report.metrics), STORED_FACTOR)) for report in reports
+        reduced_reports = [
+            replace(report, metrics=downscale(cumulative(report.metrics), STORED_FACTOR))
+            for report in reports
         ]
         callees = current_callees(self._kernel.members.all(), self._clock.now())
         codec = self._codecs.get(instance) or _TotalsCodec()
-        totals = InstanceTotals()
+        last_attempt = InstanceTotals()
 
         def change(data: bytes) -> bytes:
-            # This runs again after a conflict, so `totals` ends up as the version that was stored.
-            nonlocal totals
-            totals = codec.decode(data) if data else InstanceTotals()
-            for report, metrics in reports_with_metrics:
-                totals = totals.with_report(report.reporter, metrics)
-                # Without a final report, the process may only be partitioned and keeps its entry.
-                if report.is_final:
-                    totals = totals.with_exit(report.reporter)
-
-            # Bound the record's size: fold the entries that have been unchanged for longest into
-            # `exited`, and drop the attempts that were sent to nodes that are long gone.
-            while len(totals.entries) > ENTRIES_MAX:
-                stalest = next(iter(totals.entries))
-                totals = totals.without_entry(stalest)
-            totals = replace(totals.with_only_callees(callees), written=self._clock.wall())
-            return self._encode_within_limit(totals, codec)
+            # This runs again after each conflict, so the last attempt is the one that succeeded.
+            nonlocal last_attempt
+            stored = codec.decode(data) if data else InstanceTotals()
+            updated = _with_reports(stored, reduced_reports)
+            # Without these two limits, the record would grow as processes come and go.
+            trimmed = updated.without_stale_entries().with_only_callees(callees)
+            last_attempt = replace(trimmed, written=self._clock.wall())
+            return self._encode_within_limit(last_attempt, codec)
 
         await self.bucket.update(instance, change, initial=b"", ttl=TTL, timeout=timeout)
-        return totals
+        return last_attempt
 
     def _encode_within_limit(self, counts: InstanceTotals, codec: _TotalsCodec) -> bytes:
         """Encode a record, dropping the largest metrics if it doesn't fit in a value."""
@@ -414,6 +421,16 @@ class MetricLedger:
         return due
 
 
+def _with_reports(totals: InstanceTotals, reports: Sequence[MetricReport]) -> InstanceTotals:
+    """Return a record with the reports' values, and with each final report's process closed."""
+    for report in reports:
+        totals = totals.with_report(report.reporter, report.metrics)
+        # Without a final report, the process may only be partitioned and keeps its entry.
+        if report.is_final:
+            totals = totals.with_exit(report.reporter)
+    return totals
+
+
 def _lowest_free_instance(
     directory: InstanceDirectory, report: MetricReport, is_running: _ProcessTest
 ) -> str:
@@ -452,6 +469,13 @@ def _largest_metrics(counts: InstanceTotals, excess: int) -> set[str]:
         if excess <= 0:
             break
     return keys
+
+
+def _marked_as_exited(processes: Sequence[InstanceProcess], reporter: str) -> list[InstanceProcess]:
+    """Return an instance's processes, with the one that `reporter` identifies marked as exited."""
+    return [
+        replace(each, has_exited=True) if each.reporter == reporter else each for each in processes
+    ]
 
 
 def _remembered(processes: Sequence[InstanceProcess]) -> list[InstanceProcess]:

@@ -266,48 +266,53 @@ class Metrics(Handle):
     def _node_metrics(self) -> Iterator[MetricFamily]:
         """Yield the node's statistics as metrics."""
         statistics = self._kernel.statistics()
-        unlabeled_gauges = (
-            ("ready", "1 if the node is ready, else 0.", statistics.ready),
-            (
-                "leader",
-                "1 if the node leads the Raft group, else 0.",
-                statistics.leader == statistics.name,
-            ),
-            ("raft_term", "Current Raft term.", statistics.raft_term),
-            ("raft_applied_index", "Last applied Raft log index.", statistics.raft_applied_index),
-            (
-                "voters_may_fail",
-                "Number of voter failures the cluster can tolerate.",
-                statistics.voters_may_fail,
-            ),
-            ("sessions", "Number of open sessions in the cluster.", statistics.sessions),
-            ("health_score", "0 if the node's timing is reliable.", statistics.health_score),
-        )
-        for name, help, value in unlabeled_gauges:
-            yield _gauge(name, help, [Sample((), float(value))])
-
-        # The remaining metrics have one label each, whose name is the last argument.
-        states = ("alive", "suspect", "dead", "left")
+        is_leader = statistics.leader == statistics.name
+        yield _gauge("ready", "1 if the node is ready, else 0.", statistics.ready)
+        yield _gauge("leader", "1 if the node leads the Raft group, else 0.", is_leader)
+        yield _gauge("raft_term", "Current Raft term.", statistics.raft_term)
         yield _gauge(
+            "raft_applied_index", "Last applied Raft log index.", statistics.raft_applied_index
+        )
+        yield _gauge(
+            "voters_may_fail",
+            "Number of voter failures the cluster can tolerate.",
+            statistics.voters_may_fail,
+        )
+        yield _gauge("sessions", "Number of open sessions in the cluster.", statistics.sessions)
+        yield _gauge("health_score", "0 if the node's timing is reliable.", statistics.health_score)
+
+        yield _labeled_metric(
             "members",
             "Cluster members by state, as seen by this node.",
-            [Sample((state,), float(getattr(statistics, f"members_{state}"))) for state in states],
-            "state",
+            kind="gauge",
+            label="state",
+            values=[
+                ("alive", statistics.members_alive),
+                ("suspect", statistics.members_suspect),
+                ("dead", statistics.members_dead),
+                ("left", statistics.members_left),
+            ],
         )
-        yield _gauge(
+        yield _labeled_metric(
             "queue_length",
             "Number of queued items.",
-            [Sample((queue.name,), float(queue.size)) for queue in statistics.queues],
-            "queue",
+            kind="gauge",
+            label="queue",
+            values=[(queue.name, queue.size) for queue in statistics.queues],
         )
-        yield _counter(
+        yield _labeled_metric(
             "queue_drops",
             "Items dropped or rejected because a queue was full.",
-            ((queue.name, queue.drops) for queue in statistics.queues),
-            "queue",
+            kind="counter",
+            label="queue",
+            values=[(queue.name, queue.drops) for queue in statistics.queues],
         )
-        yield _counter(
-            "events", "Rare internal events, by name.", statistics.counters.items(), "event"
+        yield _labeled_metric(
+            "events",
+            "Rare internal events, by name.",
+            kind="counter",
+            label="event",
+            values=statistics.counters.items(),
         )
 
 
@@ -343,10 +348,14 @@ def _distribution_for_outcome(calls: EndpointCalls, outcome: str, error: str) ->
     return calls.dropped if was_dropped else calls.error
 
 
-def _gauge(name: str, help: str, samples: list[Sample], *labels: str) -> MetricFamily:
-    return MetricFamily(f"microos_{name}", "gauge", help, labels, samples)
+def _gauge(name: str, help: str, value: float) -> MetricFamily:
+    """Return a built-in gauge without labels."""
+    return MetricFamily(f"microos_{name}", "gauge", help, (), [Sample((), float(value))])
 
 
-def _counter(name: str, help: str, values: Iterable[tuple[str, int]], label: str) -> MetricFamily:
-    samples = [Sample((each,), float(value)) for each, value in values]
-    return MetricFamily(f"microos_{name}", "counter", help, (label,), samples)
+def _labeled_metric(
+    name: str, help: str, *, kind: str, label: str, values: Iterable[tuple[str, float]]
+) -> MetricFamily:
+    """Return a built-in metric with one label, given each series' label value and number."""
+    samples = [Sample((label_value,), float(number)) for label_value, number in values]
+    return MetricFamily(f"microos_{name}", kind, help, (label,), samples)

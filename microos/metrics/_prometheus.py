@@ -36,6 +36,7 @@ POWER_MAX = 64
 """Limits the bucket bounds of the cluster's histograms to the range from 2^-64 to 2^64."""
 
 Labels = tuple[tuple[str, str], ...]
+"""Pairs of name and value. A *target's* labels say which process a series comes from."""
 
 
 def accepted_type(accept: str) -> str:
@@ -63,8 +64,8 @@ def render_metrics(
     is_openmetrics = content_type == OPENMETRICS
     lines: list[str] = []
     for metric in metrics:
-        lines += _header(metric, is_open=is_openmetrics)
-        lines += _samples(metric, labels, rendered={})
+        lines += _header(metric, is_openmetrics=is_openmetrics)
+        lines += _samples(metric, labels, label_cache={})
     if is_openmetrics:
         lines.append("# EOF")
     return "\n".join([*lines, ""])
@@ -98,22 +99,29 @@ def render_cluster(report: ClusterReport) -> str:
     # The format requires the samples of a metric to be adjacent, whichever instance they are from.
     by_name: dict[str, list[tuple[SeriesSet, Labels]]] = {}
     for metric, target in _metrics_with_targets(report):
-        by_name.setdefault(_family_name(metric, is_open=False), []).append((metric, target))
+        by_name.setdefault(_family_name(metric, is_openmetrics=False), []).append((metric, target))
 
     lines: list[str] = []
     for name, parts in sorted(by_name.items()):
         # Prometheus only stores samples, so a metric can do without a header that would be wrong.
         if not _has_ambiguous_type(name, [metric for metric, _ in parts], by_name):
             first, _ = parts[0]
-            lines += _header(first, is_open=False)
-
-        # Most instances have the same series, so render their labels only once. How they are
-        # rendered depends on the target's label names, with which they must not collide.
-        caches: dict[tuple[str, ...], dict[SeriesKey, str]] = {}
-        for metric, target in parts:
-            label_names = tuple(label for label, _ in target)
-            lines += _samples(metric, target, caches.setdefault(label_names, {}))
+            lines += _header(first, is_openmetrics=False)
+        lines += _samples_of_all_targets(parts)
     return "\n".join([*lines, ""])
+
+
+def _samples_of_all_targets(parts: list[tuple[SeriesSet, Labels]]) -> list[str]:
+    """Return the text of one metric's series, given each target's part of it and its labels."""
+    # Most instances have the same series, so render their labels only once. A label is renamed if
+    # it collides with a target's, so only targets with the same label names can share a cache.
+    caches: dict[tuple[str, ...], dict[SeriesKey, str]] = {}
+    lines: list[str] = []
+    for metric, target in parts:
+        target_label_names = tuple(label for label, _ in target)
+        label_cache = caches.setdefault(target_label_names, {})
+        lines += _samples(metric, target, label_cache)
+    return lines
 
 
 def _metrics_with_targets(report: ClusterReport) -> list[tuple[SeriesSet, Labels]]:
@@ -148,28 +156,26 @@ def _instance_states(report: ClusterReport) -> Iterator[SeriesSet]:
     yield SeriesSet("microos_instance_info", "gauge", help, info, is_cumulative=False)
 
 
-def _family_name(metric: SeriesSet, *, is_open: bool) -> str:
-    if metric.kind == "counter" and not is_open:
+def _family_name(metric: SeriesSet, *, is_openmetrics: bool) -> str:
+    if metric.kind == "counter" and not is_openmetrics:
         return _valid_name(f"{metric.name}_total")
     return _valid_name(metric.name)
 
 
-def _header(metric: SeriesSet, *, is_open: bool) -> Iterator[str]:
-    name = _family_name(metric, is_open=is_open)
-    yield f"# HELP {name} {metric.help.translate(_LABEL if is_open else _HELP)}"
-    yield f"# TYPE {name} {'unknown' if is_open and metric.kind == 'untyped' else metric.kind}"
+def _header(metric: SeriesSet, *, is_openmetrics: bool) -> Iterator[str]:
+    name = _family_name(metric, is_openmetrics=is_openmetrics)
+    yield f"# HELP {name} {metric.help.translate(_LABEL if is_openmetrics else _HELP)}"
+    kind = "unknown" if is_openmetrics and metric.kind == "untyped" else metric.kind
+    yield f"# TYPE {name} {kind}"
 
 
-def _samples(metric: SeriesSet, target: Labels, rendered: dict[SeriesKey, str]) -> Iterator[str]:
+def _samples(metric: SeriesSet, target: Labels, label_cache: dict[SeriesKey, str]) -> Iterator[str]:
     """Yield the text of each series, with the labels of `target` added.
 
     Args:
-        rendered: A cache of the series' own labels, shared by targets with the same label names.
+        label_cache: The text of each series' own labels. Those that it lacks are added to it.
     """
-    # A series' own label is renamed if it has one of these names.
-    reserved = {"__name__", *(name for name, _ in target)}
-    if "instance" in reserved:
-        reserved.add("job")  # With `honor_labels`, it would move the series to another job.
+    reserved = _reserved_label_names(target)
     target_labels = _join_labels((name, text) for name, text in target if text)
 
     # A histogram has a bucket for each power of two. The range may come from a hostile process.
@@ -177,9 +183,10 @@ def _samples(metric: SeriesSet, target: Labels, rendered: dict[SeriesKey, str]) 
     powers = range(max(lowest, -POWER_MAX), min(highest, POWER_MAX) + 1)
 
     for key, value in metric.series.items():
-        own_labels = rendered.get(key)
+        own_labels = label_cache.get(key)
         if own_labels is None:
-            own_labels = rendered[key] = _own_labels(key, reserved)
+            own_labels = _own_labels(key, reserved)
+            label_cache[key] = own_labels
         separator = "," if own_labels and target_labels else ""
         labels = own_labels + separator + target_labels
 
@@ -191,6 +198,14 @@ def _samples(metric: SeriesSet, target: Labels, rendered: dict[SeriesKey, str]) 
             yield f"{name}{{{labels}}} {_format_number(value)}"
         else:
             yield f"{name} {_format_number(value)}"
+
+
+def _reserved_label_names(target: Labels) -> set[str]:
+    """Return the names that a series' own labels must not have. `_own_labels` renames those."""
+    reserved = {"__name__", *(name for name, _ in target)}
+    if "instance" in reserved:
+        reserved.add("job")  # With `honor_labels`, it would move the series to another job.
+    return reserved
 
 
 def _own_labels(key: SeriesKey, reserved: set[str]) -> str:

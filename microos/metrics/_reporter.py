@@ -94,6 +94,15 @@ def _without_idle_links(metrics: MetricSets) -> MetricSets:
     return pruned
 
 
+def _simulation_metrics(request: MetricRequest) -> InstanceMetrics:
+    """Return the metrics of the process in which simulated nodes run, as an instance of its own.
+
+    They are in no node's report, because the process's state must not influence the messages.
+    """
+    metrics = request.select(from_families(registry.collect(has_sources=False)))
+    return InstanceMetrics("simulation", service="", metrics=metrics)
+
+
 class MetricReporter:
     """One node's part in cluster-wide metrics."""
 
@@ -115,9 +124,11 @@ class MetricReporter:
         self._reusable_report = b""
         """The last report for Prometheus, which is sent again for `REUSE_TIME`."""
         self._reusable_until = -inf
-        self._unrecorded_until = -inf
-        """Until when Prometheus may remember values from this node that the ledger lacks."""
+        """When that report expires. The initial, empty one has expired already."""
+        self._unrecorded_until: float | None = None
+        """Until when Prometheus may remember values that we showed but couldn't store, if any."""
         self._share: ProcessShare | None = None
+        """The process's metrics, or None unless this node has taken on reporting them."""
         self.reports_process = False
         """Whether the application opened this node, which then reports the process's metrics."""
 
@@ -187,8 +198,11 @@ class MetricReporter:
             self._services,
             group=self._group(),
             metrics={key: replace(each, sequence=self._sequence) for key, each in metrics.items()},
-            has_unrecorded_scrape=self._clock.now() < self._unrecorded_until,
+            has_unrecorded_scrape=self._has_unrecorded_scrape(),
         )
+
+    def _has_unrecorded_scrape(self) -> bool:
+        return self._unrecorded_until is not None and self._clock.now() < self._unrecorded_until
 
     def _group(self) -> str:
         if self._services:
@@ -284,20 +298,20 @@ class MetricReporter:
         gathering = MetricGathering(kernel, self._ledger, request, timeout)
         report = await gathering.run(self._query)
         if request.purpose == "prometheus":
-            # If the result couldn't be stored, Prometheus now knows more than the ledger. Our
-            # reports say so for a while, because its next scrape may go to another node.
-            if gathering.is_recorded:
-                self._unrecorded_until = -inf
-            else:
-                self._unrecorded_until = self._clock.now() + SCRAPED_TTL
+            self._note_prometheus_scrape(is_recorded=gathering.is_recorded)
 
         is_simulated = not isinstance(self._clock, SystemClock)
         if is_simulated:
-            # Simulated nodes share the process, whose state must not influence their messages. Its
-            # metrics are therefore in no node's report, and are only added to the result.
-            shared = request.select(from_families(registry.collect(has_sources=False)))
-            report.instances.append(InstanceMetrics("simulation", service="", metrics=shared))
+            report.instances.append(_simulation_metrics(request))
         return report
+
+    def _note_prometheus_scrape(self, *, is_recorded: bool) -> None:
+        """Remember whether Prometheus is being shown values that the ledger lacks."""
+        if is_recorded:
+            self._unrecorded_until = None
+        else:
+            # Our reports say so for a while, because its next scrape may go to another node.
+            self._unrecorded_until = self._clock.now() + SCRAPED_TTL
 
     async def _scrape_through_member(self, request: MetricRequest, timeout: float) -> ClusterReport:
         # If no member responds, the scrape fails. Without the cluster-level metrics, it would

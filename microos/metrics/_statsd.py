@@ -142,17 +142,9 @@ class StatsdEncoder:
         factor = min(FACTOR, distribution.factor)
         buckets = _coarser_buckets(distribution, factor)
 
-        # Only the growth since the last export is sent. These counts are the next export's
-        # baseline.
-        before = self._histograms.get(key, {})
-        if any(buckets.get(index, 0) < count for index, count in before.items()):
-            before = {}  # The histogram was reset.
-        self._new_histograms[key] = buckets
-
-        for index, count in buckets.items():
-            growth = count - before.get(index, 0)
-            if growth == 0:
-                continue
+        self._new_histograms[key] = buckets  # This is the baseline of the next export.
+        last_sent = self._histograms.get(key, {})
+        for index, growth in _bucket_growth(last_sent, buckets).items():
             # Bucket `index` spans from 2**(index / factor) to 2**((index + 1) / factor).
             midpoint = 0.0 if index == NOT_POSITIVE else 2.0 ** ((index + 0.5) / factor) * scale
             # A sample rate of 1/n makes the daemon count the line as n observations.
@@ -283,3 +275,11 @@ def _coarser_buckets(distribution: Distribution, factor: int) -> dict[int, int]:
     if distribution.not_positive:
         buckets[NOT_POSITIVE] = distribution.not_positive
     return buckets
+
+
+def _bucket_growth(before: dict[int, int], after: dict[int, int]) -> dict[int, int]:
+    """Return by how much each bucket has grown, omitting those that haven't."""
+    was_reset = any(after.get(index, 0) < count for index, count in before.items())
+    baseline = {} if was_reset else before
+    growth = {index: count - baseline.get(index, 0) for index, count in after.items()}
+    return {index: count for index, count in growth.items() if count != 0}

@@ -314,41 +314,42 @@ class ClusterTraffic:
     def __init__(
         self, reports: TrafficHistory, period: int, *, is_live: bool = False, live_points: int = 2
     ) -> None:
-        # Choose the intervals to cover. Each has one point, and lasts `length` seconds.
-        length = period // POINTS
-        if is_live:
-            last = int(reports.time // length)
-            first = last - live_points + 1
-        else:
-            # An interval that has only just begun has too few calls to give a meaningful rate.
-            last = int((reports.time - SAMPLE_INTERVAL) // length)
-            first = last - POINTS + 1
         self._now = reports.time
-        self._length = length
-        self._numbers = range(first, last + 1)
-        """The intervals, numbered from the Unix epoch."""
+        self._length = period // POINTS
+        """The seconds in each interval. A series has one point per interval."""
+        if is_live:
+            count = live_points
+            last = int(reports.time // self._length)
+        else:
+            count = POINTS
+            # An interval that has only just begun has too few calls to give a meaningful rate.
+            last = int((reports.time - SAMPLE_INTERVAL) // self._length)
+        self._interval_numbers = range(last - count + 1, last + 1)
+        """The intervals to cover. Number `n` starts at the Unix time `n * _length`."""
 
         self._started = {name: reports.time - node.uptime for name, node in reports.nodes.items()}
         """When each node started, as Unix time."""
-        self._latest = {name: decode_batches(node.latest) for name, node in reports.nodes.items()}
+        self._latest_batches = {
+            name: decode_batches(node.latest) for name, node in reports.nodes.items()
+        }
         """Each node's latest batches, which the archive may not contain yet."""
         self._points = {name: self._decode_points(node) for name, node in reports.nodes.items()}
         """Each node's own point for each interval."""
 
-        archive = _decode_archive(reports, length)
-        self._calls = [list(self._calls_at(number, archive)) for number in self._numbers]
+        archive = _decode_archive(reports, self._length)
+        self._calls = [list(self._calls_at(number, archive)) for number in self._interval_numbers]
         """The calls of each interval, each with its source, its kind and its name."""
         self._seconds = self._measured_seconds(archive)
         """For how many seconds of each interval the calls are known."""
 
     def _decode_points(self, node: NodeTraffic) -> list[HistoryPoint]:
         """Return one point per interval, merging those that come at a finer resolution."""
-        points = [HistoryPoint() for _ in self._numbers]
+        points = [HistoryPoint() for _ in self._interval_numbers]
         for begin, encoded in node.points:
             number = begin // self._length
-            if number not in self._numbers:
+            if number not in self._interval_numbers:
                 continue
-            position = number - self._numbers.start
+            position = number - self._interval_numbers.start
             if points[position].calls or points[position].cpu:
                 points[position].add(decode_point(encoded))
             else:  # Replacing an empty point saves merging every distribution into it.
@@ -371,21 +372,22 @@ class ClusterTraffic:
     @property
     def starts(self) -> list[int]:
         """The Unix time at which each point begins."""
-        return [number * self._length for number in self._numbers]
+        return [number * self._length for number in self._interval_numbers]
 
     def _seconds_after(self, started: float) -> list[float]:
         """Return how many seconds of each point lie between `started` and now."""
         return [
             max(0.0, min(self._now, (n + 1) * self._length) - max(started, n * self._length))
-            for n in self._numbers
+            for n in self._interval_numbers
         ]
 
     def _calls_at(
         self, number: int, archive: dict[int, ArchivedPoint] | None
     ) -> Iterator[_SourcedCalls]:
         """Yield each call of one interval exactly once. `archive` is None if it is unavailable."""
-        position = number - self._numbers.start
+        position = number - self._interval_numbers.start
         by_node = {name: points[position] for name, points in self._points.items()}
+        # Handlers aren't archived, so only the running nodes know about them.
         yield from _of_kind("handler", by_node.items())
 
         if archive is not None and number in archive:
@@ -395,18 +397,22 @@ class ClusterTraffic:
 
         # There are two overlapping accounts of the other calls, so they must not be added up.
         from_running = [
-            (self._latest[name].caller or name, point) for name, point in by_node.items()
+            (self._latest_batches[name].caller or name, point) for name, point in by_node.items()
         ]
         from_archive = [*archived.callers.items(), *self._unarchived(number, archived)]
         for kind in ARCHIVED_KINDS:
-            # The running processes know more only if the archive is unavailable or has lost data.
-            yield from max(_of_kind(kind, from_archive), _of_kind(kind, from_running), key=_count)
+            archived_calls = _of_kind(kind, from_archive)
+            running_calls = _of_kind(kind, from_running)
+            if _count(archived_calls) >= _count(running_calls):
+                yield from archived_calls
+            else:  # The archive is unavailable or has lost data.
+                yield from running_calls
 
     def _unarchived(
         self, number: int, archived: ArchivedPoint
     ) -> Iterator[tuple[str, HistoryPoint]]:
         """Yield the batches of one interval that are on their way to the archive, with callers."""
-        for sender in self._latest.values():
+        for sender in self._latest_batches.values():
             for batch in sender.batches:
                 is_due = batch.start // self._length == number and batch.is_timely(self._now)
                 if is_due and not archived.contains(sender, batch):

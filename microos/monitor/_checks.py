@@ -23,6 +23,7 @@ import msgspec
 import trio
 
 from microos._base.backoff import jittered
+from microos._base.clock import Clock
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import HEALTH, Health
 from microos._telemetry.log_record import log_event, safe_str
@@ -147,45 +148,10 @@ class _RunningCheck:
         """
         while True:
             started = self._clock.now()
-            await self._run_once()
+            await _TimedRun(self._check, self._clock, self._record).perform(self._run)
             await self._clock.sleep_until(
                 started + jittered(self._check.every, JITTER, self._random)
             )
-
-    async def _run_once(self) -> None:
-        """Run the check once, and record its result or a timeout.
-
-        Synchronous checks run in a thread and can't be cancelled, so this method waits for them to
-        finish even after a timeout. Runs of the same check therefore never overlap.
-        """
-        started = self._clock.now()
-        started_unix = self._clock.wall()
-        scope = trio.CancelScope()
-        is_recorded = False
-
-        def record(outcome: object) -> None:
-            # The first outcome counts, so a late result doesn't overwrite the timeout.
-            nonlocal is_recorded
-            if not is_recorded:
-                is_recorded = True
-                self._record(outcome, started_unix, self._clock.now() - started)
-
-        def time_out() -> None:
-            record(TimeoutError(f"timed out after {self._check.timeout:g} s"))
-            # A synchronous check is left to finish, so that the next run can't overlap it.
-            if iscoroutinefunction(self._check.function):
-                scope.cancel()
-
-        # Unlike a deadline on the scope, a timer records the timeout while the check is still
-        # running.
-        stop_timer = self._clock.call_at(started + self._check.timeout, time_out)
-        try:
-            with scope:
-                record(await self._run())
-        except Exception as error:
-            record(error)
-        finally:
-            stop_timer()
 
     def _record(self, outcome: object, time: float, duration: float) -> None:
         """Update the check's state from the outcome of a run.
@@ -228,6 +194,49 @@ class _RunningCheck:
             )
         elif before != "unknown":
             log_event(self._observe, "info", "monitor.check_passed", check=name)
+
+
+class _TimedRun:
+    """One run of a check, which records either its outcome or its timeout, whichever is first.
+
+    Args:
+        record: Called once, with the arguments of `_RunningCheck._record`.
+    """
+
+    def __init__(
+        self, check: HealthCheck, clock: Clock, record: Callable[[object, float, float], None]
+    ) -> None:
+        self._check = check
+        self._clock = clock
+        self._record = record
+        self._started = clock.now()
+        self._started_unix = clock.wall()
+        self._scope = trio.CancelScope()
+        self._is_recorded = False
+
+    async def perform(self, function: Callable[[], Awaitable[Any]]) -> None:
+        """Run the check, and return once it has ended, even if that is after its timeout."""
+        # Unlike a deadline on the scope, a timer records the timeout while the check still runs.
+        stop_timer = self._clock.call_at(self._started + self._check.timeout, self._time_out)
+        try:
+            with self._scope:
+                self._record_if_first(await function())
+        except Exception as error:
+            self._record_if_first(error)
+        finally:
+            stop_timer()
+
+    def _time_out(self) -> None:
+        self._record_if_first(TimeoutError(f"timed out after {self._check.timeout:g} s"))
+        # A synchronous check runs in a thread and can't be cancelled. Keep waiting for it, so that
+        # the next run can't overlap it.
+        if iscoroutinefunction(self._check.function):
+            self._scope.cancel()
+
+    def _record_if_first(self, outcome: object) -> None:
+        if not self._is_recorded:
+            self._is_recorded = True
+            self._record(outcome, self._started_unix, self._clock.now() - self._started)
 
 
 def _describe_failure(outcome: object) -> str:

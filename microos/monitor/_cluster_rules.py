@@ -12,7 +12,7 @@ from microos._base import limits
 from microos._base.types import is_loopback_host, is_untrusted, region_of
 from microos._telemetry.log_record import LogRecord
 from microos.event._log import DISK_RESERVE, DISK_RESERVE_FRACTION
-from microos.monitor._findings import Finding, Level, format_names
+from microos.monitor._findings import UNKNOWN_TIME, Finding, Level, format_names
 from microos.monitor._snapshot import ClusterSnapshot, NodeSnapshot
 from microos.raft.sessions import CLUSTER_VERSION
 from microos.ring.ring import SLOTS
@@ -29,9 +29,6 @@ DISK_STALL = 5.0
 DEATH_WINDOW = 60.0
 """Seconds for which the death of a node is reported if the cluster doesn't depend on that node."""
 
-UNKNOWN_TIME = 0.0
-"""The `since` of a finding whose start is unknown. The evaluator then uses the time it noticed."""
-
 CLOCK_SKEW_MAX = 0.5
 """The maximum clock skew between nodes that doesn't trigger a warning, in seconds."""
 
@@ -42,24 +39,12 @@ def _check_leader(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     if own.leader:
         return
 
-    # If the voters can't be brought back, the last resort depends on whether any log has survived.
-    advice = _voter_remedy(snapshot)
-    if any(node.advert.has_log for node in snapshot.nodes if node.state != "dead"):
-        advice += (
-            "; if a majority of the voters is permanently lost, run `microos-node recover "
-            "--data-dir DIR` on a surviving node"
-        )
-    else:
-        advice += (
-            "; if every replica of the Raft log is permanently lost, run `microos backup --stale "
-            "FILE` before you stop any other node, because the config now exists only on the "
-            "running nodes"
-        )
-
-    # If a majority is down, the outage began with the last of those deaths. Otherwise it has some
-    # other cause, such as a partition, and we can't tell when it began.
     down = _voters_down(snapshot)
-    is_majority_lost = 2 * len(down) >= len(own.voters)
+    is_majority_alive = 2 * len(down) < len(own.voters)
+    if is_majority_alive:
+        since = UNKNOWN_TIME  # Something else is to blame, such as a partition.
+    else:
+        since = _last_death(down, snapshot)
     yield Finding(
         "no_leader",
         "critical",
@@ -69,8 +54,23 @@ def _check_leader(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             f"{own.name} has no leader, so config changes, locks and events are unavailable: "
             f"{own.reason}"
         ),
-        advice=advice,
-        since=_last_death(down, snapshot) if is_majority_lost else UNKNOWN_TIME,
+        advice=f"{_voter_remedy(snapshot)}; {_last_resort(snapshot)}",
+        since=since,
+    )
+
+
+def _last_resort(snapshot: ClusterSnapshot) -> str:
+    """Return what to do if the voters can't be brought back."""
+    has_log_survived = any(node.advert.has_log for node in snapshot.nodes if node.state != "dead")
+    if has_log_survived:
+        return (
+            "if a majority of the voters is permanently lost, run `microos-node recover "
+            "--data-dir DIR` on a surviving node"
+        )
+    return (
+        "if every replica of the Raft log is permanently lost, run `microos backup --stale "
+        "FILE` before you stop any other node, because the config now exists only on the "
+        "running nodes"
     )
 
 
@@ -108,7 +108,7 @@ def _voters_down(snapshot: ClusterSnapshot) -> list[str]:
 
 
 def _last_death(names: list[str], snapshot: ClusterSnapshot) -> float:
-    return max((node.since for node in snapshot.nodes if node.name in names), default=0.0)
+    return max((node.since for node in snapshot.nodes if node.name in names), default=UNKNOWN_TIME)
 
 
 def _voter_remedy(snapshot: ClusterSnapshot) -> str:
@@ -125,37 +125,29 @@ def _voter_remedy(snapshot: ClusterSnapshot) -> str:
 def _check_dead_nodes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report the dead nodes that haven't been replaced yet."""
     raft_group = {*snapshot.own.voters, *snapshot.own.learners}
-    # An observer could hold a replica of the log but doesn't yet, so it can replace a dead member.
-    has_observers = any(
-        node.may_hold_log and not node.advert.has_log and node.state == "alive"
-        for node in snapshot.nodes
-    )
-
     for node in snapshot.nodes:
         if node.state != "dead":
             continue
-        level: Level = "critical"
+        level: Level
         if node.owns_keys:
             # An owner without an address isn't in the member list, so only its ID identifies it.
             identifier = node.name if node.address else node.node_id
+            level = "critical"
             problem = f"{node.name} is dead but still owns replicas"
             advice = (
                 "restart it or, if it is permanently lost, run "
                 f"`microos ring force-remove {identifier}`"
             )
         elif node.name in raft_group:
+            level = "critical"
             problem = f"{node.name} is dead but is still a member of the Raft group"
-            if has_observers:
-                advice = "restart it, or wait for an observer to replace it (`raft.dead_after`)"
-            else:
-                advice = f"restart it, or start a new node to replace it: {snapshot.join_command}"
-        # The cluster doesn't depend on any other node, so its death is only reported for a while.
+            advice = _raft_member_remedy(snapshot)
         elif snapshot.time - node.since < DEATH_WINDOW:
             level = "warning"
             problem = f"{node.name} is dead"
             advice = "it stopped without leaving the cluster; check its log and its host"
         else:
-            continue
+            continue  # The cluster doesn't depend on it, and its death is no longer news.
         yield Finding(
             "node_down",
             level,
@@ -167,15 +159,31 @@ def _check_dead_nodes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         )
 
 
+def _raft_member_remedy(snapshot: ClusterSnapshot) -> str:
+    """Return what to do about a dead member of the Raft group."""
+    # An observer could hold a replica of the log but doesn't yet, so it can replace a dead member.
+    has_observers = any(
+        node.may_hold_log and not node.advert.has_log and node.state == "alive"
+        for node in snapshot.nodes
+    )
+    if has_observers:
+        return "restart it, or wait for an observer to replace it (`raft.dead_after`)"
+    return f"restart it, or start a new node to replace it: {snapshot.join_command}"
+
+
 def _check_missing_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report the voters that have stopped, have been replaced, or are unknown to gossip."""
-    reported = {finding.subject for finding in _check_dead_nodes(snapshot)}
-    for outage in snapshot.outages:
+    # A voter that gossip lists as dead may have a `node_down` finding already.
+    already_reported = {finding.subject for finding in _check_dead_nodes(snapshot)}
+    overdue = [each for each in snapshot.outages if each.kind == "node" and each.is_overdue]
+    for outage in overdue:
         name = outage.name
-        if outage.kind != "node" or not outage.is_overdue or name in reported:
+        if name in already_reported:
             continue
+        # A voter is listed under its ID if this node doesn't know its name.
+        still_votes = name in snapshot.own.voters or outage.node_id in snapshot.own.voters
         level: Level
-        if name in snapshot.own.voters or outage.node_id in snapshot.own.voters:
+        if still_votes:
             level = "critical"
             problem = f"voter {name} is down"
             advice = f"restart it, or start a new node to replace it: {snapshot.join_command}"
@@ -384,6 +392,15 @@ def _should_have_responded(node: NodeSnapshot, snapshot: ClusterSnapshot) -> boo
     return node.name in snapshot.expected_testers and node.name not in snapshot.reachability
 
 
+def _unexplained_unreadiness(node: NodeSnapshot, snapshot: ClusterSnapshot) -> str:
+    """Return why a node says that it isn't ready, or "" if there is nothing to report."""
+    if node.usage is None:
+        return ""
+    if not node.advert.writable or not snapshot.own.leader:
+        return ""  # `_check_disks` or `_check_leader` reports the root cause.
+    return node.usage.reason
+
+
 def _check_unresponsive(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report the live nodes that didn't respond, or that responded but aren't ready."""
     for node in snapshot.nodes:
@@ -396,15 +413,13 @@ def _check_unresponsive(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 problem=f"{node.name} is not responding",
                 advice=f"{snapshot.inspection(node)}; if it is stuck, restart the node",
             )
-        # `usage.reason` says why a node isn't ready. If its disk has failed or there is no Raft
-        # leader, `_check_disks` or `_check_leader` already reports the root cause.
-        elif node.usage and node.usage.reason and node.advert.writable and snapshot.own.leader:
+        elif reason := _unexplained_unreadiness(node, snapshot):
             yield Finding(
                 "node_not_ready",
                 "critical",
                 kind="node",
                 subject=node.name,
-                problem=f"{node.name} is not ready: {node.usage.reason}",
+                problem=f"{node.name} is not ready: {reason}",
                 advice=snapshot.inspection(node),
             )
 
@@ -412,8 +427,6 @@ def _check_unresponsive(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 def _check_disks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report the disks that can't be written to, and those that are running out of space."""
     for node in snapshot.nodes:
-        # Both are 0 for a node that didn't report its disk, which therefore never looks full.
-        free, reserve = _disk_usage(node)
         if node.state != "dead" and not node.advert.writable:
             detail = f": {node.usage.reason}" if node.usage and node.usage.reason else ""
             yield Finding(
@@ -424,19 +437,25 @@ def _check_disks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 problem=f"{node.name} cannot write to its disk{detail}",
                 advice=_disk_remedy(node),
             )
-        # Warn early, while there is still room above the reserve.
-        elif free < 2 * reserve:
-            yield Finding(
-                "disk_full",
-                "critical" if free < reserve else "warning",
-                kind="node",
-                subject=node.name,
-                problem=f"the disk on {node.name} is nearly full: {free / limits.MIB:.0f} MiB free",
-                advice=(
-                    f"{_disk_remedy(node)}, or retain fewer events: "
-                    "`microos event retention --size 500MB`"
-                ),
-            )
+        elif node.has_responded:
+            yield from _check_free_space(node)
+
+
+def _check_free_space(node: NodeSnapshot) -> Iterator[Finding]:
+    """Report a disk whose free space is below its reserve, or is getting close to it."""
+    free, reserve = _disk_usage(node)
+    if free < 2 * reserve:  # A node without a disk reports a size of 0, and so has no reserve.
+        yield Finding(
+            "disk_full",
+            "critical" if free < reserve else "warning",
+            kind="node",
+            subject=node.name,
+            problem=f"the disk on {node.name} is nearly full: {free / limits.MIB:.0f} MiB free",
+            advice=(
+                f"{_disk_remedy(node)}, or retain fewer events: "
+                "`microos event retention --size 500MB`"
+            ),
+        )
 
 
 def _check_disk_latency(snapshot: ClusterSnapshot) -> Iterator[Finding]:
@@ -529,18 +548,19 @@ def _check_diskless_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     if not diskless:
         return
 
-    level = _fragility_level(snapshot)
-    at_risk = "config, locks and events"
     # Durable buckets can end up on diskless voters after a restore, or after all nodes with a
     # data directory have left the cluster.
-    if snapshot.durable.keys:
-        at_risk = f"durable buckets, {at_risk}"
-        # A cluster that has turned this requirement off has accepted the risk.
-        if snapshot.durable.requires_data_dir:
-            level = "critical"
+    has_durable_keys = bool(snapshot.durable.keys)
+    if has_durable_keys:
+        at_risk = "durable buckets, config, locks and events"
+    else:
+        at_risk = "config, locks and events"
+
+    # A cluster that has turned `requires_data_dir` off has accepted the risk to those buckets.
+    endangers_buckets = has_durable_keys and snapshot.durable.requires_data_dir
     yield Finding(
         "no_data_directory",
-        level,
+        "critical" if endangers_buckets else _fragility_level(snapshot),
         kind="cluster",
         subject="",
         problem=(
@@ -554,16 +574,24 @@ def _check_diskless_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     )
 
 
+class _Place(NamedTuple):
+    """A region or a zone, and the number of voters in it."""
+
+    kind: str
+    """`region` or `zone`."""
+    name: str
+    voter_count: int
+
+
 def _check_voter_placement(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report the region, or else the zone, that has a majority of the voters."""
     voters = [node for node in snapshot.nodes if node.name in snapshot.own.voters]
     if len(voters) <= 2:
         return  # No placement would survive a failure, which `_check_voter_count` reports.
 
-    majority = _place_with_majority(voters, snapshot)
-    if majority is None:
+    place = _place_with_majority(voters, snapshot)
+    if place is None:
         return
-    kind, place, count = majority
 
     # The join command is quoted in backticks. Put the zone's variable after the opening one.
     command = snapshot.join_command.replace("`", "`MICROOS_RING__ZONE=OTHER ", 1)
@@ -573,20 +601,18 @@ def _check_voter_placement(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         kind="cluster",
         subject="",
         problem=(
-            f"{kind} {place} has {count} of {len(voters)} voters, so losing it would make config "
-            "changes, locks and events unavailable"
+            f"{place.kind} {place.name} has {place.voter_count} of {len(voters)} voters, so losing "
+            "it would make config changes, locks and events unavailable"
         ),
         advice=(
-            f"start nodes in at least three {kind}s; a single small node in the third {kind} is "
-            f"enough: {command}"
+            f"start nodes in at least three {place.kind}s; a single small node in the third "
+            f"{place.kind} is enough: {command}"
         ),
     )
 
 
-def _place_with_majority(
-    voters: list[NodeSnapshot], snapshot: ClusterSnapshot
-) -> tuple[str, str, int] | None:
-    """Return the kind, name and voter count of a region or zone with a majority of the voters."""
+def _place_with_majority(voters: list[NodeSnapshot], snapshot: ClusterSnapshot) -> _Place | None:
+    """Return a region or a zone that has a majority of the voters, if there is one."""
     # A zone defaults to the node's host. A cluster on loopback isn't meant to outlive its machine.
     zones = [node.advert.zone for node in voters if not is_loopback_host(node.advert.zone)]
 
@@ -599,7 +625,7 @@ def _place_with_majority(
     for kind, places in (("region", regions), ("zone", zones)):
         for place, count in Counter(places).items():
             if place and 2 * count > len(voters):
-                return kind, place, count
+                return _Place(kind, place, count)
     return None
 
 
@@ -640,16 +666,20 @@ def _check_clocks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             )
 
 
+def _nodes_blocking_features(snapshot: ClusterSnapshot) -> list[str]:
+    """Return the names of the live nodes whose old version keeps new features disabled."""
+    if snapshot.own.cluster_version >= CLUSTER_VERSION:
+        return []  # Every feature that this node knows of is enabled.
+    # `version_held_by` also lists members whose version is merely unknown, such as dead ones, which
+    # `_check_dead_nodes` reports.
+    live_names = {node.name for node in snapshot.nodes if node.state != "dead"}
+    return [name for name in snapshot.own.version_held_by if name in live_names]
+
+
 def _check_versions(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report mixed versions, and name the old nodes if they keep new features disabled."""
-    own = snapshot.own
     versions = {node.usage.version for node in snapshot.nodes if node.usage}
-
-    # `version_held_by` also lists members whose version is merely unknown, such as dead ones, which
-    # `_check_dead_nodes` reports. If the cluster version is the latest, nothing is held back.
-    live_names = {node.name for node in snapshot.nodes if node.state != "dead"}
-    outdated = [name for name in own.version_held_by if name in live_names]
-    if outdated and own.cluster_version < CLUSTER_VERSION:
+    if outdated := _nodes_blocking_features(snapshot):
         yield Finding(
             "mixed_versions",
             "warning",

@@ -80,7 +80,9 @@ class DialBack:
         self._clock = kernel.runtime.clock
         self._links = kernel.transport.links
         self._running: Counter[NodeId] = Counter()
+        """The number of dial-backs in progress, by machine."""
         self._failures: dict[NodeId, FailedDialBack] = {}
+        """The trusted nodes whose latest dial-back failed, oldest first."""
 
     async def check(self) -> None:
         """Ask for dial-backs until one from another host succeeds."""
@@ -90,39 +92,43 @@ class DialBack:
             peers = self._choose_peers()
             # A peer on this host bypasses the firewall and NAT, so its success proves little.
             if remote := [peer for peer in peers if peer.host != own.host]:
-                if await self._verify(remote):
+                if await self._verify_and_report(remote):
                     return
             elif peers and not is_reachable_locally:
-                is_reachable_locally = await self._verify(peers)
+                is_reachable_locally = await self._verify_and_report(peers)
             await self._clock.sleep_until(next_second(self._clock.now() + RETRY_INTERVAL))
 
-    async def _verify(self, peers: list[Address]) -> bool:
+    async def _verify_and_report(self, peers: list[Address]) -> bool:
         """Return whether one of the peers can dial this node, and report any change."""
-        kernel = self._kernel
-        readiness = self._kernel.readiness
-
         # One peer is enough if all is well. A failure may be that peer's fault, so ask more.
         results = await self._ask(peers[:1])
         if results[0].dial_back != "ok":
             results = await self._ask(peers[:PEERS_ASKED])
 
         if any(result.dial_back == "ok" for result in results):
-            if readiness.unreachable:
-                readiness.unreachable = ""
-                log_event(
-                    kernel.telemetry.emit, "info", "node.reachable", address=kernel.local.address
-                )
+            self._report_reachable()
             return True
 
         # Some results prove nothing, such as that of a peer which didn't try to dial us.
         failures = [result for result in results if result.dial_back in _SYMPTOMS]
-        is_already_reported = bool(readiness.unreachable)
-        if failures and not is_already_reported and not kernel.members.is_departing:
-            readiness.unreachable = self._explain(failures[0])
-            log_event(
-                kernel.telemetry.emit, "warning", "node.unreachable", reason=readiness.unreachable
-            )
+        if failures and not self._kernel.members.is_departing:
+            self._report_unreachable(failures[0])
         return False
+
+    def _report_reachable(self) -> None:
+        """Withdraw the report that this node is unreachable, if there is one."""
+        kernel = self._kernel
+        if kernel.readiness.unreachable:
+            kernel.readiness.unreachable = ""
+            log_event(kernel.telemetry.emit, "info", "node.reachable", address=kernel.local.address)
+
+    def _report_unreachable(self, failure: TcpResult) -> None:
+        """Record and log why this node is unreachable, unless that has been reported already."""
+        kernel = self._kernel
+        if not kernel.readiness.unreachable:
+            reason = self._explain(failure)
+            kernel.readiness.unreachable = reason
+            log_event(kernel.telemetry.emit, "warning", "node.unreachable", reason=reason)
 
     def _choose_peers(self) -> list[Address]:
         """Return the addresses to ask, starting with those most likely to respond."""
@@ -187,29 +193,36 @@ class DialBack:
         if self._running[machine_id] >= CONCURRENT_MAX:
             return ""
 
-        deadline = self._clock.now() + DIAL_BACK_TIMEOUT
         self._running[machine_id] += 1
         try:
-            result = await check_tcp(
-                self._links, address, node_id, PathRequest(), DIAL_BACK_TIMEOUT
-            )
-            # Forget any earlier failure. A new one is then inserted last, as the most recent.
-            self._failures.pop(node_id, None)
-            if result.outcome == "ok":
-                return "ok"
-            if is_untrusted(node_id):
-                # A quick failure would reveal that the port is closed rather than filtered.
-                await self._clock.sleep_until(deadline)
-                return "failed"
-
-            # Remember the failure for `doctor`, and forget the oldest one if there are too many.
-            self._failures[node_id] = FailedDialBack(hello, source, self._clock.now())
-            if len(self._failures) > FAILURES_MAX:
-                del self._failures[next(iter(self._failures))]
-            return result.outcome
+            return await self._dial(hello, source)
         finally:
-            # Unlike a decrement, this also removes the entry when it reaches zero.
-            self._running -= Counter([machine_id])
+            self._running[machine_id] -= 1
+            if self._running[machine_id] == 0:
+                del self._running[machine_id]
+
+    async def _dial(self, hello: Hello, source: str) -> str:
+        """Dial a node, update `_failures`, and return as much of the outcome as it may know."""
+        node_id = hello.node_id
+        deadline = self._clock.now() + DIAL_BACK_TIMEOUT
+        result = await check_tcp(
+            self._links, hello.address, node_id, PathRequest(), DIAL_BACK_TIMEOUT
+        )
+        # Forget any earlier failure. A new one is then inserted last, as the most recent.
+        self._failures.pop(node_id, None)
+        if result.outcome == "ok":
+            return "ok"
+        if is_untrusted(node_id):
+            # A quick failure would reveal that the port is closed rather than filtered.
+            await self._clock.sleep_until(deadline)
+            return "failed"
+
+        # Remember the failure for `doctor`.
+        self._failures[node_id] = FailedDialBack(hello, source, self._clock.now())
+        if len(self._failures) > FAILURES_MAX:
+            oldest = next(iter(self._failures))
+            del self._failures[oldest]
+        return result.outcome
 
     def failures(self) -> list[FailedDialBack]:
         """Return the trusted nodes whose latest dial-back failed recently."""

@@ -26,7 +26,7 @@ from microos.errors import MicroosError
 from microos.gossip.members import MemberState, listed_members
 from microos.monitor._cluster_rules import NODE_RULES, QUORUM_RULES, RISK_RULES
 from microos.monitor._event_rules import EVENT_RULES
-from microos.monitor._findings import LEVELS, Finding, subject_link
+from microos.monitor._findings import LEVELS, UNKNOWN_TIME, Finding, subject_link
 from microos.monitor._lock_rules import check_locks
 from microos.monitor._network_rules import check_network
 from microos.monitor._reachability import ReachabilityReport, current_reports, without_targets
@@ -210,21 +210,18 @@ class HealthEvaluator:
     def _with_dates_and_links(self, findings: list[Finding], now: float) -> list[Finding]:
         """Return the findings with the start times and the links that their rules left open."""
         # A finding that we have reported before keeps its time, or it would look new every time.
-        reported_since = {
-            (each.check, each.subject): each.since
-            for each in self._findings
-            if each.check not in DATED_CHECKS
-        }
+        reported_since = {(each.check, each.subject): each.since for each in self._findings}
 
         completed = []
         for finding in findings:
             key = (finding.check, finding.subject)
-            if key in reported_since:
+            # A dated outage may have ended and begun again, which only its rule can tell.
+            if key in reported_since and finding.check not in DATED_CHECKS:
                 since = reported_since[key]
-            elif finding.since:
-                since = finding.since
+            elif finding.since == UNKNOWN_TIME:
+                since = now
             else:
-                since = now  # The rule can't tell when the problem began.
+                since = finding.since
             links = finding.links or (subject_link(finding.kind, finding.subject),)
             completed.append(replace(finding, since=since, links=links))
         return completed
@@ -253,37 +250,43 @@ class HealthEvaluator:
 
     async def _test_network(self, snapshot: ClusterSnapshot, timeout: float) -> None:
         """Have every node test its paths, and update the findings with the results."""
+        results = await self._collect_network_results(snapshot, timeout)
+        # Tests can overlap, and a slow one must not overwrite the results of a later one.
+        if results.started >= self._network_results.started:
+            self._network_results = results
+            self._diagnose()
+
+    async def _collect_network_results(
+        self, snapshot: ClusterSnapshot, timeout: float
+    ) -> _NetworkResults:
+        """Run a network test, and return what it says about the nodes that were up throughout."""
         started = self._clock.now()
         processes_before = self._processes()
 
         # Other members forward the request to the nodes that didn't respond to this one.
         unreached = [node.name for node in snapshot.nodes if not node.has_responded]
-        reports: dict[str, ReachabilityReport] = {}
-        with suppress(MicroosError):  # The nodes are reported as untested.
-            wait = NETWORK_TEST_WAIT_FACTOR * timeout
+        wait = NETWORK_TEST_WAIT_FACTOR * timeout
+        try:
             reports = await self._node.reports.run_network_tests(unreached, wait)
+        except MicroosError:
+            reports = {}  # The nodes are reported as untested.
 
         # A node that started, stopped or restarted during the test may have been unreachable for
         # that reason alone, so discard the results about it.
         processes_after = self._processes()
         changed = {name for name, _boot in processes_before.symmetric_difference(processes_after)}
-        reports = without_targets(reports, changed)
 
         # Likewise, only a node that was up throughout can be blamed for not reporting.
         unchanged = {name for name, _boot in processes_before.intersection(processes_after)}
         expected_testers = frozenset(
             node.name for node in snapshot.nodes if node.state != "dead" and node.name in unchanged
         )
-
-        # Tests can overlap, and a slow one must not overwrite the results of a later one.
-        if started >= self._network_results.started:
-            self._network_results = _NetworkResults(
-                started=started,
-                reports=reports,
-                expected_testers=expected_testers,
-                symptoms=_network_symptoms(snapshot),
-            )
-            self._diagnose()
+        return _NetworkResults(
+            started=started,
+            reports=without_targets(reports, changed),
+            expected_testers=expected_testers,
+            symptoms=_network_symptoms(snapshot),
+        )
 
     def _processes(self) -> set[tuple[str, int]]:
         """Return the name and the boot ID of each node that isn't shutting down."""

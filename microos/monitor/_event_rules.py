@@ -56,43 +56,39 @@ def _check_dead_letters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 def _check_lag(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report the groups whose events are waiting, with no consumers or with ones that are slow."""
     for group in snapshot.groups:
+        has_waiting_event = group.oldest != 0
+        # An event that keeps failing would be the oldest, and so make the group look as if it were
+        # falling behind. `_check_failing_events` reports it instead.
+        is_age_meaningful = has_waiting_event and not group.stuck
         if group.lag and not group.consumers:
-            yield Finding(
-                "consumer_lag",
-                "warning",
-                kind="group",
-                subject=group.name,
-                problem=(
-                    f"consumer group {group.name} has no consumers and a lag of "
-                    f"{pluralize(group.lag, 'event')}"
-                ),
-                advice=(
-                    f"start the consuming service, or run `microos event delete-group {group.name}`"
-                ),
-                since=group.oldest,
+            problem = (
+                f"consumer group {group.name} has no consumers and a lag of "
+                f"{pluralize(group.lag, 'event')}"
             )
-        elif group.stuck:
-            # `_check_failing_events` reports the events that are being retried. They would be the
-            # oldest, and so make the group look as if it were falling behind.
+            advice = (
+                f"start the consuming service, or run `microos event delete-group {group.name}`"
+            )
+        elif is_age_meaningful and _is_group_behind(group, snapshot):
+            problem = (
+                f"consumer group {group.name} is stuck or falling behind: it has a lag of "
+                f"{pluralize(group.lag, 'event')}, and the oldest has waited for "
+                f"{snapshot.time - group.oldest:.0f} s"
+            )
+            advice = (
+                f"check whether a handler hangs on {format_names(group.consumers)}; if they "
+                "are only slow, start more instances of the consuming service"
+            )
+        else:
             continue
-        # `oldest` is when the oldest unhandled event was published, or 0 if there is none.
-        elif group.oldest and _is_group_behind(group, snapshot):
-            yield Finding(
-                "consumer_lag",
-                "warning",
-                kind="group",
-                subject=group.name,
-                problem=(
-                    f"consumer group {group.name} is stuck or falling behind: it has a lag of "
-                    f"{pluralize(group.lag, 'event')}, and the oldest has waited for "
-                    f"{snapshot.time - group.oldest:.0f} s"
-                ),
-                advice=(
-                    f"check whether a handler hangs on {format_names(group.consumers)}; if they "
-                    "are only slow, start more instances of the consuming service"
-                ),
-                since=group.oldest,
-            )
+        yield Finding(
+            "consumer_lag",
+            "warning",
+            kind="group",
+            subject=group.name,
+            problem=problem,
+            advice=advice,
+            since=group.oldest,
+        )
 
 
 def _is_group_behind(group: GroupInfo, snapshot: ClusterSnapshot) -> bool:

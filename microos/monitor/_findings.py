@@ -9,6 +9,9 @@ import msgspec
 LISTED_NAMES_MAX = 5
 """The number of names that a finding lists before it summarizes the rest as a count."""
 
+UNKNOWN_TIME = 0.0
+"""The `since` of a finding whose start is unknown. The evaluator then uses the time it noticed."""
+
 Level = Literal["critical", "warning", "info"]
 
 LEVELS: tuple[Level, ...] = ("critical", "warning", "info")

@@ -101,32 +101,33 @@ class HealthEndpoints:
     def _own_status(self) -> WorkerStatus:
         """Return this process's status. Each problem is a message, or empty if there is none."""
         kernel = self._kernel
-        own_node = kernel.readiness
+        own_readiness = kernel.readiness
         report = self._reports.readiness()
 
         # This process may run the data directory's member as a second node, whose problems count
         # too. If a sibling runs it, that sibling reports them, and we only have our own node.
-        member_node = own_node if own_node.member is None else own_node.member
-        fault = own_node.fault() or member_node.fault()
-        outage = own_node.outage() or member_node.outage()
+        runs_member = own_readiness.member is not None
+        member_readiness = own_readiness.member or own_readiness
+        fault = own_readiness.fault() or member_readiness.fault()
+        outage = own_readiness.outage() or member_readiness.outage()
 
         phase = kernel.members.health.phase
         is_application_starting = kernel.tasks.holds_application
-        if not member_node.is_ready:
-            starting = "the data directory's member is starting"
+        if not member_readiness.is_ready:
+            startup_problem = "the data directory's member is starting"
         elif is_application_starting:
-            starting = "the application is starting"
+            startup_problem = "the application is starting"
         else:
-            starting = ""
+            startup_problem = ""
 
         # Each endpoint gives only one reason, so the more fundamental problem goes first: a broken
         # node or disk can cause all the others, and a lost quorum can make health checks fail.
         return WorkerStatus(
-            unready=fault or report.summary or starting,
+            unready=fault or report.summary or startup_problem,
             outage=fault or outage or report.failing,
             has_started=phase != "starting" and not is_application_starting,
             is_stopping=phase == "draining",
-            runs_member=own_node.member is not None,
+            runs_member=runs_member,
         )
 
     async def _serve(self, call: IncomingCall) -> bytes:

@@ -294,25 +294,43 @@ class Inventory:
         for name in sorted({*expected, *losses}):
             if self._catalog.instances(name):
                 continue
+            outage = self._service_outage(
+                name, expected.get(name), losses.get(name), now, is_stale=is_stale
+            )
+            if outage is not None:
+                yield outage
 
-            # An outage may be recorded in the log, observed by this node, or both. The log wins,
-            # unless our replica is stale and may still show an earlier outage.
-            entry = expected.get(name)
-            loss = losses.get(name)
-            prefers_observation = is_stale and loss is not None
-            if entry is not None and entry.down_since and not prefers_observation:
-                # The leader only records an outage once it has outlasted `RESTART_GRACE`.
-                yield Outage(
-                    "service", name, entry.down_since, is_overdue=True, last_node=entry.last_node
-                )
-            elif loss is not None:
-                has_lasted = now >= loss.at + RESTART_GRACE
-                if has_lasted and entry is None and not is_stale:
-                    # If the service were expected to run, the leader would have listed it by now.
-                    continue
-                is_overdue = loss.is_crash or has_lasted
-                since = self.to_wall(loss.at)
-                yield Outage("service", name, since, is_overdue, last_node=loss.last_node)
+    def _service_outage(
+        self,
+        name: str,
+        entry: ExpectedService | None,
+        loss: ObservedLoss | None,
+        now: float,
+        *,
+        is_stale: bool,
+    ) -> Outage | None:
+        """Return the outage of a service without instances, or None if there is none to report.
+
+        Args:
+            entry: What the log says about the service.
+            loss: This node's own observation that the service has no instances.
+            is_stale: Whether our replica of the log may be out of date.
+        """
+        # The log wins, unless our replica is stale and may still show an earlier outage.
+        prefers_observation = is_stale and loss is not None
+        if entry is not None and entry.down_since and not prefers_observation:
+            # The leader only records an outage once it has outlasted `RESTART_GRACE`.
+            return Outage(
+                "service", name, entry.down_since, is_overdue=True, last_node=entry.last_node
+            )
+        if loss is None:
+            return None
+
+        has_lasted = now >= loss.at + RESTART_GRACE
+        if has_lasted and entry is None and not is_stale:
+            return None  # If it were expected to run, the leader would have listed it by now.
+        is_overdue = loss.is_crash or has_lasted
+        return Outage("service", name, self.to_wall(loss.at), is_overdue, last_node=loss.last_node)
 
     def voter_states(self) -> Iterator[tuple[ExpectedVoter, Literal["up", "retired"] | Outage]]:
         """Yield each expected voter with its state. Cost: O(voters × members).
@@ -403,13 +421,17 @@ class Inventory:
 
         for node_id in voter_ids:
             await self._forget(ForgetOutage("node", node_id), timeout / 2)
+        self._forget_in_gossip(dead_ids)
 
-        # Gossip may have dropped a node while we waited for the commits.
+    def _forget_in_gossip(self, dead_ids: Sequence[NodeId]) -> None:
+        """Announce that dead nodes have left. Untrusted clients take no part in gossip."""
+        kernel = self._kernel
+        if kernel.local.is_untrusted:
+            return
+        # Gossip may have dropped a node while the caller waited for its commits.
         listed_ids = {member.node_id for member in kernel.members.all()}
         for node_id in dead_ids:
-            # Untrusted clients take no part in gossip, so they can't forget or be forgotten there.
-            are_both_trusted = not is_untrusted(node_id) and not kernel.local.is_untrusted
-            if node_id in listed_ids and are_both_trusted:
+            if node_id in listed_ids and not is_untrusted(node_id):
                 kernel.members.forget(node_id)
 
     def _require_forgettable(

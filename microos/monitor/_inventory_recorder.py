@@ -90,14 +90,14 @@ class InventoryRecorder:
             if not log.caught_up.is_set():
                 self._notify()  # Our replica may still lack entries, so look again shortly.
                 continue
-            update = self._difference()
+            update = self._prepare_update()
             if update != UpdateInventory():
                 span = self._kernel.telemetry.recorder.span(INTERNAL, "inventory")
                 with suppress(MicroosError), span:
                     await log.execute(InventoryStateMachine, update, timeout=COMMIT_TIMEOUT)
                 self._notify()  # Retry if the command failed.
 
-    def _difference(self) -> UpdateInventory:
+    def _prepare_update(self) -> UpdateInventory:
         """Return the command that would bring the inventory in line with gossip.
 
         This also sets `_due` for the outages that are too recent to record, and removes the IDs
@@ -106,11 +106,11 @@ class InventoryRecorder:
         wall = self._clock.wall()
         services_running = self._unrecorded_services()
         services_down = self._unrecorded_losses()
-        voters_to_record = list(self._unrecorded_voters())
+        voters_running = tuple(self._unrecorded_voters())
 
-        voters_down = []
         retired = []
-        still_to_mark: set[str] = set()
+        force_removed = []
+        voters_down = []
         for voter, state in self._inventory.voter_states():
             if state == "retired":
                 retired.append(voter.node_id)
@@ -119,17 +119,19 @@ class InventoryRecorder:
             elif voter.is_durable and voter.node_id in self._force_removed:
                 # A voter with a data directory is normally expected back, but this one can't
                 # return. Record it as having none, so that it retires once it has lost its vote.
-                voters_to_record.append(replace(voter, is_durable=False))
-                still_to_mark.add(voter.node_id)
-            elif not voter.down_since and self._has_lasted(wall - state.since):
-                # The inventory still lists it as running.
+                force_removed.append(replace(voter, is_durable=False))
+            elif voter.down_since:
+                continue  # The inventory has this outage already.
+            elif wall - state.since >= RESTART_GRACE:
                 voters_down.append((voter.node_id, state.since))
+            else:
+                self._wake_up_after_grace(age=wall - state.since)
 
         # The command may yet fail, so keep each ID until the inventory shows it as not durable.
-        self._force_removed = still_to_mark
+        self._force_removed = {voter.node_id for voter in force_removed}
         return UpdateInventory(
             running=services_running,
-            voters=tuple(voters_to_record),
+            voters=(*voters_running, *force_removed),
             down=services_down,
             voters_down=tuple(voters_down),
             retired=tuple(retired),
@@ -139,16 +141,18 @@ class InventoryRecorder:
         inventory = self._inventory
         losses = []
         for name, loss in inventory.losses.items():
-            is_expected = name in inventory.state_machine.services
-            if is_expected and self._has_lasted(self._clock.now() - loss.at):
+            if name not in inventory.state_machine.services:
+                continue
+            age = self._clock.now() - loss.at
+            if age >= RESTART_GRACE:
                 losses.append((name, inventory.to_wall(loss.at), loss.last_node))
+            else:
+                self._wake_up_after_grace(age)
         return tuple(losses)
 
-    def _has_lasted(self, age: float) -> bool:
-        """Return whether an outage is old enough to be recorded. If not, wake up when it is."""
-        if age < RESTART_GRACE:
-            self._due = min(self._due, self._clock.now() + RESTART_GRACE - age)
-        return age >= RESTART_GRACE
+    def _wake_up_after_grace(self, age: float) -> None:
+        """Have `_run` look again once an outage of this age is old enough to be recorded."""
+        self._due = min(self._due, self._clock.now() + RESTART_GRACE - age)
 
     def _unrecorded_services(self) -> tuple[ExpectedService, ...]:
         """Return the new and changed entries for which the inventory has room."""

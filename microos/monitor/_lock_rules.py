@@ -46,23 +46,27 @@ def _is_overdue(usage: LockUsage, threshold: float) -> bool:
     return usage.age > max(usage.warn_after, threshold)
 
 
+def _describe_stuck_lock(subject: str, usage: LockUsage, *, is_blocking: bool) -> str:
+    """Say who has held a lock for how long and, if it blocks others, how many."""
+    owner = usage.owner
+    age = f"{usage.age:.0f} s" if usage.age < 120 else f"{usage.age / 60:.0f} min"
+    held = (
+        f"lock {subject} has been held for {age} by {owner.node} (process {owner.pid} on "
+        f"{owner.host or 'an unknown host'})"
+    )
+    if not is_blocking:
+        return held
+    if owner.waiters:
+        return f"{held}, which blocks {pluralize(owner.waiters, 'waiter')}"
+    return f"{held}, and {pluralize(usage.gave_up, 'waiter')} gave up"
+
+
 def check_locks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report the most urgent stuck locks, each with the command that would release it."""
     stuck = _stuck_locks(snapshot.locks, snapshot.lock_settings)
     for usage, is_blocking in islice(stuck, REPORTED_LOCKS_MAX):
         owner = usage.owner
         subject = lock_resource(owner.namespace, owner.name)
-        age = f"{usage.age:.0f} s" if usage.age < 120 else f"{usage.age / 60:.0f} min"
-        problem = (
-            f"lock {subject} has been held for {age} by {owner.node} (process {owner.pid} on "
-            f"{owner.host or 'an unknown host'})"
-        )
-        if is_blocking and owner.waiters:
-            problem += f", which blocks {pluralize(owner.waiters, 'waiter')}"
-        # Nobody is waiting right now, so the lock is contended because others have given up.
-        elif is_blocking:
-            problem += f", and {pluralize(usage.gave_up, 'waiter')} gave up"
-
         command = ["microos", "unlock", owner.name, str(owner.token)]
         if owner.namespace != "default":
             command += ["--namespace", owner.namespace]
@@ -71,7 +75,7 @@ def check_locks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             "warning",
             kind="lock",
             subject=subject,
-            problem=problem,
+            problem=_describe_stuck_lock(subject, usage, is_blocking=is_blocking),
             advice=(
                 f"if the holder hangs, restart it or run `{shlex.join(command)}`; if it is meant "
                 "to hold the lock this long, pass `warn_after` when acquiring it"

@@ -158,17 +158,14 @@ class _PathFailure(NamedTuple):
 
 def _path_failures(reports: Mapping[str, ReachabilityReport]) -> Iterator[_PathFailure]:
     """Group the failed tests by target and cause."""
-    # The reports are by tester, so regroup their results by the target's name and address.
-    by_target: dict[tuple[str, Address], dict[str, PathResult]] = defaultdict(dict)
-    tcp_failures: set[tuple[str, str]] = set()  # Each is a tester and its target.
-    for tester, report in sorted(reports.items()):
-        for path in report.paths:
-            by_target[path.name, path.address][tester] = path
-            if path.tcp.outcome != "ok":
-                tcp_failures.add((tester, path.name))
-
+    tcp_failures = {
+        (tester, path.name)
+        for tester, report in reports.items()
+        for path in report.paths
+        if path.tcp.outcome != "ok"
+    }
     sources = _observed_sources(reports)
-    for (target, address), paths in sorted(by_target.items()):
+    for (target, address), paths in sorted(_paths_by_target(reports).items()):
         # A target whose connections come from other hosts than it advertises is probably behind
         # NAT.
         seen_as = _translated_sources(address, paths, sources[target])
@@ -183,6 +180,17 @@ def _path_failures(reports: Mapping[str, ReachabilityReport]) -> Iterator[_PathF
                 testers_by_cause[cause].append(tester)
         for cause, testers in testers_by_cause.items():
             yield _describe_failure(cause, testers, paths, seen_as)
+
+
+def _paths_by_target(
+    reports: Mapping[str, ReachabilityReport],
+) -> dict[tuple[str, Address], dict[str, PathResult]]:
+    """Regroup the results by the target's name and address, and then by tester."""
+    by_target: dict[tuple[str, Address], dict[str, PathResult]] = defaultdict(dict)
+    for tester, report in sorted(reports.items()):
+        for path in report.paths:
+            by_target[path.name, path.address][tester] = path
+    return by_target
 
 
 def _describe_failure(
@@ -279,24 +287,37 @@ def diagnose_missing_services(reports: Mapping[str, ReachabilityReport]) -> Iter
         )
 
 
+class _Rejection(NamedTuple):
+    """One node's report that it has turned a process away."""
+
+    host: str
+    """The host that the process connected from."""
+    rejecter: str
+    """The node's name and address."""
+    age: float
+    """Seconds since the first known attempt."""
+
+
+def _rejections_by_reason(snapshot: ClusterSnapshot) -> dict[str, list[_Rejection]]:
+    by_reason: dict[str, list[_Rejection]] = defaultdict(list)
+    for node in snapshot.nodes:
+        for host, reason, age in node.symptoms.rejected:
+            by_reason[reason].append(_Rejection(host, f"{node.name} at {node.address}", age))
+    return by_reason
+
+
 def _diagnose_rejections(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Yield findings about processes that were turned away, and so aren't members."""
+    by_reason = _rejections_by_reason(snapshot)
     for reason, cause in (_HANDSHAKE_FAILURES | _ADMISSION_FAILURES).items():
         # There is one finding per reason, which combines the rejections on all nodes.
-        hosts = set()
-        rejecters = set()
-        oldest_age = 0.0
-        for node in snapshot.nodes:
-            for host, failure, age in node.symptoms.rejected:
-                if failure == reason:
-                    hosts.add(host)
-                    rejecters.add(f"{node.name} at {node.address}")
-                    oldest_age = max(oldest_age, age)
-        if not hosts:
+        rejections = by_reason.get(reason)
+        if not rejections:
             continue
 
-        process = f"a process on {format_names(sorted(hosts))}"
-        nodes = format_names(sorted(rejecters))
+        hosts = format_names(sorted({each.host for each in rejections}))
+        process = f"a process on {hosts}"
+        nodes = format_names(sorted({each.rejecter for each in rejections}))
         # A failed handshake only lets us guess the cause, whereas a denied admission states it.
         if reason in _HANDSHAKE_FAILURES:
             problem = (
@@ -312,7 +333,7 @@ def _diagnose_rejections(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 "if that process should join, check its log, and give it a new token from "
                 "`microos cluster token`; otherwise, stop it"
             )
-        since = snapshot.time - oldest_age
+        since = snapshot.time - max(each.age for each in rejections)
         yield Finding(
             "rejected_join",
             "warning",

@@ -51,6 +51,8 @@ MISSING_WINDOW = 60.0
 _REQUEST = ECHO_PREFIX + b"?"
 _RESPONSE = ECHO_PREFIX + b"!"
 _NONCE_SIZE = 8
+_UNPADDED = 0
+"""The size to request for the small echo, which then consists of only its prefix and nonce."""
 
 _ServiceName = Annotated[str, msgspec.Meta(max_length=limits.SERVICE_NAME_LENGTH)]
 
@@ -133,6 +135,23 @@ def _lost_host(service: str, members: Iterable[GossipMember]) -> list[GossipMemb
     return [member for member in hosts[-1:] if member.state is MemberState.DEAD]
 
 
+def _troubled(
+    peers: list[GossipMember],
+    failing: Container[str],
+    unheard: Container[str],
+    failed_dial_backs: Container[str],
+) -> list[GossipMember]:
+    """Return the live peers whose path seems to be broken. A peer may be listed twice.
+
+    Args:
+        failing: The IDs of the nodes with an instance that the router suspects.
+        unheard: The names of the members that gossip has trouble with.
+        failed_dial_backs: The IDs of the nodes that this node couldn't dial back.
+    """
+    troubled = [peer for peer in peers if peer.node_id in failing or peer.name in unheard]
+    return troubled + [peer for peer in peers if peer.node_id in failed_dial_backs]
+
+
 class ReachabilityTester:
     """Sends and serves a node's reachability tests."""
 
@@ -210,17 +229,14 @@ class ReachabilityTester:
         for service in missing:
             lost += _lost_host(service, members)
 
-        # A live peer is suspicious if our calls to it, gossip with it or its dial-back have failed.
         candidates = self._candidates(called)
         failing = {instance.node for instance in instances if instance.suspect}
-        troubled = [each for each in candidates if each.node_id in failing or each.name in unheard]
-        troubled += [each for each in candidates if each.node_id in failed_dial_backs]
 
         # The order matters, because the caller only tests the first `TARGETS_MAX`.
         nodes: list[Hello | GossipMember] = [
             *self._undialable(failed_dial_backs.values())[:TARGETS_PER_KIND],
             *lost,
-            *troubled,
+            *_troubled(candidates, failing, unheard, failed_dial_backs),
             *self._routine_sample(candidates, called),
         ]
 
@@ -280,24 +296,20 @@ class ReachabilityTester:
 
     async def _test_path(self, node_id: NodeId, path: PathResult) -> PathResult:
         """Fill in a blank result. Both protocols also send a large message, to test the MTU."""
-        kernel = self._kernel
         request = PathRequest(padding=bytes(LARGE_FRAME))
-
-        # Leaves and untrusted clients don't gossip over UDP, so it needn't work for them.
-        is_leaf = kernel.members.address_book.is_leaf(kernel.node_id)
-        uses_udp = not (is_leaf or kernel.local.is_untrusted or is_untrusted(node_id))
-        echoed: list[int] = []  # The payload sizes that have made the round trip.
-        small = 0
-        large = kernel.settings.gossip.datagram_size - limits.DATAGRAM_HEADER - limits.DATAGRAM_TAG
+        uses_udp = self._gossips_over_udp_with(node_id)
+        datagram_size = self._kernel.settings.gossip.datagram_size
+        large_size = datagram_size - limits.DATAGRAM_HEADER - limits.DATAGRAM_TAG
+        echoed_sizes: list[int] = []  # The payload sizes that have made the round trip.
 
         async def echo(size: int) -> None:
             if await self._echo(path.address, size):
-                echoed.append(size)
+                echoed_sizes.append(size)
 
         async with trio.open_nursery() as nursery:
             if uses_udp:
-                nursery.start_soon(echo, small)
-                nursery.start_soon(echo, large)
+                nursery.start_soon(echo, _UNPADDED)
+                nursery.start_soon(echo, large_size)
             tcp = await check_tcp(self._links, path.address, node_id, request, NETWORK_TEST_TIMEOUT)
             # If TCP works or merely stalls, the echoes add to the diagnosis. After any other
             # failure, the finding about TCP will cover UDP as well, so stop waiting for them.
@@ -308,13 +320,19 @@ class ReachabilityTester:
         udp: UdpOutcome
         if not uses_udp or not are_echoes_relevant:
             udp = "untested"
-        elif large in echoed:
+        elif large_size in echoed_sizes:
             udp = "ok"
-        elif echoed:
-            udp = "mtu"  # Only the small datagram made it.
+        elif _UNPADDED in echoed_sizes:
+            udp = "mtu"
         else:
             udp = "dropped"
         return msgspec.structs.replace(path, tcp=tcp, udp=udp)
+
+    def _gossips_over_udp_with(self, node_id: NodeId) -> bool:
+        """Return whether UDP has to work. Leaves and untrusted clients don't gossip over it."""
+        kernel = self._kernel
+        is_leaf = kernel.members.address_book.is_leaf(kernel.node_id)
+        return not (is_leaf or kernel.local.is_untrusted or is_untrusted(node_id))
 
     async def _echo(self, address: Address, size: int) -> bool:
         """Return whether a datagram with a payload of at least `size` bytes makes a round trip."""

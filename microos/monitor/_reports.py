@@ -7,7 +7,6 @@ health evaluator applies its rules to them.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 
 import msgspec
 import trio
@@ -22,7 +21,7 @@ from microos._net.diagnostics import LinkUp
 from microos._security.access import AccessDenied
 from microos._telemetry import process_metrics as process
 from microos.discovery._discovery import Discovery
-from microos.gossip.members import MemberState
+from microos.gossip.members import GossipMember, MemberState
 from microos.kv._kv import Kv
 from microos.monitor._checks import CheckResult, CheckRunner
 from microos.monitor._inventory import Inventory
@@ -65,6 +64,12 @@ GRACE_PERIODS = 10
 
 
 _decode_names: Decoder[list[str]] = Decoder(list[str])
+
+_UNKNOWN_SPACE = (0.0, 0.0)
+"""The free space and the size reported for a disk that is absent, unreadable or wasn't asked."""
+
+_NO_UNREACHED_NODES = encode(())
+"""A `REACHABILITY` request that lists no nodes, and so isn't forwarded."""
 
 _CountedDenials = list[tuple[AccessDenied, tuple[int, float]]]
 
@@ -124,6 +129,21 @@ class Readiness(msgspec.Struct, frozen=True):
     """The part of the summary that is about failing checks."""
 
 
+def _problems_for_readiness(checks: list[CheckResult]) -> dict[str, str]:
+    """Return a message for each check that makes the node unready, mapped to the check's note."""
+    return {
+        f"health check {result.service}.{result.name} is failing": result.note
+        for result in checks
+        # Ignore database checks, since queries can be routed through another node.
+        if result.state == "critical" and not result.service.startswith("db.")
+    }
+
+
+def _only_own_report(reports: dict[str, bytes], client: GossipMember) -> dict[str, bytes]:
+    """Drop the reachability reports that an untrusted client claims to have from other nodes."""
+    return {client.name: reports.get(client.name, b"")}
+
+
 class HealthReports:
     """Reports this node's health to other nodes, and asks for theirs."""
 
@@ -153,9 +173,7 @@ class HealthReports:
             response_type=list[CheckResult],
             operation="health",
             scope="microos:service:read",
-            attribute=lambda checks, client: [
-                each for each in checks if kernel.members.may_announce(client.node_id, each.service)
-            ],
+            attribute=self._checks_of_allowed_services,
         )
         self.usage_query = ClusterQuery[ResourceUsage](
             kernel,
@@ -181,9 +199,9 @@ class HealthReports:
             response_type=dict[str, bytes],
             operation="doctor",
             scope="microos:node:read",
-            attribute=lambda reports, client: {client.name: reports.get(client.name, b"")},
+            attribute=_only_own_report,
             # An untrusted client may neither see nor supply the list of unreached nodes.
-            redact=lambda body: encode(()),
+            redact=lambda body: _NO_UNREACHED_NODES,
         )
         self.symptoms_query = ClusterQuery[UsageAndSymptoms](
             kernel,
@@ -203,6 +221,13 @@ class HealthReports:
         self._is_dial_back_started = False
         kernel.telemetry.subscribe(LinkUp, self._start_dial_back)
         kernel.members.on_change(self._start_dial_back)
+
+    def _checks_of_allowed_services(
+        self, checks: list[CheckResult], client: GossipMember
+    ) -> list[CheckResult]:
+        """Drop an untrusted client's results for the services that it may not run."""
+        members = self._kernel.members
+        return [each for each in checks if members.may_announce(client.node_id, each.service)]
 
     def services(self) -> tuple[ServiceHealth, ...]:
         """Return the health of every known service. See `Monitor.services`."""
@@ -226,12 +251,7 @@ class HealthReports:
         """
         phase = self._kernel.members.health.phase
         checks = self._checks.results()
-        notes_by_problem = {
-            f"health check {result.service}.{result.name} is failing": result.note
-            for result in checks
-            # Ignore database checks, since queries can be routed through another node.
-            if result.state == "critical" and not result.service.startswith("db.")
-        }
+        notes_by_problem = _problems_for_readiness(checks)
         failing = "; ".join(notes_by_problem.keys())
 
         # The reason may quote addresses and exceptions. The summary must not, because anyone may
@@ -240,8 +260,10 @@ class HealthReports:
             reason = self._kernel.readiness.reason() or "not ready yet"
             summary = "the node is starting; `microos status` says what it is waiting for"
         elif phase == "draining":
-            reason = summary = "the node is stopping"
-        elif reason := self._kernel.readiness.missing_data():
+            reason = "the node is stopping"
+            summary = reason
+        elif missing_data := self._kernel.readiness.missing_data():
+            reason = missing_data
             summary = "the node lacks some of its data; `microos status` says which"
         else:
             reason = "; ".join(f"{problem}: {note}" for problem, note in notes_by_problem.items())
@@ -327,21 +349,21 @@ class HealthReports:
             for member in kernel.members.all()
             if member.name in unreached and kernel.transport.links.is_linked(member.node_id)
         }
-        reports: dict[str, bytes] = {}
+        forwarded_reports: dict[str, bytes] = {}
 
         async def forward() -> None:
             timeout = call.deadline - kernel.runtime.clock.now() - FORWARD_MARGIN
-            # The forwarded request names no nodes, so it isn't forwarded any further.
-            responses, _ = await self.reachability_query.collect(encode(()), timeout, nodes=linked)
-            for each in responses.values():
-                reports.update(each)
+            query = self.reachability_query
+            responses, _ = await query.collect(_NO_UNREACHED_NODES, timeout, nodes=linked)
+            for reports_by_name in responses.values():
+                forwarded_reports.update(reports_by_name)
 
         # Only members forward the request, and they run their own tests in the meantime.
         async with trio.open_nursery() as nursery:
             if linked and not kernel.settings.client:
                 nursery.start_soon(forward)
             own_report = await self._reachability.report(self._unheard())
-        return encode({**reports, self._kernel.name: encode(own_report)})
+        return encode({**forwarded_reports, self._kernel.name: encode(own_report)})
 
     async def _handle_checks(self, call: IncomingCall) -> bytes:
         return encode(self._checks.results())
@@ -369,10 +391,10 @@ class HealthReports:
             includes_handlers: Whether to include the statistics of the request handlers.
         """
         kernel = self._kernel
-        free = size = 0.0  # Zero stands for a disk that is absent, unreadable or wasn't asked.
-        if reads_disk and kernel.settings.data_dir is not None:
-            with suppress(OSError):
-                free, size = await kernel.runtime.disk.space()
+        if reads_disk:
+            free, size = await self._disk_space()
+        else:
+            free, size = _UNKNOWN_SPACE
 
         metrics = kernel.telemetry.metrics.by_name
         families = [*process.collect(), metrics["microos_loop_delay_seconds"].collect()]
@@ -390,6 +412,15 @@ class HealthReports:
             reason=kernel.readiness.reason(),
             unheard=self._unheard(),
         )
+
+    async def _disk_space(self) -> tuple[float, float]:
+        """Return the free space and the size of the data directory's disk, in bytes."""
+        if self._kernel.settings.data_dir is None:
+            return _UNKNOWN_SPACE
+        try:
+            return await self._kernel.runtime.disk.space()
+        except OSError:
+            return _UNKNOWN_SPACE
 
     def _unheard(self) -> tuple[str, ...]:
         """Return the names of the members whose link to this node is broken in either direction.

@@ -77,7 +77,7 @@ def fold_consequences(findings: list[Finding], snapshot: ClusterSnapshot) -> Ite
     """Omit the findings that another one explains, and add what they would say to its advice."""
     causes = _RootCauses(findings, snapshot)
     for finding in findings:
-        if not causes.explain(finding):
+        if not causes.is_consequence(finding):
             yield causes.amend(finding)
 
 
@@ -86,7 +86,8 @@ class _RootCauses:
 
     def __init__(self, findings: list[Finding], snapshot: ClusterSnapshot) -> None:
         self._snapshot = snapshot
-        self._checks = {finding.check for finding in findings}
+        self._failed_checks = {finding.check for finding in findings}
+        """The checks that have found something."""
         self._dead_nodes = [each.subject for each in findings if each.check == "node_down"]
         self._down_services = {each.subject for each in findings if each.check == "service_down"}
         # The name of the node that ran the last instance of each service that is down.
@@ -95,7 +96,8 @@ class _RootCauses:
             for outage in snapshot.outages
             if outage.name in self._down_services
         }
-        self._explained_risks = self._risks_from_dead_nodes() & self._checks
+        self._explained_risks = self._risks_from_dead_nodes() & self._failed_checks
+        """The failed checks about lost redundancy that follow from the nodes that are dead."""
 
     def _risks_from_dead_nodes(self) -> set[str]:
         """Return the checks for a loss of redundancy that the dead nodes account for."""
@@ -106,18 +108,18 @@ class _RootCauses:
             risks.add("quorum_at_risk")
         return risks
 
-    def explain(self, finding: Finding) -> bool:
+    def is_consequence(self, finding: Finding) -> bool:
         """Return whether the finding is a consequence of another, as in the module's table."""
         subject = finding.subject
         match finding.check:
             case "replacement_paused":
-                return "no_leader" in self._checks
+                return "no_leader" in self._failed_checks
             case "node_down":
                 # The finding that a service is down covers the death of its last host. A critical
                 # death is still reported, because the cluster itself depends on that node.
                 ran_down_service = subject in self._last_hosts.values()
                 is_minor = finding.level != "critical"
-                return "no_leader" in self._checks or (ran_down_service and is_minor)
+                return "no_leader" in self._failed_checks or (ran_down_service and is_minor)
             case "consumer_lag":
                 # A backlog is only explained if nothing is working on it, and its service is down.
                 return any(
@@ -129,36 +131,42 @@ class _RootCauses:
                 counts = self._snapshot.tasks.counts
                 is_unserved = any(each.name == subject and not each.has_workers for each in counts)
                 return is_unserved and service_of(subject) in self._down_services
-            case check:
-                # `under_replicated` and `quorum_at_risk` may follow from the nodes that are dead.
-                return check in self._explained_risks
+            case "under_replicated" | "quorum_at_risk":
+                return finding.check in self._explained_risks
+            case _:
+                return False
 
     def amend(self, finding: Finding) -> Finding:
         """Return the finding with what its omitted consequences, or its likely cause, add to it."""
-        snapshot = self._snapshot
-        note = ""
-        if finding.check == "no_leader":
-            # The `node_down` findings were omitted. The advice already names the dead voters.
-            non_voters = [name for name in self._dead_nodes if name not in snapshot.own.voters]
-            if non_voters:
-                note = f"; also restart {format_names(non_voters)}"
-            note += _cut_off_hint(self._dead_nodes, snapshot)
-        elif finding.check == "service_down":
-            note = _cut_off_hint([self._last_hosts[finding.subject]], snapshot)
-        elif finding.check == "node_down":
-            # This stands in for the omitted `under_replicated` and `quorum_at_risk` findings.
-            if self._explained_risks and finding.level == "critical":
-                note = "; one more failure could block writes or lose data, so stop no other node"
-            note += _cut_off_hint([finding.subject], snapshot)
-        elif finding.check == "error_rate" and self._was_recently_leaderless():
+        if finding.check == "error_rate" and self._was_recently_leaderless():
             # The errors may have a cause of their own, so they stay visible, but don't page again.
-            finding = replace(finding, level="warning")
-            note = "; the lost quorum may be the cause"
-        return replace(finding, advice=finding.advice + note)
+            advice = f"{finding.advice}; the lost quorum may be the cause"
+            return replace(finding, level="warning", advice=advice)
+        return replace(finding, advice=finding.advice + self._extra_advice(finding))
+
+    def _extra_advice(self, finding: Finding) -> str:
+        """Return the clauses to append to the advice about an outage, or "" if there are none."""
+        snapshot = self._snapshot
+        match finding.check:
+            case "no_leader":
+                # The `node_down` findings were omitted. The advice already names the dead voters.
+                non_voters = [name for name in self._dead_nodes if name not in snapshot.own.voters]
+                restart = f"; also restart {format_names(non_voters)}" if non_voters else ""
+                return restart + _cut_off_hint(self._dead_nodes, snapshot)
+            case "service_down":
+                return _cut_off_hint([self._last_hosts[finding.subject]], snapshot)
+            case "node_down" if self._explained_risks and finding.level == "critical":
+                # This stands in for the omitted `under_replicated` and `quorum_at_risk` findings.
+                risk = "; one more failure could block writes or lose data, so stop no other node"
+                return risk + _cut_off_hint([finding.subject], snapshot)
+            case "node_down":
+                return _cut_off_hint([finding.subject], snapshot)
+            case _:
+                return ""
 
     def _was_recently_leaderless(self) -> bool:
         """Return whether the window of an error rate may include a time without a leader."""
-        if "no_leader" in self._checks:
+        if "no_leader" in self._failed_checks:
             return True
         leaderless_at = self._snapshot.seen.get(("no_leader", ""), 0)
         return self._snapshot.time < leaderless_at + WINDOW_MIN + RECOVERY_TIME

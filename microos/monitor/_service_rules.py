@@ -117,41 +117,59 @@ def _check_crashes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 def _check_error_rates(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Judge each endpoint and route separately, so that a busy one can't hide a broken one."""
-    is_failing = partial(_is_failing, rate=snapshot.thresholds.error_rate)
+    threshold = snapshot.thresholds.error_rate
     history = {**snapshot.calls.endpoints, **snapshot.calls.routes}
     calls_by_service = _latest_calls_by_service(history, snapshot)
 
     # There is one finding for each service with a failing endpoint, highest error rate first.
-    totals = {
-        service: _total(endpoints.values())
-        for service, endpoints in calls_by_service.items()
-        if any(map(is_failing, endpoints.values()))
-    }
-    error_rates = {service: total.errors / total.count for service, total in totals.items()}
-    for service in sorted(totals, key=lambda name: error_rates[name], reverse=True):
-        endpoints = calls_by_service[service]
-        failing = {name: calls for name, calls in endpoints.items() if is_failing(calls)}
-        failing_total = _total(failing.values())
+    error_rates: dict[str, float] = {}
+    for service, endpoints in calls_by_service.items():
+        if any(_has_error_rate(calls, threshold) for calls in endpoints.values()):
+            total = _total(endpoints.values())
+            error_rates[service] = total.errors / total.count
+    for service in sorted(error_rates, key=lambda name: error_rates[name], reverse=True):
+        yield _error_rate_finding(service, calls_by_service[service], history, snapshot)
 
-        # Quote the whole service's error rate only if that is over the threshold too. Otherwise it
-        # would make the problem look harmless.
-        if is_failing(totals[service]):
-            problem = _describe_errors(totals[service], service)
-            problem += f": the errors come from {format_names(failing)}"
-        else:
-            problem = _describe_errors(failing_total, format_names(failing))
 
-        command, links = _failed_traces(service, snapshot)
-        yield Finding(
-            "error_rate",
-            "critical" if failing_total.errors >= ERRORS_CRITICAL else "warning",
-            kind="service",
-            subject=service,
-            problem=problem,
-            advice=f"check the failed traces for the cause: `{command}`",
-            since=min(_since(history[name], is_failing) for name in failing),
-            links=links,
-        )
+def _error_rate_finding(
+    service: str,
+    endpoints: dict[str, CallStatistics],
+    history: dict[str, Series],
+    snapshot: ClusterSnapshot,
+) -> Finding:
+    """Describe a service that has at least one failing endpoint or route.
+
+    Args:
+        endpoints: The latest calls to each of the service's endpoints and routes.
+        history: The calls over time, by endpoint or route, which show when the errors began.
+    """
+
+    def is_failing(calls: CallStatistics) -> bool:
+        return _has_error_rate(calls, snapshot.thresholds.error_rate)
+
+    failing = {name: calls for name, calls in endpoints.items() if is_failing(calls)}
+    failing_total = _total(failing.values())
+    service_total = _total(endpoints.values())
+
+    # Quote the whole service's error rate only if that is over the threshold too. Otherwise it
+    # would make the problem look harmless.
+    names = format_names(failing)
+    if is_failing(service_total):
+        problem = f"{_describe_errors(service_total, service)}: the errors come from {names}"
+    else:
+        problem = _describe_errors(failing_total, names)
+
+    command, links = _failed_traces(service, snapshot)
+    return Finding(
+        "error_rate",
+        "critical" if failing_total.errors >= ERRORS_CRITICAL else "warning",
+        kind="service",
+        subject=service,
+        problem=problem,
+        advice=f"check the failed traces for the cause: `{command}`",
+        since=min(_since(history[name], is_failing) for name in failing),
+        links=links,
+    )
 
 
 def _latest_calls_by_service(
@@ -180,7 +198,8 @@ def _failed_traces(service: str, snapshot: ClusterSnapshot) -> tuple[str, tuple[
     )
 
 
-def _is_failing(calls: CallStatistics, rate: float) -> bool:
+def _has_error_rate(calls: CallStatistics, rate: float) -> bool:
+    """Return whether some calls have failed, and they are at least the fraction `rate` of all."""
     return calls.errors > 0 and calls.errors >= rate * calls.count
 
 
