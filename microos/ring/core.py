@@ -889,7 +889,8 @@ class StoreCore:
                 self.finish(write, NoQuorumError("the slot has been reset", reason="replicas"))
         # Restart the operations that were waiting for this ring.
         for operation in list(self._operations.values()):
-            if operation.awaited_revision and self.ring.revision >= operation.awaited_revision:
+            awaited = operation.awaited_revision
+            if awaited is not None and self.ring.revision >= awaited:
                 self._begin(operation)
 
     def _change_members(self, change: LiveMembersChanged, now: float) -> None:

@@ -59,7 +59,7 @@ from microos.ring.messages import (
 from microos.ring.operation import RingOperation, RingOperationContext
 from microos.ring.put import PutOperation
 from microos.ring.quorum import quorum_size
-from microos.ring.replica import Abstention, Replica
+from microos.ring.replica import ABSTENTION_HEAD, Abstention, Replica
 from microos.ring.ring import ReplicaOwner, ReplicaSet
 from microos.ring.slot_transfer import RingResponseHandler
 
@@ -283,7 +283,7 @@ class FastPathBatcher(Generic[W]):
                 in_flight = InFlightBatch(
                     self, page.numbers, page.clocks, revision, sent=context.now, late_at=late_at
                 )
-                self._track(in_flight)
+                self._start_timers(in_flight)
                 request = self._request(owner, revision, stamp, tuple(page.items), page.full_reads)
                 context.send_background_request(in_flight, owner, request)
 
@@ -297,8 +297,8 @@ class FastPathBatcher(Generic[W]):
                 batch.numbers[start:end], batch.items[start:end], clocks, full_reads=full_reads
             )
 
-    def _track(self, batch: InFlightBatch) -> None:
-        """Start the timers for a request."""
+    def _start_timers(self, batch: InFlightBatch) -> None:
+        """Make `wake` look at the request again if it goes unanswered."""
         self._in_flight.append(batch)
 
     def _size(self, item: Any) -> int:
@@ -382,6 +382,7 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
         super().__init__(context, routes, HEDGE_DELAY)
         self._local = local
         self._rotation = 0
+        """Where a read starts in the list of owners. Advancing it spreads the load over them."""
 
     def begin(
         self, number: int, slot: int, name: bytes, *, consistency_one: bool, deadline: float
@@ -413,23 +414,23 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
         if needed > len(others):
             return False  # Too few owners are up.
         self._waiting[number] = FastPathRead(
-            slot, name, deadline, consistency_one, is_owner, needed
+            slot, name, deadline, consistency_one, is_owner, pending=needed
         )
 
-        # Move on to the next owner, to balance the load. The exception is a read for which we have
-        # the entry and only need versions. Those are small, so it can share the request of an
-        # earlier read, whereas entries would soon overflow the one page that a response holds.
-        shares_request = is_owner and self.unsent
-        if not shares_request:
+        # Entries would soon overflow the one page that a response holds, so each read that needs
+        # one moves on to the next owner. Versions are small, so reads that only need those stay
+        # with the same owners, and share their requests, until the batches have been sent.
+        needs_entry = not is_owner
+        if needs_entry or not self.unsent:
             self._rotation += 1
 
         for position in range(needed):
             owner = others[(self._rotation + position) % len(others)]
             batch = self.unsent.get(owner) or self._new_batch(owner)
             batch.size += len(name)
-            if position == 0 and not is_owner:
-                # We have no replica, so this owner must send the entry. A request lists such keys
-                # before those for which it only asks for the version.
+            if needs_entry and position == 0:
+                # The first owner sends the entry. A request lists such keys before those for which
+                # it only asks for the version.
                 batch.numbers.insert(batch.full_reads, number)
                 batch.items.insert(batch.full_reads, (slot, name))
                 batch.full_reads += 1
@@ -484,10 +485,10 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
             if read is None:
                 continue  # It has finished, been cancelled or moved to the slow path.
 
-            head = heads[index]  # Empty if the owner's replica can't vote.
+            head = heads[index]
             disagrees = read.head is not None and head != read.head
             has_slot_changed = slot_revisions[read.slot] > revision
-            if not head or disagrees or has_slot_changed:
+            if head == ABSTENTION_HEAD or disagrees or has_slot_changed:
                 self._give_up(number, read)
                 continue
 
@@ -498,18 +499,21 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
                 received = entries[index]
                 read.entry = None if received is None else from_wire(received, now_ms)
             if read.pending > 0:
-                continue
+                continue  # Other owners have yet to vote.
 
-            # The other owners agree, so it remains to check that we have the entry they mean. We
-            # don't if the local replica differs, or if the entry didn't fit in its response.
-            entry: bytes | Abstention | None = read.entry
-            if read.is_owner:
-                entry = self._local.peek(read.slot, read.name, revision, now)
-            if not isinstance(entry, Abstention) and head == head_of(entry):
+            # The other owners agree, so it remains to check that we have the entry they mean.
+            entry = (
+                self._local.peek(read.slot, read.name, revision, now)
+                if read.is_owner
+                else read.entry
+            )
+            if isinstance(entry, Abstention):
+                self._give_up(number, read)  # Our own replica can no longer vote.
+            elif head_of(entry) != head:
+                self._give_up(number, read)  # Ours differs, or theirs didn't fit in the response.
+            else:
                 del self._waiting[number]
                 self._context.complete(number, entry)
-            else:
-                self._give_up(number, read)
 
     def _give_up(self, number: int, read: FastPathRead) -> None:
         del self._waiting[number]
@@ -540,15 +544,23 @@ class FastPathWrite(msgspec.Struct, gc=False):
     """When the TTL in `entry` was measured, in milliseconds."""
     deadline: float
     consistency_one: bool
-    needed: int
-    """The number of responses still needed: first clock readings, then acknowledgments."""
-    pending: int
-    """The number of owners that haven't responded yet."""
+
+    # First, the write reads the owners' clocks.
     route: SlotRoute
     """The route on which the clocks are being read."""
+    clocks_needed: int
+    """How many more owners must report their clocks before we can choose a version."""
+    clocks_possible: int
+    """How many owners still could, including the spare ones."""
     spare: ReplicaSet = ()
     """The owners that haven't been asked for their clocks."""
+
+    # Then it gets a version, goes to all owners, and waits for their acknowledgments.
     has_version: bool = False
+    acks_needed: int = 0
+    """How many more owners must acknowledge the write."""
+    acks_possible: int = 0
+    """How many owners still could."""
 
 
 class WriteBatcher(FastPathBatcher[FastPathWrite]):
@@ -582,22 +594,32 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
             return False  # Only the slow path has a timer for the deadline.
         if route.is_owner and slot not in context.replica.synced:
             return False  # The local version clock may lag behind acknowledged writes.
-        needed = _acks_needed(route, consistency_one)
-        pending = len(route.others)
-        if needed > pending:
+
+        # The version must exceed that of every acknowledged write, so we first read the clocks of
+        # as many owners as it takes to acknowledge one.
+        clocks_needed = _acks_needed(route, consistency_one)
+        clocks_possible = len(route.others)
+        if clocks_possible < clocks_needed:
             return False  # Too few owners are up.
 
-        now_ms = int(context.now * 1000.0)
+        since = int(context.now * 1000.0)
         write = FastPathWrite(
-            slot, name, entry, now_ms, deadline, consistency_one, needed, pending, route
+            slot,
+            name,
+            entry,
+            since,
+            deadline,
+            consistency_one,
+            route,
+            clocks_needed,
+            clocks_possible,
         )
         self._waiting[number] = write
-        if needed:
-            # The version must exceed that of every acknowledged write, so read the clocks first.
-            first_owners, write.spare = route.split(needed, context.outstanding_counts)
-            self._ask_for_clocks(number, first_owners)
-        else:
+        if clocks_needed == 0:
             self._write(number, write, route)  # Our own replica, and so our own clock, suffices.
+        else:
+            first_owners, write.spare = route.split(clocks_needed, context.outstanding_counts)
+            self._ask_for_clocks(number, first_owners)
         return True
 
     def _ask_for_clocks(self, number: int, owners: ReplicaSet) -> None:
@@ -613,7 +635,7 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         else:  # Clocks that were read from different replica sets don't add up to a quorum.
             self._give_up(number, write)
 
-    def _track(self, batch: InFlightBatch) -> None:
+    def _start_timers(self, batch: InFlightBatch) -> None:
         self._in_flight.append(batch)
         if batch.clocks:
             hedge_at = batch.sent + max(HEDGE_DELAY, LATE_FACTOR * self._latency)
@@ -638,26 +660,29 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
             write = waiting.get(number)
             if write is None or write.has_version:
                 continue  # It has left the fast path, or got its clocks from other owners.
-            write.pending -= 1
+            write.clocks_possible -= 1
             if is_clock_usable:
-                write.needed -= 1
+                write.clocks_needed -= 1
 
-            if write.needed == 0:
+            if write.clocks_needed == 0:
                 route = self._routes.for_slot(write.slot)
                 if route is None or slot_revisions[write.slot] > revision:
                     self._give_up(number, write)  # These were the clocks of former owners.
                 else:
                     self._write(number, write, route)
-            elif write.pending < write.needed:
+            elif write.clocks_possible < write.clocks_needed:
                 self._give_up(number, write)  # Too few owners are left to complete the quorum.
             elif write.spare and not is_clock_usable:
                 self._ask_spare_owners(number, write)
+            else:
+                pass  # Enough owners have been asked, so wait for their clocks.
 
     def _write(self, number: int, write: FastPathWrite, route: SlotRoute) -> None:
         """Choose the version and send the entry to all owners."""
         context = self._context
-        needed = _acks_needed(route, write.consistency_one)
-        if needed > len(route.others):
+        write.acks_needed = _acks_needed(route, write.consistency_one)
+        write.acks_possible = len(route.others)
+        if write.acks_possible < write.acks_needed:
             self._give_up(number, write)  # An owner went down while we were reading the clocks.
             return
 
@@ -674,13 +699,11 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
                 self._give_up(number, write)
                 return
 
-        # From here on, the version is final, and the counters count acknowledgments.
+        # From here on, the version is final, even if the write falls back to the slow path.
         write.entry = entry
         write.has_version = True
         write.since = int(context.now * 1000.0)
-        write.needed = needed
-        write.pending = len(route.others)
-        write.spare = ()
+        write.spare = ()  # No more clocks are needed.
 
         item = (write.slot, write.name, entry)
         size = len(write.name) + len(entry)
@@ -689,7 +712,7 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
             batch.numbers.append(number)
             batch.items.append(item)
             batch.size += size
-        if needed == 0:
+        if write.acks_needed == 0:
             self._done(number, write)  # The local replica suffices, so we don't wait for the rest.
 
     def _done(self, number: int, write: FastPathWrite) -> None:
@@ -720,31 +743,29 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         """
         waiting = self._waiting
         ring = self._context.replica.ring
-        if not isinstance(response, MultiWriteResponse) or len(response.codes) != len(numbers):
-            response = None  # A response without a code for each write counts as a failure.
+        acks: MultiWriteResponse | None = None
+        if isinstance(response, MultiWriteResponse) and len(response.codes) == len(numbers):
+            acks = response  # Anything without a code for each write counts as a failed request.
 
         for index, number in enumerate(numbers):
             write = waiting.get(number)
             if write is None:
                 continue  # It has finished, been cancelled or moved to the slow path.
-            write.pending -= 1
+            write.acks_possible -= 1
 
-            # An owner that hasn't seen the slot's reset yet will discard what it has stored, so
-            # its response counts no more than a failed request does.
-            if response is not None and response.revision >= ring.resets[write.slot]:
-                # Any flag other than `NEWER_VERSION` is a problem for the slow path to handle.
-                is_rejected = response.codes[index] & ~ReplicaCode.NEWER_VERSION
-                has_slot_changed = ring.positions[write.slot] > revision
-                if is_rejected or has_slot_changed:
+            if acks is None or acks.revision < ring.resets[write.slot]:
+                # The request has failed, or the owner hasn't seen the slot's reset yet and will
+                # discard what it has stored. Carry on if the other owners can form the quorum.
+                if write.acks_possible < write.acks_needed:
                     self._give_up(number, write)
-                    continue
-                write.needed -= 1
-                if write.needed == 0:
+            elif acks.codes[index] & ~ReplicaCode.NEWER_VERSION:
+                self._give_up(number, write)  # Only the slow path handles the other flags.
+            elif ring.positions[write.slot] > revision:
+                self._give_up(number, write)  # The slot has changed since we sent the request.
+            else:
+                write.acks_needed -= 1
+                if write.acks_needed == 0:
                     self._done(number, write)
-                    continue
-
-            if write.pending < write.needed:
-                self._give_up(number, write)  # Too few owners are left to complete the quorum.
 
     def _give_up(self, number: int, write: FastPathWrite) -> None:
         """Fall back to the slow path, ignoring any further fast path responses."""

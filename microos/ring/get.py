@@ -78,29 +78,30 @@ class GetOperation(RingOperation, eq=False):
     def _choose_first(
         self, up: Sequence[ReplicaOwner], replica_sets: ReplicaSets
     ) -> list[ReplicaOwner]:
-        """Return the smallest sufficient set of owners to query first, with this node last."""
+        """Return the smallest sufficient set of owners to query first, in the order of sending."""
+        ranked = self._rank_owners(up)
+        if self.consistency_one:
+            first = ranked[:1]
+        elif len(replica_sets) == 1:
+            first = ranked[: quorum_size(len(replica_sets[0]))]
+        else:  # The slot is migrating.
+            first = _joint_quorum(ranked, replica_sets)
+
+        # The local replica responds synchronously, so don't let it hold up the remote requests.
+        if first[0] == self.context.me:
+            first.append(first.pop(0))
+        return first
+
+    def _rank_owners(self, up: Sequence[ReplicaOwner]) -> list[ReplicaOwner]:
+        """Return the live owners in the order in which this read prefers them."""
         me = self.context.me
         others = [owner for owner in up if owner != me]
-
-        # Rank the live owners. Rotating them by the operation's number balances the read load.
-        start = (self.number + 1) % max(1, len(others))
-        order = others[start:] + others[:start]
+        # Each operation starts at the next owner, which balances the read load.
+        start = (self.number + 1) % len(others) if others else 0
+        ranked = others[start:] + others[:start]
         if me in up:
-            order.insert(0, me)  # The local replica costs no request.
-
-        # Take as many as the read needs. A migrating slot needs a quorum of both replica sets.
-        if self.consistency_one:
-            return order[:1]
-        if len(replica_sets) == 1:
-            first = order[: quorum_size(len(replica_sets[0]))]
-        else:
-            first = _joint_quorum(order, replica_sets)
-
-        if first[0] == me:
-            # The local replica responds synchronously, so send the remote requests first.
-            del first[0]
-            first.append(me)
-        return first
+            ranked.insert(0, me)  # The local replica costs no request.
+        return ranked
 
     def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
         repairing = self._repairing

@@ -19,7 +19,7 @@ from microos.ring.fast_path import SlotRouteCache
 from microos.ring.get import UNDECIDED
 from microos.ring.messages import MultiReadRequest, MultiReadResponse, RingRequest
 from microos.ring.operation import RingOperation
-from microos.ring.replica import Replica
+from microos.ring.replica import ABSTENTION_HEAD, Replica
 from microos.ring.ring import ReplicaOwner
 
 ANY_VERSION = b""
@@ -74,25 +74,31 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
             route = self.routes.for_slot(slot)
             if route is None or (route.is_owner and slot not in synced):
                 continue  # The slot isn't settled, or our own replica can't vote yet.
-            needed = 1 if self.consistency_one else route.needed  # Not counting this node.
-            others = route.readable(needed)
 
-            if route.is_owner and (self.consistency_one or needed == 0):
+            if route.is_owner and (self.consistency_one or route.needed == 0):
                 # The local replica suffices.
                 entry = store.use(slot, name, now_ms)
                 self._results[index] = None if entry is None else to_wire(entry, now_ms)
-            elif needed > len(others):
+                continue
+
+            needed = 1 if self.consistency_one else route.needed  # Not counting this node.
+            others = route.readable(needed)
+            if needed > len(others):
                 continue  # Too few owners are up.
-            elif route.is_owner and needed == 1:
+            quorum = needed + 1 if route.is_owner else needed
+            if quorum > 2:
+                continue  # `_compare` can only match an entry against one other replica.
+
+            if route.is_owner:
                 # We have the entry, and another owner confirms its version.
                 witness = self._choose(others)
                 self._assignments[witness].head_only.append(index)
-            elif not route.is_owner and needed == 1:
+            elif quorum == 1:
                 # One owner sends the entry. Nobody has to confirm it, so any version will do.
                 source = self._choose(others)
                 self._assignments[source].full.append(index)
                 self._first_heads[index] = ANY_VERSION
-            elif not route.is_owner and needed == 2:
+            else:
                 # One owner sends the entry, and another one confirms its version.
                 source = self._choose(others)
                 self._assignments[source].full.append(index)
@@ -131,43 +137,37 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
             self._compare(full + head_only, response.heads, now_ms)
         self._end_if_complete()
 
-    def _compare(self, indexes: list[int], received: tuple[bytes, ...], now_ms: int) -> None:
+    def _compare(self, indexes: list[int], heads: tuple[bytes, ...], now_ms: int) -> None:
         """Record the results for the keys whose replicas agree.
 
         Args:
             indexes: The positions in `names` of the keys that one owner was asked about.
-            received: The *head* (version and flags) that it reported for each of them. An item is
-                empty if the owner's replica can't count toward a quorum.
+            heads: The *head* (version and flags) that it reported for each of them.
         """
-        # The loop runs for every key, so the attributes are only looked up once.
-        names = self.names
-        first_heads = self._first_heads
-        entries = self._entries
-        results = self._results
         slot_revisions = self.context.ring.positions  # When each slot last changed.
-        revision = self.revision
         store = self.replica.store
         synced = self.replica.synced
 
-        for index, head in zip(indexes, received, strict=True):
-            slot, name = names[index]
-            if not head or slot_revisions[slot] > revision:
+        for index, head in zip(indexes, heads, strict=True):
+            slot, name = self.names[index]
+            if head == ABSTENTION_HEAD or slot_revisions[slot] > self.revision:
                 continue  # The owner has abstained, or the slot has changed since we asked.
 
-            # Find the entry that this owner's head has to confirm: our own if we have a replica,
-            # and otherwise the one that came with this response or with the other owner's.
+            # Find the entry that this owner's head has to confirm.
             if slot in synced:
-                entry = store.use(slot, name, now_ms)
-            elif index not in first_heads:  # This is the first of two responses.
-                first_heads[index] = head
-                continue
-            elif first_heads[index] in (ANY_VERSION, head) and index in entries:
-                entry = entries[index]
-            else:  # The replicas disagree, or the entry didn't fit in the response.
-                continue
+                entry = store.use(slot, name, now_ms)  # We have a replica of our own.
+            elif index not in self._first_heads:
+                self._first_heads[index] = head
+                continue  # This is the first of two responses, so wait for the other.
+            elif self._first_heads[index] not in (ANY_VERSION, head):
+                continue  # The two owners disagree.
+            elif index not in self._entries:
+                continue  # The entry didn't fit in its response.
+            else:
+                entry = self._entries[index]
 
             if head == head_of(entry):
-                results[index] = None if entry is None else to_wire(entry, now_ms)
+                self._results[index] = None if entry is None else to_wire(entry, now_ms)
 
     def on_no_response(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
         self._outstanding.pop(owner, None)

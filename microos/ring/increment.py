@@ -64,6 +64,7 @@ class IncrementWrite(ConditionalWrite, eq=False, kw_only=True):
 
     increment: Increment
     _total: int = 0
+    """The counter's new value, which `entry` holds in encoded form."""
 
     def _decide(self) -> None:
         # Once an owner may have stored an attempt, the entry and the condition must stay as they
@@ -73,47 +74,49 @@ class IncrementWrite(ConditionalWrite, eq=False, kw_only=True):
             is_deleted = newest is not None and is_tombstone(newest)
             before = None if is_deleted else newest
             try:
-                self.entry = self._add_to(before)
+                self._total = _add(before, self.increment.amount)
             except RejectedError as error:
                 self._finish_at_quorum(newest, error)
                 return
+            self.entry = self._new_entry(self._total, before)
             self.condition = live_version_of(newest)
         super()._decide()
 
-    def _add_to(self, before: bytes | None) -> bytes:
-        """Return the entry that replaces `before`, and record the counter's new value in `_total`.
-
-        Args:
-            before: The key's entry, or None if it has no value, which counts as 0.
-
-        Raises:
-            RejectedError: If the value isn't an integer, or the sum is out of range.
-        """
+    def _new_entry(self, total: int, before: bytes | None) -> bytes:
+        """Return the entry with the value `total` that replaces `before`, the key's live entry."""
         increment = self.increment
-        try:
-            old_total = _decode_integer(value_of(before)) if before else 0
-        except DECODE_ERRORS as error:
-            raise RejectedError(
-                f"the stored value is not a valid int: {error}; open the bucket with a compatible "
-                "value type",
-                reason=NOT_AN_INTEGER,
-            ) from None
-        self._total = old_total + increment.amount
-        if self._total not in COUNTER_RANGE:
-            raise RejectedError("the result is out of the 64-bit range", reason=OVERFLOW)
-
         flags = CONDITIONAL
         if increment.is_evictable:
             flags |= EVICTABLE
         # Without an expiry to keep, the increment's own TTL applies.
         if increment.keeps_expiry and before and expiry_of(before):
             flags |= KEEPS_EXPIRY
-        value = encode(self._total)
+        value = encode(total)
         entry = pack_entry(NO_VERSION, expiry=increment.ttl_ms, flags=flags, value=value)
         return self._from_wire(entry)  # This turns the TTL into an expiry on our clock.
 
     def _result_of(self, version: bytes) -> object:
         return CounterValue(self._total)
+
+
+def _add(entry: bytes | None, amount: int) -> int:
+    """Return the entry's value plus `amount`. A key without a value (None) counts as 0.
+
+    Raises:
+        RejectedError: If the value isn't an integer, or the sum is out of range.
+    """
+    try:
+        value = 0 if entry is None else _decode_integer(value_of(entry))
+    except DECODE_ERRORS as error:
+        raise RejectedError(
+            f"the stored value is not a valid int: {error}; open the bucket with a compatible "
+            "value type",
+            reason=NOT_AN_INTEGER,
+        ) from None
+    total = value + amount
+    if total not in COUNTER_RANGE:
+        raise RejectedError("the result is out of the 64-bit range", reason=OVERFLOW)
+    return total
 
 
 class IncrementGroup(NamedTuple):

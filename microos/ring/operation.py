@@ -115,8 +115,8 @@ class RingOperation(msgspec.Struct, eq=False):
     """The ring revision that the current attempt is based on."""
     _awaits_new_owners: bool = False
     """Whether the operation waits because one of the slot's owners seems to have restarted."""
-    awaited_revision: int = 0
-    """The ring revision to wait for before the next attempt, or 0 if not waiting."""
+    awaited_revision: int | None = None
+    """The ring revision to wait for before the next attempt, or None if not waiting."""
     votes: QuorumTracker = NO_VOTES
     _outstanding: dict[ReplicaOwner, None] = {}
     """Owners that haven't responded yet."""
@@ -136,7 +136,7 @@ class RingOperation(msgspec.Struct, eq=False):
         """Start the operation, or restart it on the current ring."""
         self._begin_phase()
         self.revision = self.context.ring.revision
-        self.awaited_revision = 0
+        self.awaited_revision = None
         self._awaits_new_owners = False
         self.wake_at = self.deadline
         if self.revision == 0:
@@ -160,7 +160,7 @@ class RingOperation(msgspec.Struct, eq=False):
         elif response.revision < self.context.ring.resets[self.slot]:
             # The owner is about to discard its entries, including any that it has just stored.
             self.on_no_response(owner, sent=True, now=now)
-        elif not self.awaited_revision:
+        elif self.awaited_revision is None:
             self._on_response(owner, response, now)
 
     def on_no_response(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
@@ -181,13 +181,19 @@ class RingOperation(msgspec.Struct, eq=False):
 
         # This wake-up is used up. The steps below ask for another one if they need it.
         self.wake_at = self.deadline
-        if self.awaited_revision != 0:
+        if self.awaited_revision is not None:
             return  # We are waiting for a newer ring, on which the operation will start over.
 
+        generation = self.generation
+        self._send_retries(now)
+        # A retry may have finished the operation or begun a new phase, which has its own timers.
+        if self.generation == generation:
+            self._on_wake(now)
+
+    def _send_retries(self, now: float) -> None:
+        """Repeat the failed requests, stopping if the outcome of one of them ends the phase."""
         to_retry = self._to_retry
         self._to_retry = {}
-        # Any step below may finish the operation or start a new phase, after which the remaining
-        # retries are obsolete.
         generation = self.generation
         for owner in to_retry:
             if self.generation != generation:
@@ -196,8 +202,6 @@ class RingOperation(msgspec.Struct, eq=False):
                 self._send_to(owner)
             else:
                 self._owner_failed(owner, now)
-        if self.generation == generation:
-            self._on_wake(now)
 
     # Hooks and helpers for subclasses.
 

@@ -73,6 +73,12 @@ def _slot_order() -> tuple[int, ...]:
     return tuple(sorted(range(SLOTS), key=lambda slot: (xxh3(_slot_names()[slot], SEED), slot)))
 
 
+class _CachedTable(NamedTuple):
+    arguments: object
+    """Everything that the table depends on."""
+    table: PlacementTable
+
+
 class PlacementCache:
     """Caches member scores, which never change, between placement computations.
 
@@ -81,8 +87,8 @@ class PlacementCache:
 
     def __init__(self) -> None:
         self._scores: dict[tuple[NodeId, int], tuple[int, ...]] = {}
-        self.last: tuple[object, PlacementTable] = None, ()
-        """The arguments and result of the most recent placement computation."""
+        self.last: _CachedTable | None = None
+        """The most recently computed table, if any."""
 
     def scores_for(self, members: Sequence[RingMember]) -> list[tuple[int, ...]]:
         """Return 1,024 scores for each member, and evict the cached scores of all other nodes.
@@ -125,24 +131,24 @@ def placement_table(
         1,024 tuples of `min(replicas, len(members))` indexes into the members sorted by node ID.
     """
     ordered = sorted(members, key=lambda member: member.node_id)
-    replicas = min(replicas, len(ordered))
-    if replicas == 0:
+    owners_per_slot = min(replicas, len(ordered))
+    if owners_per_slot == 0:
         return ((),) * SLOTS  # Without members, no slot has an owner.
 
     # Reuse the last table if it was computed from the same arguments. They don't include the boot
     # IDs, so a member's restart costs nothing.
     cache = cache or PlacementCache()
-    placed_by = [
+    weights_and_locations = [
         (member.node_id, member.weight, member.host, member.zone, member.region)
         for member in ordered
     ]
-    arguments = (replicas, placed_by)
-    last_arguments, last_table = cache.last
-    if last_arguments == arguments:
-        return last_table
+    arguments = (owners_per_slot, weights_and_locations)
+    last = cache.last
+    if last is not None and last.arguments == arguments:
+        return last.table
 
-    table = _TableBuilder(ordered, replicas).build(cache.scores_for(ordered))
-    cache.last = arguments, table
+    table = _TableBuilder(ordered, owners_per_slot).build(cache.scores_for(ordered))
+    cache.last = _CachedTable(arguments, table)
     return table
 
 
@@ -244,16 +250,8 @@ def replica_quotas(
     quota: dict[TopologyPath, Fraction] = {(): Fraction(SLOTS * replicas)}
     per_slot_max: dict[TopologyPath, int] = {(): replicas}
     for level in range(1, NODE_LEVEL + 1):
-        # Add up the members' weights for each region, zone, host or node, and group the siblings.
-        weights_by_parent: dict[TopologyPath, dict[TopologyPath, int]] = {}
-        for member in members:
-            path = _path(member)[:level]
-            parent = path[:-1]
-            weights = weights_by_parent.setdefault(parent, {})
-            weights[path] = weights.get(path, 0) + member.weight
-
         # Divide each parent's quota, which the previous level has computed, among its children.
-        for parent, weights in weights_by_parent.items():
+        for parent, weights in _weights_by_parent(members, level).items():
             # A parent spreads each slot's replicas evenly over its children, which limits the
             # share of even the heaviest child. A node never has two replicas of one slot.
             if level == NODE_LEVEL:
@@ -263,6 +261,18 @@ def replica_quotas(
             quota |= split_by_weight(weights, quota[parent], ceiling=Fraction(SLOTS * child_max))
             per_slot_max |= dict.fromkeys(weights, child_max)
     return quota, per_slot_max
+
+
+def _weights_by_parent(
+    members: Sequence[RingMember], level: int
+) -> dict[TopologyPath, dict[TopologyPath, int]]:
+    """Return the total weight of each path of length `level`, grouped by the path's parent."""
+    by_parent: dict[TopologyPath, dict[TopologyPath, int]] = {}
+    for member in members:
+        path = _path(member)[:level]
+        siblings = by_parent.setdefault(path[:-1], {})
+        siblings[path] = siblings.get(path, 0) + member.weight
+    return by_parent
 
 
 def _path(member: RingMember) -> TopologyPath:

@@ -89,6 +89,9 @@ SCORE_MAX = 4
 PROBATION = Backoff(30.0, 16 * 60.0)
 """How long a replacement process must stay up after a crash before it may own keys."""
 
+LONG_AGO = -inf
+"""The initial value of the planner's timestamps, so that none of them delays anything."""
+
 PAUSE_REASON = "removals"
 """The pause reason that the planner uses. It never resumes a ring paused for another reason."""
 
@@ -127,6 +130,7 @@ class RingPlanner:
         # What the planner has been told.
         self._state = RingState()
         self._views: dict[NodeId, RingMemberView] = {}
+        """The member table: what gossip says about each node."""
         self._health_score = 0
         """The leader's own health score. The higher it is, the less we trust its failure detection.
         """
@@ -135,17 +139,18 @@ class RingPlanner:
         self._owners: dict[ReplicaOwner, None] = {}
         """Every current or next owner of any slot."""
         self._reports: dict[ReplicaOwner, InSyncReport] = {}
+        """The latest report from each owner of the slots for which it is in sync."""
 
         # The next epoch, and the limit on removals.
         self._plan: _EpochPlan | None = None
         """What to propose when the batch window closes."""
-        self._plan_since = -inf
+        self._first_change_at = LONG_AGO
         """When the first of the changes in the plan was noticed."""
-        self._plan_changed = -inf
+        self._last_change_at = LONG_AGO
         """When the latest of them was noticed."""
-        self._epoch_at = -inf
+        self._epoch_at = LONG_AGO
         """When the planner received the latest epoch."""
-        self._paused_at = -inf
+        self._paused_at = LONG_AGO
         """When this planner learned that the ring is paused."""
         self._removing: tuple[NodeId, ...] = ()
         """The dead members that the last proposed epoch left out of the ring."""
@@ -153,13 +158,15 @@ class RingPlanner:
         """The time and failure domain of each member that was recently removed as dead."""
 
         # Timers and effects.
-        self._settle_at = -inf
+        self._settle_at = LONG_AGO
         """The earliest time to check again for slots whose migration has completed."""
-        self._retry_at = -inf
+        self._retry_at = LONG_AGO
+        """The earliest time for another command after one has failed."""
         self._in_flight = False
         """Whether a command has been issued, and its `RingCommandFinished` is still to come."""
         self._deadline = inf
         self._command: RingCommand | None = None
+        """The command that is waiting for the driver to `take` it."""
         self._diagnostics: list[PlannerDiagnostic] = []
 
     # The core interface: receive, wake, deadline and take.
@@ -268,7 +275,8 @@ class RingPlanner:
         """Return the command that the members' states call for, if it is time to submit one."""
         state = self._state
         dead = self._dead(member.owner for member in state.members)
-        limit = self._removal_limit(now)
+        self._forget_old_removals(now)
+        limit = self._removal_limit()
         if state.paused:
             return ResumeRing() if self._may_resume(dead, limit, now) else None
 
@@ -287,7 +295,8 @@ class RingPlanner:
             return None
 
         # Wait a little for further changes, so that they can share the epoch.
-        propose_at = self._debounce(plan, now)
+        self._set_plan(plan, now)
+        propose_at = self._proposal_time()
         if now < propose_at:
             self._wake_by(propose_at)
             return None
@@ -303,25 +312,28 @@ class RingPlanner:
 
     def _plan_epoch(self, due: list[NodeId], now: float) -> _EpochPlan | None:
         """Return the next epoch, or None if it would change nothing or have no members."""
-        members = self._members(due, now)
+        members = self._next_members(due, now, honors_probation=True)
         if not members:
-            # Processes on probation are better than none, so act as if it had ended.
-            members = self._members(due, now=inf)
+            # Processes on probation are better than none.
+            members = self._next_members(due, now, honors_probation=False)
         departed = self._departed(members)
         is_unchanged = members == self._state.members and not departed
         if is_unchanged or not members:
             return None
         return _EpochPlan(members, departed)
 
-    def _debounce(self, plan: _EpochPlan, now: float) -> float:
-        """Record the latest plan, and return when to propose it."""
+    def _set_plan(self, plan: _EpochPlan, now: float) -> None:
+        """Record the latest plan, and when it has changed."""
         if self._plan is None:
-            self._plan_since = now
+            self._first_change_at = now
         if plan != self._plan:
             self._plan = plan
-            self._plan_changed = now
-        quiet_at = self._plan_changed + self._settings.batch_window
-        overdue_at = self._plan_since + self._settings.batch_window_max
+            self._last_change_at = now
+
+    def _proposal_time(self) -> float:
+        """Return when to propose the plan, unless it changes again."""
+        quiet_at = self._last_change_at + self._settings.batch_window
+        overdue_at = self._first_change_at + self._settings.batch_window_max
         # However urgent the plan is, consecutive epochs keep a minimum distance.
         earliest = self._epoch_at + self._settings.batch_window_max
         return max(earliest, min(quiet_at, overdue_at))
@@ -375,13 +387,15 @@ class RingPlanner:
                 self._wake_by(since + wait)
         return [node_id for node_id, since in dead.items() if since + wait <= now]
 
-    def _removal_limit(self, now: float) -> int:
-        """Return how many dead members may be removed within `REMOVAL_WINDOW`."""
+    def _forget_old_removals(self, now: float) -> None:
         while self._removed:
             removed_at, _ = self._removed[0]
             if now < removed_at + REMOVAL_WINDOW:
                 break
             self._removed.popleft()
+
+    def _removal_limit(self) -> int:
+        """Return how many dead members may be removed within `REMOVAL_WINDOW`."""
         # Recently removed members still count toward the size of which we may remove a minority.
         size = len(self._state.members) + len(self._removed)
         return max(1, (size - 1) // 2)
@@ -395,7 +409,9 @@ class RingPlanner:
             self._wake_by(until)
         return now < until
 
-    def _members(self, due: list[NodeId], now: float) -> tuple[RingMember, ...]:
+    def _next_members(
+        self, due: list[NodeId], now: float, *, honors_probation: bool
+    ) -> tuple[RingMember, ...]:
         """Return the next epoch's members, sorted by node ID and excluding those in `due`."""
         members = self._remaining_members(due)
 
@@ -408,16 +424,12 @@ class RingPlanner:
 
             # Take the node out of the ring. It only goes back in if it passes the checks below.
             previous = members.pop(view.node_id, None)
-            member = view.as_member()
-            is_new = True
-            if previous is not None and previous.boot == view.boot:
-                is_new = False
-                # Refuting a suspicion raises the incarnation, which must not cause a new epoch.
-                member = msgspec.structs.replace(member, incarnation=previous.incarnation)
+            member = _updated_member(view, previous)
+            is_new_process = previous is None or previous.boot != view.boot
 
             if not self._is_eligible(view, member) or len(members) >= limits.RING_MEMBERS_MAX:
                 continue
-            if is_new and self._is_on_probation(view, now):
+            if honors_probation and is_new_process and self._is_on_probation(view, now):
                 on_probation.append(member)
             else:
                 members[view.node_id] = member
@@ -559,4 +571,13 @@ class RingPlanner:
         removed_at = [time for time, _ in self._removed]
         assert removed_at == sorted(removed_at)
         assert all(node_id not in self._views for node_id in self._missing)
-        assert self._plan is None or self._plan_since <= self._plan_changed
+        assert self._plan is None or self._first_change_at <= self._last_change_at
+
+
+def _updated_member(view: RingMemberView, previous: RingMember | None) -> RingMember:
+    """Return the member that a node would be in the next epoch, given what it is in this one."""
+    member = view.as_member()
+    if previous is None or previous.boot != view.boot:
+        return member
+    # Refuting a suspicion raises a process's incarnation, which must not cause a new epoch.
+    return msgspec.structs.replace(member, incarnation=previous.incarnation)

@@ -79,6 +79,9 @@ class Abstention:
 
 ABSTAINS = Abstention()
 
+ABSTENTION_HEAD = b""
+"""What such a replica sends in a `MultiReadResponse` instead of an entry's head."""
+
 
 class WriteRejection(NamedTuple):
     """The reason why a replica didn't store an entry."""
@@ -271,14 +274,14 @@ class Replica:
     def _read_many(self, request: MultiReadRequest, now: float) -> MultiReadResponse:
         """Vote in a batch of reads, and send the full entries for the first few keys.
 
-        A vote is an entry's *head* (its version and flags), or is empty if the replica abstains.
+        A vote is an entry's *head* (its version and flags), or else `ABSTENTION_HEAD`.
         """
         ring = self.ring
         revision = request.revision
         stamp = self.stamps.peek(now)
         if revision > ring.revision:
             # We can't tell which slots have changed in the newer ring, so abstain for every key.
-            no_votes = (b"",) * len(request.names)
+            no_votes = (ABSTENTION_HEAD,) * len(request.names)
             return MultiReadResponse(ReplicaCode.BEHIND, ring.revision, stamp, no_votes)
 
         store = self.store
@@ -289,21 +292,21 @@ class Replica:
         entries: list[bytes | None] = []
         entries_wanted = request.entries
         page_size = 0
+        is_page_full = False
         for slot, name in request.names:
             entry = store.use(slot, name, now_ms)
             if slot_revisions[slot] <= revision and slot in synced:
                 heads.append(head_of(entry))
-            else:
-                heads.append(b"")  # The reader's ring is outdated, or we are not in sync.
+            else:  # The reader's ring is outdated, or we are not in sync.
+                heads.append(ABSTENTION_HEAD)
 
-            # Add entries until the reader has all that it asked for, or the page is full.
-            if entries_wanted == 0:
-                continue
+            if entries_wanted == 0 or is_page_full:
+                continue  # The remaining keys only get a vote.
             if entry is not None:
                 page_size += len(entry)
             # The first entry is sent however large it is.
             if entries and page_size > limits.KV_PAGE_BYTES:
-                entries_wanted = 0
+                is_page_full = True
             else:
                 entries_wanted -= 1
                 entries.append(None if entry is None else to_wire(entry, now_ms))
@@ -366,7 +369,7 @@ class Replica:
         self,
         slot: int,
         name: bytes,
-        entry: bytes,
+        wire_entry: bytes,
         now: float,
         *,
         honors_promise: bool,
@@ -386,11 +389,12 @@ class Replica:
             None if the entry is now stored, and otherwise the reason why it isn't.
         """
         if self.is_frozen:
-            # The replicas have been saved, so the entry would be lost with this process.
+            # The replicas have been saved, so the entry would be lost with this process. To
+            # the writer, that is the same as if we had no room for it.
             return WriteRejection(ReplicaCode.FULL)
         now_ms = int(now * 1000.0)
         stored = self.store.get(slot, name, now_ms)
-        entry = from_wire(entry, now_ms)
+        entry = from_wire(wire_entry, now_ms)
 
         if not is_newer(entry, stored):
             assert stored is not None
@@ -410,12 +414,10 @@ class Replica:
 
         # This may evict other values, so it comes after every other reason to reject the entry.
         has_room = self.store.make_room(slot, name, entry)
-        if not has_room and is_fill:
-            has_room = self.store.has_room_to_fill(name, entry)
-        if not has_room:
-            return WriteRejection(ReplicaCode.FULL)
-        self.store.apply(slot, name, entry)
-        return None
+        if has_room or (is_fill and self.store.has_room_to_fill(name, entry)):
+            self.store.apply(slot, name, entry)
+            return None
+        return WriteRejection(ReplicaCode.FULL)
 
     def is_too_old(self, slot: int, entry: bytes) -> bool:
         """Return whether storing an entry for an absent key could resurrect a deleted value."""
@@ -428,9 +430,9 @@ class Replica:
         slot = request.slot
         name = request.name
         ballot = request.ballot
-        code = self._ring_status(slot, request.revision)
-        if code != ReplicaCode.OK:
-            return self._respond(code, now)  # We may not agree on who owns the slot.
+        ring_status = self._ring_status(slot, request.revision)
+        if ring_status != ReplicaCode.OK:
+            return self._respond(ring_status, now)  # We may not agree on who owns the slot.
 
         now_ms = int(now * 1000.0)
         entry = self.store.get(slot, name, now_ms)
@@ -444,17 +446,16 @@ class Replica:
         # A replica that is not in sync promises too, but warns that its entry can't be trusted.
         self._promise(slot, name, ballot)
         code = ReplicaCode.OK if slot in self.synced else ReplicaCode.UNSYNCED
-        if entry is not None:
-            entry = to_wire(entry, now_ms)
-        return self._respond(code, now, entry)
+        wire_entry = None if entry is None else to_wire(entry, now_ms)
+        return self._respond(code, now, wire_entry)
 
     def _accept(self, request: PaxosAccept, now: float) -> ReplicaResponse:
         """Store a proposed entry unless a newer ballot has superseded it (Paxos phase 2)."""
         slot = request.slot
         name = request.name
-        code = self._ring_status(slot, request.revision)
-        if code != ReplicaCode.OK:
-            return self._respond(code, now)  # We may not agree on who owns the slot.
+        ring_status = self._ring_status(slot, request.revision)
+        if ring_status != ReplicaCode.OK:
+            return self._respond(ring_status, now)  # We may not agree on who owns the slot.
 
         ballot = version_of(request.entry)
         promised = self._promised(slot, name)
@@ -467,15 +468,16 @@ class Replica:
 
         # The promise has just been checked, so `write_entry` needn't do so again.
         rejection = self.write_entry(slot, name, request.entry, now, honors_promise=False)
-        if rejection is not None and rejection.code == ReplicaCode.FULL:
+        write_status = ReplicaCode.OK if rejection is None else rejection.code
+        if write_status == ReplicaCode.FULL:
             return self._respond(ReplicaCode.FULL, now)
-        if rejection is not None and rejection.code == ReplicaCode.TOO_OLD:
+        if write_status == ReplicaCode.TOO_OLD:
             # The watermark stands in for a purged tombstone, which the next ballot has to exceed.
             return self._respond(ReplicaCode.REJECTED, now, promised=self.store.gc_watermark(slot))
 
-        # The entry is now stored, or else a newer unconditional write has superseded it, which
-        # counts as accepted too. Either way, the stored version now keeps older ballots out, so
-        # the promise is no longer needed.
+        # That leaves `OK` and `NEWER_VERSION`. The latter counts as accepted too, because a newer
+        # unconditional write merely supersedes the entry. Either way, the stored version now keeps
+        # older ballots out, so the promise is no longer needed.
         if promised == ballot:
             self._promises.pop((slot, name), None)
         return self._respond(ReplicaCode.OK, now)
@@ -518,16 +520,15 @@ class Replica:
         """Respond with the next page of a slot's names and versions, unless the digests match."""
         slot = request.slot
         store = self.store
-        code = self._ring_status(slot, request.revision)
         revision = self.ring.revision
         stamp = self.stamps.peek(now)
-        if code != ReplicaCode.OK:
-            return ListSlotResponse(code, revision, stamp)  # We may not agree on who owns the slot.
+        ring_status = self._ring_status(slot, request.revision)
+        if ring_status != ReplicaCode.OK:  # We may not agree on who owns the slot.
+            return ListSlotResponse(ring_status, revision, stamp)
 
         # A replica that is not in sync still lists its keys, because it may have the only copy of
         # some. The code tells the requester that an absent key proves nothing.
-        if slot not in self.synced:
-            code = ReplicaCode.UNSYNCED
+        code = ReplicaCode.OK if slot in self.synced else ReplicaCode.UNSYNCED
         gc_watermark = store.gc_watermark(slot)
         if store.digest(slot) == request.digest:
             return ListSlotResponse(code, revision, stamp, equal=True, gc_watermark=gc_watermark)

@@ -110,8 +110,9 @@ class ScanOperation(RingOperation, eq=False):
         for slot, replica_sets in enumerate(ring.replica_sets):
             votes = QuorumTracker(replica_sets)
             for owner in votes.owners:
-                if owner in unsynced_slots:
-                    votes.add(owner, synced=slot not in unsynced_slots[owner])
+                if owner in self._responses:
+                    is_in_sync = slot not in unsynced_slots[owner]
+                    votes.add(owner, synced=is_in_sync)
             if not votes.done:
                 return slot
         return None

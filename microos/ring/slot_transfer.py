@@ -100,7 +100,8 @@ class TransferPacer:
         self._waiting: deque[tuple[SlotTransfer, int]] = deque()
         self._sent: dict[SlotTransfer, tuple[float, int]] = {}
         """The send time and the expected response size of each request in flight."""
-        self._in_flight = 0
+        self._bytes_in_flight = 0
+        """The sum of those expected sizes."""
         self._listing_size = self._entry_size = float(self.page_bytes)
         """Recent peak sizes in bytes, which decay over time."""
 
@@ -121,38 +122,41 @@ class TransferPacer:
     def finish(self, transfer: SlotTransfer, response: AnyRingResponse | None, now: float) -> None:
         """Free a request's share of the window. A failure also fails the waiting requests."""
         sent_at, expected_size = self._sent.pop(transfer)
-        bytes_in_flight_before = self._in_flight
-        self._in_flight -= expected_size
+        bytes_in_flight_before = self._bytes_in_flight
+        self._bytes_in_flight -= expected_size
 
         if response is None:
-            # The waiting requests are for the same owner, and would probably fail too.
-            # Detach them first, because ending a transfer may start another one that submits here.
-            waiting = self._waiting
-            self._waiting = deque()
-            for waiting_transfer, _ in waiting:
-                waiting_transfer.handle(None, now)
+            self._fail_waiting(now)  # They are for the same owner, and would probably fail too.
             return
 
-        # Learn how large the next responses will be. An estimate rises immediately but only falls
-        # gradually, because expecting too little would overfill the window.
-        size = 0
-        if isinstance(response, FetchKeysResponse) and response.entries:
-            size = sum(len(name) + len(entry) for name, entry in response.entries)
-            self._entry_size = max(size / len(response.entries), DECAY * self._entry_size)
-        elif isinstance(response, ListSlotResponse):
-            size = sum(len(name) + len(version) for name, version in response.names)
-            self._listing_size = max(size, DECAY * self._listing_size)
-
-        # Adapt the window to this round trip, and use whatever room it has now.
+        # Adapt the estimates and the window to this round trip, and use whatever room there is now.
+        size = _payload_size(response)
+        self._update_estimates(response, size)
         self._window.measure(sent_at, now)
         self._window.acknowledge(size, bytes_in_flight_before)
         self._send_next()
 
+    def _fail_waiting(self, now: float) -> None:
+        # Detach them first, because ending a transfer may start another one that submits here.
+        waiting = self._waiting
+        self._waiting = deque()
+        for transfer, _ in waiting:
+            transfer.handle(None, now)
+
+    def _update_estimates(self, response: AnyRingResponse, size: int) -> None:
+        """Learn how large the next responses will be from one whose payload has `size` bytes."""
+        # An estimate rises immediately but only falls gradually, because expecting too little
+        # would overfill the window.
+        if isinstance(response, FetchKeysResponse) and response.entries:
+            self._entry_size = max(size / len(response.entries), DECAY * self._entry_size)
+        elif isinstance(response, ListSlotResponse):
+            self._listing_size = max(size, DECAY * self._listing_size)
+
     def _send_next(self) -> None:
-        while self._waiting and self._in_flight < self._window.size:
+        while self._waiting and self._bytes_in_flight < self._window.size:
             transfer, entries = self._waiting.popleft()
             expected_size = self._expected_size(entries)
-            self._in_flight += expected_size
+            self._bytes_in_flight += expected_size
             self._sent[transfer] = transfer.anti_entropy.context.now, expected_size
             transfer.send()
 
@@ -162,6 +166,15 @@ class TransferPacer:
         # A response holds at most a page, but at least one entry.
         size = min(self.page_bytes, entries * self._entry_size)
         return int(max(self._entry_size, size))
+
+
+def _payload_size(response: AnyRingResponse) -> int:
+    """Return the bytes of names, versions and entries in a response to a transfer's request."""
+    if isinstance(response, FetchKeysResponse):
+        return sum(len(name) + len(entry) for name, entry in response.entries)
+    if isinstance(response, ListSlotResponse):
+        return sum(len(name) + len(version) for name, version in response.names)
+    return 0
 
 
 class SlotTransfer:
@@ -253,6 +266,7 @@ class SlotPull(SlotTransfer):
                 self._on_listing(response, now)
             case FetchKeysResponse() if self._listing is not None:
                 self._store_entries(response, self._listing, now)
+                self._cross_off(response)
                 if self._is_out_of_memory and self.anti_entropy.is_filling(self.slot):
                     self.anti_entropy.transfer_ended(self, now)  # The fill backs off and retries.
                 else:
@@ -300,7 +314,7 @@ class SlotPull(SlotTransfer):
     def _store_entries(
         self, response: FetchKeysResponse, listing: ListSlotResponse, now: float
     ) -> None:
-        """Store a page of fetched entries, and cross their names off the list to fetch."""
+        """Store the fetched entries, which are for names in `listing`."""
         replica = self.anti_entropy.replica
 
         # Unless the slot is migrating, honor Paxos promises so that anti-entropy can't replicate an
@@ -339,9 +353,9 @@ class SlotPull(SlotTransfer):
 
         if is_fill:
             self.anti_entropy.filled(self.slot, stored_count, self._is_out_of_memory, now)
-        self._cross_off(response)
 
     def _cross_off(self, response: FetchKeysResponse) -> None:
+        """Remove the names that a response has dealt with from those to fetch."""
         # The source responds in order and skips the keys that it no longer stores, so it has dealt
         # with every name up to the last one that it sent.
         if response.entries:
@@ -411,8 +425,10 @@ class SlotHandover(SlotTransfer):
     def __init__(self, anti_entropy: SlotTransferContext, slot: int, owner: ReplicaOwner) -> None:
         super().__init__(anti_entropy, slot, owner)
         self._owner_versions: dict[bytes, bytes] = {}
-        self._gc_watermark = b""
+        """The version that the owner has listed for each of the keys that we store too."""
+        self._owner_gc_watermark = b""
         self._pending = 0
+        """The number of writes to the owners that haven't finished yet."""
         self._failed = False
 
     def handle(self, response: AnyRingResponse | None, now: float) -> None:
@@ -432,7 +448,7 @@ class SlotHandover(SlotTransfer):
             # Only track keys that exist locally, so that a faulty replica can't exhaust our memory.
             if store.get(self.slot, name, now_ms) is not None:
                 self._owner_versions[name] = version
-        self._gc_watermark = response.gc_watermark
+        self._owner_gc_watermark = response.gc_watermark
 
         if self._may_continue(response):
             self._list_names_after(response)
@@ -444,7 +460,7 @@ class SlotHandover(SlotTransfer):
         missing = []
         for name, entry in self.anti_entropy.replica.store.entries(self.slot):
             # A key that the owner doesn't store may have been deleted at up to its GC watermark.
-            owner_version = self._owner_versions.get(name, self._gc_watermark)
+            owner_version = self._owner_versions.get(name, self._owner_gc_watermark)
             if version_of(entry) > owner_version and not is_conditional(entry):
                 missing.append((name, to_wire(entry, now_ms)))
         self._owner_versions.clear()

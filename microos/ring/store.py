@@ -242,31 +242,32 @@ class EntryStore:
                 self.size += cost_of(name, entry) - cost_of(name, stored)
             return True
 
-        # Take the old entry out of the accounts, and put the new one in. The dictionary item is
-        # replaced in one step, so that `peek` in another thread never finds the key missing.
+        # Take the old entry out of the accounts. The dictionary item is replaced in one step, so
+        # that `peek` in another thread never finds the key missing.
         if stored is not None:
             self._uncharge(slot, name, stored)
         entries[name] = entry
+
+        # Put the new entry into the accounts. This is the reverse of `_uncharge`.
         self._digests[slot] = self._digests.get(slot, 0) ^ _entry_hash(name, entry)
         cost = cost_of(name, entry)
         self.size += cost
-
-        # `_uncharge` has left the name index alone, since it only changes if the key appears or
-        # disappears.
-        had_value = stored is not None and not is_tombstone(stored)
-        if is_tombstone(entry):
+        has_value = not is_tombstone(entry)
+        if not has_value:
             self.tombstone_size += cost
             self.tombstones[slot] = self.tombstones.get(slot, 0) + 1
-            if had_value:
-                self._names.remove(name)
-        elif not had_value:
-            self._names.add(name)
-
         if is_evictable(entry):
             self._evictable[name] = slot
         expiry_ms = expiry_of(entry)
         if expiry_ms != 0:  # An entry without a TTL needs no timer.
             self._expiries.add((slot, name), expiry_ms / 1000.0)
+
+        # The name index only changes if the key appears or disappears.
+        had_value = stored is not None and not is_tombstone(stored)
+        if has_value and not had_value:
+            self._names.add(name)
+        elif had_value and not has_value:
+            self._names.remove(name)
         return True
 
     def load(self, slots: Mapping[int, dict[bytes, bytes]]) -> Iterator[None]:

@@ -41,6 +41,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, TypeVar
 
+import msgspec
 from msgspec.structs import force_setattr, replace
 
 from microos._base.hlc import COUNTER_BITS
@@ -74,16 +75,23 @@ PEERS_MAX = 4096
 """The maximum number of senders whose clock offsets are cached, with LRU eviction."""
 
 
+class _PeerClock(msgspec.Struct, gc=False):
+    """How one sender's clocks relate to ours, in milliseconds."""
+
+    baseline: int
+    """Our uptime minus the sender's, as an undelayed message would show it."""
+    first_contact: int
+    """Our version clock when the sender's first message arrived."""
+
+
 class TransitClock:
     """Timestamps one node's outgoing messages and estimates the delay of incoming ones."""
 
     def __init__(self, stamps: VersionClock, now: float) -> None:
         self._stamps = stamps
         self._start = now
-        self._peers: OrderedDict[NodeId, tuple[int, int]] = OrderedDict()
-        """For each sender, in milliseconds: its baseline clock offset (local uptime minus `sent`
-        for an undelayed message), and the local version clock at the first contact.
-        """
+        self._peers: OrderedDict[NodeId, _PeerClock] = OrderedDict()
+        """The senders, starting with the one that we haven't heard from for longest."""
 
     def sending(self, message: M, now: float) -> M:
         """Timestamp a new message, and return it."""
@@ -109,26 +117,22 @@ class TransitClock:
         offset = self._uptime_ms(now) - message.sent
         peer = self._peers.get(sender)
         if peer is None:  # With nothing to compare it to, a first message counts as undelayed.
-            baseline = offset
-            first_contact = our_clock
+            peer = _PeerClock(baseline=offset, first_contact=our_clock)
+            self._add_peer(sender, peer)
         else:
-            baseline, first_contact = peer
+            self._peers.move_to_end(sender)
+        uptime_lag = offset - peer.baseline
 
         # Either estimate may be too high, so we only believe the smaller one.
-        delay = 0
-        if clock_lag > 0 and offset > baseline:
-            delay = min(clock_lag, offset - baseline)
+        delay = min(clock_lag, uptime_lag) if clock_lag > 0 and uptime_lag > 0 else 0
 
         # The rest of the offset becomes the new baseline. Otherwise clock drift, or a restart of
         # the sender, would look like a delay forever.
-        self._peers[sender] = offset - delay, first_contact
-        self._peers.move_to_end(sender)
-        if len(self._peers) > PEERS_MAX:
-            self._peers.popitem(last=False)
+        peer.baseline = offset - delay
 
         # If the estimates disagree, the message may be as old as `clock_lag` says. That only
         # matters if it would then have timed out, or if it carries TTLs.
-        predates_contact = sender_clock < first_contact - FIRST_CONTACT_MS
+        predates_contact = sender_clock < peer.first_contact - FIRST_CONTACT_MS
         is_delay_unknown = clock_lag - delay > LATE_MS or predates_contact
         if is_delay_unknown and (clock_lag > timeout_ms or _ttls(message)):
             return None
@@ -140,6 +144,11 @@ class TransitClock:
         if _is_write_that_expired(message, delay):
             return None
         return _deduct(message, delay)
+
+    def _add_peer(self, sender: NodeId, peer: _PeerClock) -> None:
+        self._peers[sender] = peer
+        if len(self._peers) > PEERS_MAX:
+            self._peers.popitem(last=False)
 
     def _uptime_ms(self, now: float) -> int:
         """Return the uptime, counting from 1 because a `sent` of 0 means that it is unknown."""

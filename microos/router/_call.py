@@ -124,7 +124,8 @@ class CallDispatcher:
         # The call middleware is composed once. The attempt middleware wraps a particular attempt,
         # so `_through_middleware` composes it each time.
         call_middleware = filter_middleware("call", middleware)
-        self._chain = compose(call_middleware, self._innermost)
+        self._call_chain = compose(call_middleware, self._encode_and_send)
+        """Runs a call through the call middleware, and then sends it."""
         self._attempt_middleware = filter_middleware("attempt", middleware)
         self.has_middleware = bool(call_middleware or self._attempt_middleware)
 
@@ -132,7 +133,7 @@ class CallDispatcher:
         """In-flight requests that are eligible for hedging, oldest first."""
         self._hedges: dict[OutcomeWaiter, HedgedRequest] = {}
         """The hedging state of the requests that have become overdue."""
-        self._is_check_scheduled = False
+        self._is_hedge_check_scheduled = False
         """Whether the timer is set that looks for overdue requests. All requests share it."""
 
     async def call(
@@ -141,7 +142,7 @@ class CallDispatcher:
         arguments: tuple[Any, ...],
         timeout: float | None,
         key: str | None,
-        only: InstanceSelector | None,
+        selector: InstanceSelector | None,
         streams: CallerStreams | None,
     ) -> Any:
         """Make a call and return its result. See `Routing.call` for arguments and errors."""
@@ -151,31 +152,30 @@ class CallDispatcher:
         shared = self._shared
         endpoint = shared.endpoints.get(name)
         if endpoint is None or not endpoint.service.was_known:
-            # Only the node's thread may create routing state. For an unknown service, it also
-            # refreshes the advice that the error will give.
-            endpoint = await self._scheduler.in_node(run_inline(partial(shared.look_up, name)))
+            endpoint = await self._look_up_in_node(name)
 
         # Describe the call, in the form in which middleware sees it too.
         span = shared.recorder.span("call", name, durations=shared.durations)
         service = endpoint.service.name
-        token = self._access.token_for(service)
+        access_token = self._access.token_for(service)
         flags = contract.flags
         if actor.get() is not None:
             # This is an admin command, which must not inherit the permissions of our service.
             flags |= command_flags()
-        call = OutgoingCall(contract, service, name, arguments, deadline, span, key, token, flags)
-        if only is not None or streams is not None:
-            call._only = only
-            call._streams = streams
+        call = OutgoingCall(
+            contract, service, name, arguments, deadline, span, key, access_token, flags
+        )
+        call._selector = selector
+        call._streams = streams
 
         # From here on, the call counts in the statistics, and its span must end whatever happens.
         endpoint.calls += 1
         endpoint.in_progress += 1
         try:
-            if token and acts_for_operator():
+            if access_token and acts_for_operator():
                 # An untrusted callee could replay an operator's token, so it gets a bound one.
                 # The callee isn't known yet, and retries and hedges may each choose another one.
-                binding = self._access.authority.bind(token, deadline - now)
+                binding = self._access.authority.bind(access_token, deadline - now)
                 call._bound_token = await self._scheduler.in_node(binding)
                 now = self._scheduler.now()
 
@@ -183,15 +183,16 @@ class CallDispatcher:
                 with span.as_current():
                     result = await self._run_middleware(call)
             else:
-                # This is `_innermost` without the executor, inlined because most calls get here.
+                # Most calls get here, so this inlines `_encode_and_send`, minus the executor.
                 encoded = self._route(call, contract.encode(arguments), endpoint, now)
                 try:
                     result = await self._attempt(encoded, encoded.first_attempt)
                 except MicroosError as error:
                     result = await self._retry(encoded, error)
         except BaseException as error:
-            if call._routed is not None:
-                call._routed.close()  # A signal handler may have raised outside `_attempt`'s `try`.
+            if call._latest_attempt is not None:
+                # It is still open if a signal handler has raised outside `_attempt`'s `try`.
+                call._latest_attempt.close()
             if outcome_of(error) == FAILED:  # As opposed to cancelled or deliberately rejected.
                 endpoint.errors += 1
             span.end(error)
@@ -202,6 +203,14 @@ class CallDispatcher:
         span.end()
         endpoint.successes += 1
         return result
+
+    async def _look_up_in_node(self, name: str) -> RoutedEndpoint:
+        """Return an endpoint's routing state, which only the node's thread may create.
+
+        If the service is unknown, this also refreshes the advice that the call's error will give.
+        """
+        look_up = partial(self._shared.look_up, name)
+        return await self._scheduler.in_node(run_inline(look_up))
 
     def _deadline(self, contract: EndpointContract, timeout: float | None, now: float) -> float:
         """Return the deadline for a call that starts now.
@@ -229,11 +238,11 @@ class CallDispatcher:
         """Run the middleware chain, cancelling it if it overruns the deadline."""
         with self._scheduler.timeout_at(call.deadline + MIDDLEWARE_GRACE):
             try:
-                return await self._chain(call)
+                return await self._call_chain(call)
             except UnavailableError as error:
                 # `UnavailableError` promises that no handler ran, but middleware may raise it after
                 # an attempt that did start one.
-                if call._started:
+                if call._attempts_started:
                     raise _interrupted_error(call, error) from error
                 raise
         # We only get here if the timeout has cancelled the chain.
@@ -245,12 +254,11 @@ class CallDispatcher:
             raise UncertainError(message, reason="deadline")
         raise UnavailableError(message, reason="deadline")
 
-    async def _innermost(self, call: OutgoingCall) -> Any:
+    async def _encode_and_send(self, call: OutgoingCall) -> Any:
         """Send the call at the end of the middleware chain, using whatever time remains."""
         endpoint = self._shared.endpoints.get(call.endpoint)
         if endpoint is None or not endpoint.service.was_known:
-            look_up = partial(self._shared.look_up, call.endpoint)
-            endpoint = await self._scheduler.in_node(run_inline(look_up))
+            endpoint = await self._look_up_in_node(call.endpoint)
         body = await self._executor(partial(call._contract.encode, call.arguments))
         encoded = self._route(call, body, endpoint, self._scheduler.now())
         try:
@@ -264,7 +272,7 @@ class CallDispatcher:
         """Choose the instance for a call's first attempt."""
         service = endpoint.service
         if service.splits:
-            call._only = service.select(call._only, call.key, call.metadata, self._random)
+            call._selector = service.select(call._selector, call.key, call.metadata, self._random)
         if now >= call.deadline:
             raise UnavailableError(
                 f"call to {call.endpoint!r} was not sent: deadline exceeded; increase the timeout",
@@ -272,9 +280,9 @@ class CallDispatcher:
             )
         with shared_state.lock:
             service.budget.record_call(now)
-            candidate = endpoint.choose(now, call.key, call._only)
+            candidate = endpoint.choose(now, call.key, call._selector)
             assert candidate is not None  # No instance has declined the call yet.
-            attempt = call._routed = endpoint.begin(candidate, now)
+            attempt = call._latest_attempt = endpoint.begin(candidate, now)
         call.attempt += 1
         call.instance = attempt.instance
         return EncodedCall(call, body, endpoint, endpoint.policy.retry, attempt)
@@ -287,7 +295,7 @@ class CallDispatcher:
             if retry_at > self._scheduler.now():
                 await self._scheduler.sleep_until(retry_at)
             with shared_state.lock:
-                attempt = call._routed = _route_retry(encoded, self._scheduler.now())
+                attempt = call._latest_attempt = _route_retry(encoded, self._scheduler.now())
             call.attempt += 1
             call.instance = attempt.instance
             try:
@@ -305,11 +313,8 @@ class CallDispatcher:
 
         # A rejected token is renewed once per call, and doesn't count as a failure or a retry.
         if not encoded.has_renewed_token and self._access.is_token_rejection(call.endpoint, error):
-            renewal = self._access.authority.renewed(call._token, call.deadline)
-            token = await self._scheduler.in_node(renewal)
-            if token:
-                call._token = token
-                encoded.has_renewed_token = True
+            encoded.has_renewed_token = await self._try_to_renew_token(call)
+            if encoded.has_renewed_token:
                 return self._scheduler.now()
 
         assert call.instance is not None
@@ -321,7 +326,7 @@ class CallDispatcher:
         # Leave the decision to the policy. The candidates and the budget are shared by all threads.
         now = self._scheduler.now()
         with shared_state.lock:
-            selected = endpoint.selected(call._only)
+            selected = endpoint.selected(call._selector)
             has_untried = any(each.node_id not in retry_state.nodes for each in selected)
             delay = retry_state.next_delay(
                 now, endpoint.service.budget, self._random, has_untried=has_untried
@@ -330,6 +335,15 @@ class CallDispatcher:
             raise retry_state.final_error(error)
         endpoint.retries += 1
         return now + delay
+
+    async def _try_to_renew_token(self, call: OutgoingCall) -> bool:
+        """Replace the call's access token, or return False if no new one is available."""
+        renewal = self._access.authority.renewed(call._token, call.deadline)
+        token = await self._scheduler.in_node(renewal)
+        if not token:
+            return False
+        call._token = token
+        return True
 
     async def _through_middleware(self, encoded: EncodedCall, attempt: RoutedAttempt) -> Any:
         """Make one attempt, wrapped in the `attempt` middleware if there is any."""
@@ -340,13 +354,13 @@ class CallDispatcher:
             return await self._attempt(encoded, attempt)
 
         call = encoded.call
-        started_before = call._started
+        started_before = call._attempts_started
         try:
             return await compose(self._attempt_middleware, innermost)(call)
         except MicroosError as error:
             # If this attempt may have started a handler, an error from middleware that says
             # otherwise would make an unsafe retry look safe.
-            if call._started > started_before and never_started(error):
+            if call._attempts_started > started_before and never_started(error):
                 raise _interrupted_error(call, error) from error
             raise
         finally:
@@ -359,7 +373,7 @@ class CallDispatcher:
         """
         call = encoded.call
         number = call.attempt  # A hedge would increment `call.attempt` while we wait.
-        call._started += 1  # `_record_failure` takes this back if no handler has started.
+        call._attempts_started += 1  # Assume that a handler starts, until an error says otherwise.
         try:
             if call._streams is not None:
                 # `_stream` closes the attempt, because a stream's duration says nothing about load.
@@ -377,8 +391,11 @@ class CallDispatcher:
                 with shared_state.lock:
                     attempt.record_response(response.load, now)
         except BaseException as error:
-            # A transport error is replaced with one that names the endpoint and the node.
-            to_raise = _record_failure(call, number, attempt, error, self._scheduler.now())
+            now = self._scheduler.now()
+            _record_failure(call, attempt, error, now)
+            to_raise = _explained(call, attempt, error)
+            call._span.record_attempt(number, attempt.instance.name, now - attempt.since, to_raise)
+
             if isinstance(to_raise, MicroosError) and has_application_errors(to_raise):
                 # Rebuilding the application's exception class runs its code, so it needs the
                 # executor.
@@ -429,8 +446,8 @@ class CallDispatcher:
     async def _wait_hedged(self, request: HedgeableRequest, waiter: OutcomeWaiter) -> ResponseFrame:
         """Wait for the response to a request, and hedge the request if it becomes overdue."""
         self._hedgeable[waiter] = request
-        if not self._is_check_scheduled:
-            self._schedule_check()
+        if not self._is_hedge_check_scheduled:
+            self._schedule_hedge_check()
         try:
             return await waiter.wait(request.cancel)
         except MicroosError as error:
@@ -443,16 +460,16 @@ class CallDispatcher:
             if waiter in self._hedges:
                 self._hedges.pop(waiter).end()
 
-    def _schedule_check(self) -> None:
+    def _schedule_hedge_check(self) -> None:
         self._scheduler.call_at(self._scheduler.now() + HEDGE_INTERVAL, self._hedge_late)
-        self._is_check_scheduled = True
+        self._is_hedge_check_scheduled = True
 
     def _hedge_late(self) -> None:
         """Hedge overdue requests, and reschedule this check while requests remain in flight."""
-        self._is_check_scheduled = False
+        self._is_hedge_check_scheduled = False
         if not self._hedgeable:
             return
-        self._schedule_check()
+        self._schedule_hedge_check()
         now = self._scheduler.now()
         for waiter, request in list(self._hedgeable.items()):
             hedges = self._hedges.get(waiter)
@@ -481,7 +498,7 @@ def _route_retry(encoded: EncodedCall, now: float) -> RoutedAttempt:
     retry_state = encoded.retry_state
     try:
         candidate = encoded.endpoint.choose(
-            now, call.key, call._only, tried=retry_state.nodes, declined=retry_state.declined
+            now, call.key, call._selector, tried=retry_state.nodes, declined=retry_state.declined
         )
     except MicroosError as error:
         if retry_state.last is not None:
@@ -499,27 +516,28 @@ def _can_fail_over(encoded: EncodedCall) -> bool:
     assert call._streams is not None
     assert call.instance is not None
     with shared_state.lock:
-        selected = encoded.endpoint.selected(call._only)
+        selected = encoded.endpoint.selected(call._selector)
     has_others = any(each.node_id != call.instance.node for each in selected)
     return encoded.retry_state.has_spare_attempt and not call._streams.have_started and has_others
 
 
 def _record_failure(
-    call: OutgoingCall, number: int, attempt: RoutedAttempt, error: BaseException, now: float
-) -> BaseException:
-    """Record and close the call's failed attempt `number`, and return the error to raise."""
+    call: OutgoingCall, attempt: RoutedAttempt, error: BaseException, now: float
+) -> None:
+    """Report a failed attempt to the balancer and the circuit breaker, and close it."""
     if never_started(error):
-        call._started -= 1  # `_attempt` had assumed that a handler would start.
+        call._attempts_started -= 1  # `_attempt` had assumed that a handler would start.
 
-    # Tell the balancer and the circuit breaker.
+    # An error that isn't a `MicroosError` is normally a cancellation.
     streams = call._streams
     with shared_state.lock:
-        if isinstance(error, MicroosError):
-            # A stream that fails after its first item doesn't count against the instance.
-            if streams is None or not streams.have_started:
+        if streams is not None:
+            # Cancelling is an ordinary way to end a stream, and a failure after the first item
+            # doesn't count against the instance either.
+            if isinstance(error, MicroosError) and not streams.have_started:
                 attempt.failed(error, now)
-        elif streams is not None:
-            pass  # Any other error is normally a cancellation, an ordinary way to end a stream.
+        elif isinstance(error, MicroosError):
+            attempt.failed(error, now)
         elif now >= call.deadline:
             # A cancellation at or after the deadline is a timeout in all but name.
             attempt.timed_out(now)
@@ -529,11 +547,12 @@ def _record_failure(
             attempt.measure(error, now)
         attempt.close()
 
-    # Every response reports the callee's load, so an error without one means that no response
-    # arrived. Replace it with one that names the endpoint and the node.
+
+def _explained(call: OutgoingCall, attempt: RoutedAttempt, error: BaseException) -> BaseException:
+    """Return `error` or, if no response arrived, one that names the endpoint and the node."""
+    # Every response reports the callee's load, so an error without one came from the transport.
     if isinstance(error, UncertainError) and load_of(error) is None:
-        error = _no_response_error(call, call.deadline - attempt.since, error)
-    call._span.record_attempt(number, attempt.instance.name, now - attempt.since, error)
+        return _no_response_error(call, call.deadline - attempt.since, error)
     return error
 
 

@@ -108,7 +108,9 @@ def _restore(base: MicroosError) -> MicroosError:
         if name not in classes:
             continue
         with suppress(Exception):  # A custom `__new__` may require arguments.
-            error = _rebuild(classes[name], base, sent.fields)
+            kind = classes[name]
+            error = _copy_as(kind, base)
+            _set_attributes(kind, error, sent.fields)
             # Only a substitute keeps the serialized original, so that it can be forwarded.
             is_original_class = name == sent.names[0]
             if is_original_class:
@@ -128,22 +130,26 @@ def _subclasses_by_name(base: type[MicroosError]) -> dict[str, type[MicroosError
     return classes
 
 
-def _rebuild(
-    kind: type[MicroosError], base: MicroosError, fields: dict[str, bytes]
-) -> MicroosError:
-    """Return a copy of `base` with the class `kind` and the attributes that `_encode` produced."""
+def _copy_as(kind: type[MicroosError], received: MicroosError) -> MicroosError:
+    """Return a copy of the built-in error `received` that is an instance of the subclass `kind`."""
     # Bypass `__init__`, whose signature is unknown, and `__setattr__`, because the class may be a
     # frozen dataclass.
     error = kind.__new__(kind)
-    vars(error).update(vars(base))
-    object.__setattr__(error, "args", base.args)
+    vars(error).update(vars(received))
+    object.__setattr__(error, "args", received.args)
+    return error
 
+
+def _set_attributes(
+    kind: type[MicroosError], error: MicroosError, fields: dict[str, bytes]
+) -> None:
+    """Decode the attributes that `_encode` produced for the class `kind`, and set them."""
     # Filter the names again, so that a peer can't overwrite methods or special attributes.
     for name in filter(_is_field, fields):
         try:
             value = _decode(kind, name, fields[name])
             if name == "facts":
-                error.facts.update(value)  # Keep the facts that only `base` has.
+                error.facts.update(value)  # Keep those that only the built-in error had.
             else:
                 object.__setattr__(error, name, value)
         except Exception:
@@ -153,7 +159,6 @@ def _rebuild(
                     f"exception attribute {name!r} was not transmitted because it is too large, "
                     "is not serializable, or has a different type on the remote node"
                 )
-    return error
 
 
 def _decode(kind: type[MicroosError], name: str, field: bytes) -> Any:

@@ -78,52 +78,64 @@ class RankedCandidate(NamedTuple):
     ranked: RankedInstance
 
 
+class _Assessment(NamedTuple):
+    """What decides an instance's rank."""
+
+    candidate: Candidate
+    demotions: dict[Demotion, str]
+    """Every reason why the router would rather not pick the instance, with its explanation."""
+    score: float
+    """The instance's estimated load, so lower is better."""
+    is_recovering: bool
+    """Whether the score includes the penalty for a circuit that has only just closed."""
+
+    def sort_key(self) -> tuple[int, float, str]:
+        """Rank by the most severe demotion, and let the score break ties."""
+        severity = max((demotion.severity for demotion in self.demotions), default=0)
+        return severity, self.score, self.candidate.node_id
+
+
 def rank(endpoint: RoutedEndpoint, now: float) -> list[RankedCandidate]:
     """Rank the service's instances, best first, using only local state."""
+    rows = []
+    for assessment in sorted(_assess(endpoint, now), key=_Assessment.sort_key):
+        instance = endpoint.service.instances[assessment.candidate.node_id]
+        ranked = RankedInstance(
+            node=instance.name,
+            version=instance.version,
+            zone=instance.zone,
+            score=round(assessment.score, 3),
+            reasons=_reasons(assessment, now),
+        )
+        rows.append(RankedCandidate(assessment.candidate, ranked))
+    return rows
+
+
+def _assess(endpoint: RoutedEndpoint, now: float) -> Iterator[_Assessment]:
+    """Yield an assessment of each of the service's instances."""
     service = endpoint.service
     circuits = endpoint.circuits
     penalties = NO_PENALTIES if circuits is None else circuits.penalties(now)
     passed_over = _passed_over_for_local(endpoint, now)
 
-    rows = []
-    sort_keys = {}
     for candidate in service.balancer.candidates:
         instance = service.instances[candidate.node_id]
-        # The score estimates the instance's load, so lower is better.
         score = service.balancer.score(candidate, now) * penalties.get(candidate.node_id, 1.0)
-
-        # Collect every reason why the router would rather not pick this instance.
         demotions = dict(_endpoint_demotions(endpoint, candidate, now))
         demotions.update(_health_demotions(service, candidate, instance, now))
         demotions.update(_placement_demotions(service, instance))
         if candidate in passed_over:
             demotions[Demotion.NOT_LOCAL] = LOCAL_PREFERRED
-
-        # Instances rank by their most severe demotion, and the score breaks ties.
-        severity = max((demotion.severity for demotion in demotions), default=0)
-        sort_keys[candidate] = (severity, score, candidate.node_id)
-
-        is_recovering = candidate.node_id in penalties
-        ranked = RankedInstance(
-            node=instance.name,
-            version=instance.version,
-            zone=instance.zone,
-            score=round(score, 3),
-            reasons=_reasons(
-                demotions, is_recovering=is_recovering, slowness=candidate.current_slowness(now)
-            ),
-        )
-        rows.append(RankedCandidate(candidate, ranked))
-    return sorted(rows, key=lambda row: sort_keys[row.candidate])
+        yield _Assessment(candidate, demotions, score, is_recovering=candidate.node_id in penalties)
 
 
-def _reasons(
-    demotions: dict[Demotion, str], *, is_recovering: bool, slowness: float
-) -> tuple[str, ...]:
+def _reasons(assessment: _Assessment, now: float) -> tuple[str, ...]:
     """Explain an instance's demotions, most severe first, and then what has raised its score."""
+    demotions = assessment.demotions
     reasons = [demotions[each] for each in sorted(demotions)]
-    if is_recovering:
+    if assessment.is_recovering:
         reasons.append("recovered; traffic is ramping up")
+    slowness = assessment.candidate.current_slowness(now)
     if slowness >= SLOW_THRESHOLD:
         reasons.append(f"latency is {slowness:.1f} times the average")
     return tuple(reasons)

@@ -28,6 +28,7 @@ from microos._cluster.calls.outgoing import Outcome, OutcomeWaiter
 from microos._telemetry.span import CANCELLED
 from microos.errors import MicroosError
 from microos.router._encoded_call import EncodedCall
+from microos.router._pick import Candidate
 from microos.router._retry import never_started
 from microos.router._state import RoutedAttempt
 from microos.rpc.messages import ResponseFrame
@@ -39,6 +40,14 @@ class HedgeableRequest(msgspec.Struct, frozen=True):
     encoded: EncodedCall
     attempt: RoutedAttempt
     """The original attempt. The task awaiting the response is responsible for closing it."""
+    cancel: Callable[[], None]
+
+
+class _SentHedge(msgspec.Struct):
+    """What it takes to end a hedge that is in flight."""
+
+    number: int
+    """Its attempt number within the call."""
     cancel: Callable[[], None]
 
 
@@ -58,57 +67,66 @@ class HedgedRequest:
         self._scheduler = calls.scheduler
         self._is_request_in_flight = True
         self._number = self._call.attempt
-        self._in_flight: dict[RoutedAttempt, tuple[int, Callable[[], None]]] = {}
-        """Maps each hedge in flight to its attempt number and a function that cancels it."""
+        self._in_flight: dict[RoutedAttempt, _SentHedge] = {}
+        """The hedges in flight, not including the original request."""
         self.newest = request.attempt
         """The most recently sent request or hedge."""
 
     def send(self, now: float) -> None:
         """Send a hedge to another instance, if one is available and the retry budget permits."""
+        if self._waiter.is_settled:
+            return  # The outcome has arrived, but the waiting task hasn't run yet.
+        candidate = self._choose_instance(now)
+        if candidate is None:
+            return
+
+        # This uses up an attempt and some of the budget, so it comes after every other check.
+        encoded = self._request.encoded
+        endpoint = encoded.endpoint
+        has_reserved_retry = self._retry_state.hedge(now, endpoint.service.budget)
+        if not has_reserved_retry:
+            return
+
+        endpoint.retries += 1
+        self._call.attempt += 1
+        hedge = endpoint.begin(candidate, now)
+        self.newest = hedge
+
+        # Register the hedge before posting it, because `post` may call `_ended` right away.
+        sent = _SentHedge(self._call.attempt, cancel=do_nothing)
+        self._in_flight[hedge] = sent
+        sent.cancel = encoded.post(self._calls, hedge, partial(self._ended, hedge))
+
+    def _choose_instance(self, now: float) -> Candidate | None:
+        """Return an untried instance that is worth a hedge, or None if there is none."""
         call = self._call
         retry_state = self._retry_state
         endpoint = self._request.encoded.endpoint
-        if self._waiter.is_settled:
-            return  # The outcome has arrived, but the waiting task hasn't run yet.
 
-        # Choose an instance as if for a retry after all requests in flight had timed out.
+        # Choose as if for a retry after all requests in flight had timed out.
         unanswered = (self._request.attempt, *self._in_flight)
         tried = dict(retry_state.nodes)  # Maps each node that was tried to whether it responded.
         for attempt in unanswered:
             tried[attempt.node_id] = False
         try:
             candidate = endpoint.choose(
-                now, call.key, call._only, tried=tried, declined=retry_state.declined
+                now, call.key, call._selector, tried=tried, declined=retry_state.declined
             )
         except MicroosError:
-            return  # All circuit breakers are open.
+            return None  # No instance matches the call any more, or all circuits are open.
 
         # `choose` falls back to an instance that has been tried, which is of no use for a hedge.
         if candidate is None or candidate.node_id in tried:
-            return
+            return None
         # An unhealthy instance is only worth a try if those that we are waiting for are all gone.
         is_last_resort = all(attempt.is_orphaned for attempt in unanswered)
         if endpoint.service.unhealthy.get(candidate.node_id) == "critical" and not is_last_resort:
-            return
-        # This uses up an attempt and some of the budget, so it comes after every other check.
-        has_reserved_retry = retry_state.hedge(now, endpoint.service.budget)
-        if not has_reserved_retry:
-            return
-
-        endpoint.retries += 1
-        call.attempt += 1
-        hedge = endpoint.begin(candidate, now)
-        self.newest = hedge
-
-        # Register the hedge before posting it, because `post` may call `_ended` right away.
-        self._in_flight[hedge] = call.attempt, do_nothing
-        cancel = self._request.encoded.post(self._calls, hedge, partial(self._ended, hedge))
-        if hedge in self._in_flight:  # Otherwise `_ended` has already been called.
-            self._in_flight[hedge] = call.attempt, cancel
+            return None
+        return candidate
 
     def _ended(self, hedge: RoutedAttempt, outcome: Outcome) -> None:
         """Process the outcome of one hedge."""
-        number, _ = self._in_flight.pop(hedge)
+        number = self._in_flight.pop(hedge).number
         now = self._scheduler.now()
         request = self._request
         with shared_state.lock:
@@ -168,6 +186,6 @@ class HedgedRequest:
 
     def end(self) -> None:
         """Cancel all outstanding hedges once the call has finished."""
-        for hedge, (number, cancel) in self._in_flight.items():
-            cancel()
-            self._close(hedge, number, CANCELLED)
+        for hedge, sent in self._in_flight.items():
+            sent.cancel()
+            self._close(hedge, sent.number, CANCELLED)

@@ -128,13 +128,13 @@ class OutgoingCall(msgspec.Struct, eq=False):
     """The current attempt number, starting at 1. It is 0 before the first attempt."""
     instance: Instance | None = None
     """The target instance of the current attempt, or None before the first attempt."""
-    _only: InstanceSelector | None = None
+    _selector: InstanceSelector | None = None
     """Restricts which instances may be called."""
     _streams: CallerStreams | None = None
     """The streams of a streaming call. `proceed` doesn't return until they have finished."""
-    _started: int = 0
+    _attempts_started: int = 0
     """The number of attempts so far that may have started a handler."""
-    _routed: Any = None
+    _latest_attempt: Any = None
     """The latest `RoutedAttempt`."""
     _bound_token: str = ""
     """What an untrusted callee receives instead of `_token`, if that grants admin operations."""

@@ -79,6 +79,10 @@ LATE_FACTOR = 10.0
 SUSPICION_BACKOFF = Backoff(1.0, 30.0, jitter=(0.5, 1.5))
 """The backoff that determines how long an instance remains suspect after a failure."""
 
+SUSPECTED_BY_US = 1
+SUSPECTED_BY_GOSSIP = 2
+"""The suspicions that apply to an instance add up to its *tier*. The lowest tier is preferred."""
+
 DRAIN_WAIT = 10.0
 """Seconds for which a draining instance is avoided. Most shutdowns complete within this time."""
 
@@ -156,10 +160,15 @@ class Candidate:
         self.cap = 1
         """The number of calls the instance can run in parallel, as last reported."""
         self.reported_at = -math.inf
-        """The time at which the instance's last load report arrived."""
+        """The time at which the instance's last load report arrived.
+
+        Like `slowness_at`, it starts out infinitely long ago, so that the initial values carry no
+        weight.
+        """
         self.slowness = 1.0
         """The instance's service time relative to the mean, as of `slowness_at`. Always > 0."""
         self.slowness_at = -math.inf
+        """The time at which `slowness` was last updated."""
 
         # What this caller has observed for itself.
         self.calls: dict[int, tuple[float, EndpointLatency]] = {}
@@ -167,7 +176,7 @@ class Candidate:
         first.
         """
         self.oldest_at = math.inf
-        """No call in flight was sent before this time.
+        """No call in flight was sent before this time. It is infinite if we know there are none.
 
         This is only a lower bound, because it isn't updated when a call ends. `_suspect_if_late`
         corrects it before it judges the instance.
@@ -201,6 +210,13 @@ class Candidate:
         assert 1 <= self.cap <= CAP_MAX
         assert 0.0 < self.slowness < math.inf
         assert self.suspicions >= 0
+
+
+def _is_noticeably_slow(candidate: Candidate, averages: EndpointLatency, now: float) -> bool:
+    """Return whether an instance is slower than the mean, both as a ratio and in seconds."""
+    slowness = candidate.current_slowness(now)
+    delay = (slowness - 1.0) * averages.service_time
+    return slowness >= SLOW_THRESHOLD and delay >= LOCAL_DELAY_MAX
 
 
 class LoadBalancer:
@@ -384,23 +400,19 @@ class LoadBalancer:
         if local is None or local.is_gossip_suspect or self.is_suspect(local, now):
             return False
 
-        # Give up the preference if the instance is slow, both relatively and in absolute terms.
-        # The outer test is only a shortcut: slowness decays toward 1, so if the stored value is
-        # below the threshold, the current one is too.
-        if local.slowness >= SLOW_THRESHOLD:
-            slowness = local.current_slowness(now)
-            delay = (slowness - 1.0) * averages.service_time
-            if slowness >= SLOW_THRESHOLD and delay >= LOCAL_DELAY_MAX:
-                return False
+        # Slowness decays toward 1, so a low stored value spares us from computing the current one.
+        may_be_slow = local.slowness >= SLOW_THRESHOLD
+        if may_be_slow and _is_noticeably_slow(local, averages, now):
+            return False
 
-        # Also give it up if a responsive instance is much less busy, which means that
-        # `our load >= IN_FLIGHT_RATIO * its load + 1`. The threshold is that, solved for its load.
-        threshold = (local.known_load(now) - 1.0) / IN_FLIGHT_RATIO
-        if threshold < 0.0:
-            return True  # No instance can have a negative load.
+        # Another instance is much less busy if `our load >= IN_FLIGHT_RATIO * its load + 1`.
+        # Solving that for its load gives the most that it may have.
+        much_lower_load = (local.known_load(now) - 1.0) / IN_FLIGHT_RATIO
+        if much_lower_load < 0.0:
+            return True  # Not even an idle instance is much less busy.
         for other in candidates:
             is_avoided = other.is_gossip_suspect or now < other.suspect_until
-            if not is_avoided and other.known_load(now) <= threshold:
+            if not is_avoided and other.known_load(now) <= much_lower_load:
                 return False
         return True
 
@@ -410,7 +422,7 @@ class LoadBalancer:
     def least_load(
         self, candidates: Sequence[Candidate], now: float, penalties: Mapping[str, float]
     ) -> Candidate:
-        """Return the candidate with the lowest score.
+        """Return the candidate with the lowest score among the least suspected ones.
 
         Cost:
             0.3 µs per scored candidate, of which there are at most 32.
@@ -429,7 +441,7 @@ class LoadBalancer:
 
         best = candidates[0]
         best_score = math.inf
-        best_tier = 4  # Worse than any candidate's.
+        best_tier = math.inf
         for each in candidates:
             # This is the formula in the module docstring. It repeats `score` instead of calling
             # it, because it runs for every candidate of every call.
@@ -452,10 +464,9 @@ class LoadBalancer:
 
             # Suspected instances go into a worse tier instead of having their scores penalized,
             # because a long queue on a healthy instance could outweigh any fixed penalty.
-            # The tiers are 0 (healthy), 1 (suspected by us), 2 (by gossip) and 3 (by both).
-            tier = 2 if each.is_gossip_suspect else 0
+            tier = SUSPECTED_BY_GOSSIP if each.is_gossip_suspect else 0
             if now < each.suspect_until:
-                tier += 1
+                tier += SUSPECTED_BY_US
             if tier < best_tier or (tier == best_tier and score < best_score):
                 best = each
                 best_score = score

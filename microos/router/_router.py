@@ -110,8 +110,9 @@ class Router(Handle):
         now = self._clock.now()
         with shared_state.lock:
             # A first attempt adds to the retry budget, and a retry draws on it.
-            earlier: tuple[SelectedInstance, ...] = ()
+            earlier: tuple[SelectedInstance, ...]
             if after is None:
+                earlier = ()
                 endpoint.service.budget.record_call(now)
             else:
                 earlier = (*after._earlier, after)
@@ -120,12 +121,12 @@ class Router(Handle):
             # The request has no selector or metadata of its own, but a traffic split may still
             # restrict it to some of the instances.
             split_selector = endpoint.service.select(
-                only=None, key=key, metadata={}, random=self._routing.random
+                selector=None, key=key, metadata={}, random=self._routing.random
             )
             # Steer a retry away from the earlier instances, as if none of them had responded.
-            has_responded = {choice.instance.node: False for choice in earlier}
-            best = endpoint.choose(now, key, only=split_selector, tried=has_responded)
-            assert best is not None  # That would mean that instances have declined an RPC call.
+            tried = {choice.instance.node: False for choice in earlier}
+            best = endpoint.choose(now, key, split_selector, tried)
+            assert best is not None  # None requires `declined`, which only RPC calls pass.
             return SelectedInstance(endpoint, best, self._clock, earlier)
 
     def explain(self, endpoint: str) -> tuple[RankedInstance, ...]:

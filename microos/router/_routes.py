@@ -119,20 +119,9 @@ class Routes(Handle):
         require_str("service", service)
         self._kernel.access.require_scope("route", "microos:route:write")
 
-        _, has_conditions, conditions = service.partition("@")
-        if has_conditions and not all("=" in condition for condition in conditions.split(",")):
-            raise ValueError(
-                f"invalid traffic split {service!r}: every condition requires a value; expected "
-                "SERVICE@KEY=VALUE,KEY=VALUE"
-            )
-
+        _check_conditions(service)
         new_shares = {version: float(share) for version, share in shares.items()}
-        are_fractions = all(0.0 <= share <= 1.0 for share in new_shares.values())
-        if not are_fractions or sum(new_shares.values()) > 1.000001:  # Allow for rounding errors.
-            raise ValueError(
-                f"traffic shares for {service!r} must each be between 0 and 1 and sum to at most "
-                f"1, got {new_shares}"
-            )
+        _check_shares(service, new_shares)
 
         def change(splits: TrafficSplits) -> TrafficSplits:
             """Replace the service's split, or remove it if there are no shares."""
@@ -225,6 +214,28 @@ class Routes(Handle):
                 error_rate=_error_rate(outcomes),
                 others=_error_rate(others),
             )
+
+
+def _check_conditions(name: str) -> None:
+    """Raise `ValueError` unless every condition in a split's name has the form `KEY=VALUE`."""
+    if "@" not in name:
+        return
+    _, _, conditions = name.partition("@")
+    if not all("=" in condition for condition in conditions.split(",")):
+        raise ValueError(
+            f"invalid traffic split {name!r}: every condition requires a value; expected "
+            "SERVICE@KEY=VALUE,KEY=VALUE"
+        )
+
+
+def _check_shares(name: str, shares: dict[str, float]) -> None:
+    """Raise `ValueError` unless a split's shares are fractions that add up to at most 1."""
+    are_fractions = all(0.0 <= share <= 1.0 for share in shares.values())
+    if not are_fractions or sum(shares.values()) > 1.000001:  # Allow for rounding errors.
+        raise ValueError(
+            f"traffic shares for {name!r} must each be between 0 and 1 and sum to at most "
+            f"1, got {shares}"
+        )
 
 
 def has_higher_error_rate(tried: SplitOutcomes, others: SplitOutcomes) -> bool:

@@ -64,22 +64,24 @@ class Routing:
         self._seen_services: dict[str, None] = {}
         """The names of the services that have been in the catalog, oldest first."""
         self._splits: dict[str, TrafficSplit] = {}
+        """The traffic splits of all services, by split name."""
         self._zone = zone
         self._always_spread = always_spread
         self._reports = FailureReports(kernel)
+        """Exchanges reports about failing instances with the other nodes."""
         self._callers = 1
         """The estimated number of nodes that call each service."""
         self._callers_in_zone = 1.0
         """The fraction of this region's callers that are in our zone."""
 
         # The latency histograms. The arguments after the description name the labels.
-        durations = SpanDurations(
+        call_durations = SpanDurations(
             kernel.telemetry.metrics,
             "microos_rpc_duration_seconds",
             "Client-side call latency, including all retries.",
             "endpoint",
         )
-        self._attempts = SpanDurations(
+        self._attempt_durations = SpanDurations(
             kernel.telemetry.metrics,
             "microos_attempt_duration_seconds",
             "Client-side latency of each attempt, by the instance that it was sent to.",
@@ -88,7 +90,7 @@ class Routing:
         )
 
         # A call is dispatched either in the node's thread or in the application's own event loop.
-        # Each has a dispatcher of its own (`_caller`, or one from `call_on`), and they share this.
+        # Each has a dispatcher of its own (`call_on` creates the loop's), and they share this.
         self._shared = DispatchContext(
             endpoints=self._endpoints,
             look_up=self.endpoint,
@@ -96,7 +98,7 @@ class Routing:
             random=self.random,
             access=kernel.access,
             recorder=kernel.telemetry.recorder,
-            durations=durations,
+            durations=call_durations,
         )
 
         # Middleware is application code. The application's loop can run it directly, whereas the
@@ -104,7 +106,7 @@ class Routing:
         self.has_middleware = bool(middleware)
         self._loop_middleware = [adapt_middleware(each, SameLoopAdapter()) for each in middleware]
         node_middleware = [adapt_middleware(each, adapter) for each in middleware]
-        self._caller = CallDispatcher(
+        self._node_dispatcher = CallDispatcher(
             self._shared, kernel.calls, node_middleware, adapter.run_function
         )
 
@@ -158,12 +160,12 @@ class Routing:
             RemoteError: If the handler raised an exception.
             ValueError: If the endpoint name has no service prefix, or the timeout isn't positive.
         """
-        return self._caller.call(contract, arguments, timeout, key, only, streams)
+        return self._node_dispatcher.call(contract, arguments, timeout, key, only, streams)
 
     def call_on(self, path: DataPath | None, *call: Any) -> Coroutine[Any, Any, Any]:
         """Like `call`, but for `DataPaths.run`, and with all arguments passed by position."""
         if path is None:
-            return self._caller.call(*call)
+            return self._node_dispatcher.call(*call)
         dispatcher: CallDispatcher | None = path.parts.get(self)
         if dispatcher is None:
             dispatcher = CallDispatcher(self._shared, path.calls, self._loop_middleware, run_inline)
@@ -303,7 +305,7 @@ class Routing:
         return endpoint
 
     def _create_service(self, name: str) -> RoutedService:
-        service = RoutedService(name, self._kernel.node_id, self.random, self._attempts)
+        service = RoutedService(name, self._kernel.node_id, self.random, self._attempt_durations)
         self._services[name] = service
         service.was_known = name in self._seen_services
         service.known_services = self._seen_services

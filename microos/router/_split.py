@@ -59,36 +59,35 @@ class TrafficSplit:
         """Sorts overlapping splits by precedence: most conditions first, and then by name."""
 
         self.shares = dict(sorted(shares.items()))
-        """The share of each rule, sorted by rule so that every node assigns keys the same way."""
+        """The share of each *rule* (a version or label). They are sorted by rule, so that every
+        node assigns keys the same way.
+        """
         lowest_first = sorted(self.shares, key=lambda rule: self.shares[rule])
-        self._rules = {rule: _selector_for(rule) for rule in lowest_first}
-        """The selector for each rule (a version or label), ordered by ascending traffic share."""
+        self._criteria = {rule: _selector_for(rule) for rule in lowest_first}
+        """What an instance must match for each rule to apply, starting with the lowest share."""
 
-        # If no chosen instance is usable, a call falls back to those whose share isn't 0, and only
-        # then to any instance. `keeps_retries` denies that last step to a call that is merely
-        # looking for an instance that it hasn't tried yet.
-        without_share = tuple(
-            selector for rule, selector in self._rules.items() if shares[rule] == 0
-        )
-        fallback = InstanceSelector(without=without_share, fallback=ANY, keeps_retries=True)
-
-        # An instance that matches several rules belongs to the one with the lowest share, so each
-        # rule excludes those that come before it.
-        self._chosen: dict[str, InstanceSelector] = {}
+        fallback = self._fallback()
+        self._selectors = _exclusive_selectors(self._criteria, fallback)
         """The selector for the calls that are assigned to each rule."""
-        earlier_rules: tuple[InstanceSelector, ...] = ()
-        for rule, selector in self._rules.items():
-            self._chosen[rule] = msgspec.structs.replace(
-                selector, without=earlier_rules, fallback=fallback
-            )
-            earlier_rules += (selector,)
-        self._rest = InstanceSelector(without=tuple(self._rules.values()), fallback=fallback)
-        """Selects the instances that match no rule."""
+        self._rest_selector = InstanceSelector(
+            without=tuple(self._criteria.values()), fallback=fallback
+        )
+        """The selector for all other calls, which go to the instances that match no rule."""
 
         self.outcomes: dict[str, SplitOutcomes] = {}
         """Call and error counts per rule. Instances that match no rule are counted under `""`."""
         self._halved_at = 0.0
         """When those counts were last halved, so that old outcomes fade."""
+
+    def _fallback(self) -> InstanceSelector:
+        """Return the selector for a call whose chosen instances are all unusable."""
+        # The call falls back to the instances whose share isn't 0, and only then to any instance.
+        # `keeps_retries` denies that last step to a call that is merely looking for an instance
+        # that it hasn't tried yet.
+        without_share = tuple(
+            selector for rule, selector in self._criteria.items() if self.shares[rule] == 0
+        )
+        return InstanceSelector(without=without_share, fallback=ANY, keeps_retries=True)
 
     def applies(self, metadata: Mapping[str, str]) -> bool:
         """Return whether a call with this metadata satisfies all of the split's conditions."""
@@ -106,14 +105,14 @@ class TrafficSplit:
             point = u64(f"{self.service}:{key}".encode()) / HASH_RANGE
         for rule, share in self.shares.items():
             if point < share:
-                return self._chosen[rule]
+                return self._selectors[rule]
             point -= share
-        return self._rest
+        return self._rest_selector
 
     def rule(self, instance: Instance) -> str:
         """Return the version or label whose share applies to an instance, or an empty string."""
         return next(
-            (rule for rule, selector in self._rules.items() if selector.includes(instance)), ""
+            (rule for rule, selector in self._criteria.items() if selector.includes(instance)), ""
         )
 
     def share(self, rule: str) -> float:
@@ -134,6 +133,17 @@ class TrafficSplit:
         outcomes.calls += 1.0
         if failed:
             outcomes.errors += 1.0
+
+
+def _exclusive_selectors(
+    criteria: Mapping[str, InstanceSelector], fallback: InstanceSelector
+) -> dict[str, InstanceSelector]:
+    """Return a selector for each rule, so that an instance only belongs to its first match."""
+    in_order = tuple(criteria.values())
+    return {
+        rule: msgspec.structs.replace(selector, without=in_order[:index], fallback=fallback)
+        for index, (rule, selector) in enumerate(criteria.items())
+    }
 
 
 def _selector_for(rule: str) -> InstanceSelector:

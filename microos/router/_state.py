@@ -95,13 +95,21 @@ NOT_TRIED: Mapping[str, bool] = MappingProxyType({})
 
 
 class RoutedService:
-    """The routing state for one service."""
+    """The routing state for one service.
+
+    Args:
+        caller: This node's ID.
+    """
 
     def __init__(
-        self, name: str, caller: str, random: RandomSource, attempts: SpanDurations | None = None
+        self,
+        name: str,
+        caller: str,
+        random: RandomSource,
+        attempt_durations: SpanDurations | None = None,
     ) -> None:
         self.name = name
-        self.attempts = attempts
+        self.attempt_durations = attempt_durations
         """Receives the duration of each attempt, by service and instance."""
         self.balancer = LoadBalancer(caller, random)
         self.budget = RetryBudget()
@@ -185,17 +193,17 @@ class RoutedService:
 
     def select(
         self,
-        only: InstanceSelector | None,
+        selector: InstanceSelector | None,
         key: str | None,
         metadata: Mapping[str, str],
         random: RandomSource,
     ) -> InstanceSelector | None:
         """Combine a call's own selector with any traffic split that applies to it."""
         split = self.matching_split(metadata)
-        if split is None or (only is not None and only.fallback is not ANY):
-            return only  # A selector without a fallback overrides the split.
+        if split is None or (selector is not None and selector.fallback is not ANY):
+            return selector  # A selector without a fallback overrides the split.
         chosen = split.choose(key, random)
-        return chosen if only is None else msgspec.structs.replace(only, fallback=chosen)
+        return chosen if selector is None else msgspec.structs.replace(selector, fallback=chosen)
 
     def check(self) -> None:
         """Assert all invariants."""
@@ -254,6 +262,7 @@ class RoutedEndpoint:
     """The routing state for one endpoint.
 
     Args:
+        observe: Receives an event whenever a circuit changes state.
         is_always_spread: Whether calls must not prefer this process's own instance.
     """
 
@@ -270,6 +279,7 @@ class RoutedEndpoint:
         self.name = name
         self.service = service
         self.averages = EndpointLatency()
+        """The mean handler time and round-trip time, across all instances."""
 
         # Statistics.
         self.calls = 0
@@ -301,8 +311,9 @@ class RoutedEndpoint:
         """The circuit breakers, or None if the policy disables them."""
         self._unhealthy_circuits: Collection[str] = ()
         """The nodes whose circuits are open, half-open or in slow start."""
-        self._reset_circuits()
+        self._reset_circuits()  # This sets the two attributes above.
         self._pick = self._new_pick()
+        """The balancer's method that implements the policy's strategy."""
 
     def set_policy(self, policy: Policy) -> None:
         """Switch to `policy`. If its breaker settings differ, all circuits are reset to closed."""
@@ -406,7 +417,7 @@ class RoutedEndpoint:
         self,
         now: float,
         key: str | None = None,
-        only: InstanceSelector | None = None,
+        selector: InstanceSelector | None = None,
         tried: Mapping[str, bool] = NOT_TRIED,
         declined: Mapping[str, None] = NO_NODES,
     ) -> Candidate | None:
@@ -415,29 +426,31 @@ class RoutedEndpoint:
         Args:
             key: An affinity key, which maps to the same instance for as long as that instance is
                 usable.
-            only: Restricts which instances may be chosen.
+            selector: Restricts which instances may be chosen.
             tried: Maps the nodes already tried to whether they responded. Untried nodes are
                 preferred, followed by those that responded.
             declined: Nodes that declined the call and must not be chosen.
 
         Raises:
-            NoMemberError: If no instance is known, or none matches `only`.
+            NoMemberError: If no instance is known, or none matches `selector`.
             CircuitOpenError: If every instance's circuit is open.
         """
         service = self.service
-        usable: Sequence[Candidate] = self.candidates
-        penalties = NO_PENALTIES
 
-        # First, rule out the instances that must not get the call, and raise an error if there is
-        # no instance to begin with. Most calls can skip this step.
-        is_restricted = only is not None or tried  # `tried` includes the nodes in `declined`.
+        # First, rule out the instances that must not get the call. A call with `declined` nodes
+        # counts as restricted too, because they have all been tried.
+        is_restricted = selector is not None or tried
         is_degraded = service.unhealthy or self._unhealthy_circuits
-        if is_restricted or is_degraded or not self.candidates:
-            usable = self._usable(now, only, tried, declined)
+        usable: Sequence[Candidate]
+        if self.candidates and not (is_restricted or is_degraded):
+            # This is the common case, in which there is nothing to rule out or to raise.
+            usable = self.candidates
+            penalties = NO_PENALTIES
+        else:
+            usable = self._usable(now, selector, tried, declined)
             if not usable:
                 return None
-            if self.circuits is not None:
-                penalties = self.circuits.penalties(now)
+            penalties = NO_PENALTIES if self.circuits is None else self.circuits.penalties(now)
 
         # Then choose among the rest, by key, by proximity and finally by the policy's strategy.
         if len(usable) == 1:
@@ -481,7 +494,7 @@ class RoutedEndpoint:
     def _usable(
         self,
         now: float,
-        only: InstanceSelector | None,
+        selector: InstanceSelector | None,
         tried: Mapping[str, bool],
         declined: Mapping[str, None],
     ) -> Sequence[Candidate]:
@@ -490,22 +503,24 @@ class RoutedEndpoint:
         The result is empty only if all usable instances have declined the call. For the arguments
         and the errors, see `choose`.
         """
-        candidates = self.candidates
-        if not candidates:
+        if not self.candidates:
             self.service.missed_at = now  # The monitor reports services that calls fail to find.
             raise self._no_instance_error()
-        if only is not None:
-            candidates = self._selected_or_fallback(only, now, tried, declined)
-            if not candidates:
-                raise self._no_match_error(only)
+
+        if selector is None:
+            selected = self.candidates
+        else:
+            selected = self._selected_or_fallback(selector, now, tried, declined)
+            if not selected:
+                raise self._no_match_error(selector)
 
         # Circuits come before the remaining filters, because panic mode depends on what fraction
         # of all the selected instances have an open one.
-        usable: Sequence[Candidate] = candidates
+        usable: Sequence[Candidate] = selected
         if self.circuits is not None and self.circuits.unhealthy:
-            usable = self.circuits.usable(candidates, now)
+            usable = self.circuits.usable(selected, now)
             if not usable:
-                raise self._circuit_open_error(self.circuits.retry_after(candidates, now))
+                raise self._circuit_open_error(self.circuits.retry_after(selected, now))
 
         # An instance that has declined is always ruled out. Critical and tried instances are only
         # ruled out as long as that leaves another to choose.
@@ -519,20 +534,20 @@ class RoutedEndpoint:
 
     def _selected_or_fallback(
         self,
-        only: InstanceSelector,
+        selector: InstanceSelector,
         now: float,
         tried: Mapping[str, bool],
         declined: Mapping[str, None],
     ) -> tuple[Candidate, ...]:
         """Return the candidates matching a selector, using its fallback if none is usable."""
-        while only.fallback is not None:
-            selected = self.selected(only)
+        while selector.fallback is not None:
+            selected = self.selected(selector)
             usable = selected if self.circuits is None else self.circuits.usable(selected, now)
-            avoided: Mapping[str, object] = declined if only.keeps_retries else tried
+            avoided: Mapping[str, object] = declined if selector.keeps_retries else tried
             if any(self._is_healthy(each) and each.node_id not in avoided for each in usable):
                 return selected
-            only = only.fallback
-        return self.selected(only)
+            selector = selector.fallback
+        return self.selected(selector)
 
     def _is_healthy(self, candidate: Candidate) -> bool:
         """Return whether an instance passes its health checks and isn't suspected by gossip."""
@@ -599,14 +614,14 @@ class RoutedEndpoint:
             reason="unknown_service",
         )
 
-    def selected(self, only: InstanceSelector | None) -> tuple[Candidate, ...]:
+    def selected(self, selector: InstanceSelector | None) -> tuple[Candidate, ...]:
         """Return the candidates that match a selector."""
-        if only is None:
+        if selector is None:
             return self.candidates
         instances = self.service.instances
-        return tuple(each for each in self.candidates if only.includes(instances[each.node_id]))
+        return tuple(each for each in self.candidates if selector.includes(instances[each.node_id]))
 
-    def _no_match_error(self, only: InstanceSelector) -> NoMemberError:
+    def _no_match_error(self, selector: InstanceSelector) -> NoMemberError:
         instances = (self.service.instances[candidate.node_id] for candidate in self.candidates)
         by_name = sorted(instances, key=lambda instance: instance.name)
         listed = []
@@ -615,7 +630,8 @@ class RoutedEndpoint:
             listed.append(f"{instance.name!r} (version {instance.version!r}{labels})")
         more = f" and {len(by_name) - NAMES_MAX} more" if len(by_name) > NAMES_MAX else ""
         return NoMemberError(
-            f"{self.name!r} has no instance {only}; available instances: {', '.join(listed)}{more}",
+            f"{self.name!r} has no instance {selector}; available instances: "
+            f"{', '.join(listed)}{more}",
             reason="none_usable",
         )
 
@@ -644,8 +660,11 @@ class RoutedAttempt(msgspec.Struct, eq=False):
     _candidate: Candidate
     _permit: CircuitPermit | None
     _number: int
-    """The balancer's number for the request, or 0 once the attempt is closed."""
+    """The balancer's number for the request."""
     _is_settled: bool = False
+    """Whether an outcome has been recorded."""
+    _is_closed: bool = False
+    """Whether the request has stopped counting as in flight."""
 
     @property
     def _balancer(self) -> LoadBalancer:
@@ -676,17 +695,17 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         # Every response counts for canary analysis and the metrics.
         if service.splits:
             self._count_for_splits(now, failed=False)
-        if service.attempts is not None:
-            service.attempts.add((service.name, self.instance.name), error, now - self.since)
+        if service.attempt_durations is not None:
+            service.attempt_durations.add(
+                (service.name, self.instance.name), error, now - self.since
+            )
 
         # Responses that arrive together say much the same about the instance's load, so we only
         # update estimates that are older than `SAMPLE_INTERVAL`. The last call in flight always
         # counts, because no other would correct them.
-        if (
-            now - candidate.reported_at >= SAMPLE_INTERVAL
-            or now - averages.sampled_at >= SAMPLE_INTERVAL
-            or len(candidate.calls) <= 1
-        ):
+        is_load_stale = now - candidate.reported_at >= SAMPLE_INTERVAL
+        is_latency_stale = now - averages.sampled_at >= SAMPLE_INTERVAL
+        if is_load_stale or is_latency_stale or len(candidate.calls) <= 1:
             averages.add_latency(now - self.since, now)
             service.balancer.record_response(candidate, averages, load, now)
 
@@ -694,7 +713,7 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             self._permit.succeeded(now)
         # This is `close`, except that the caller already holds the lock and the permit is spent.
         service.balancer.ended(candidate, self._number)
-        self._number = 0  # This marks the attempt as closed.
+        self._is_closed = True
 
     def failed(self, error: MicroosError, now: float) -> None:
         """Record a failed attempt. Only errors returned by the callee include a load report."""
@@ -738,6 +757,8 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             # The error was caused by the request or the handler, so it doesn't count against the
             # instance's circuit breaker.
             self._record_circuit_success(now)
+        else:
+            pass  # The error has no load report, and says nothing about the instance's health.
 
     def _record_circuit_success(self, now: float) -> None:
         if self._permit is not None:
@@ -760,8 +781,10 @@ class RoutedAttempt(msgspec.Struct, eq=False):
     def measure(self, error: BaseException, now: float) -> None:
         """Add an unsuccessful attempt to the instance's metrics, without affecting routing."""
         service = self._endpoint.service
-        if service.attempts is not None:
-            service.attempts.add((service.name, self.instance.name), error, now - self.since)
+        if service.attempt_durations is not None:
+            service.attempt_durations.add(
+                (service.name, self.instance.name), error, now - self.since
+            )
 
     def timed_out(self, now: float, *, is_overtaken: bool = False) -> None:
         """Record that no response arrived in time.
@@ -780,11 +803,11 @@ class RoutedAttempt(msgspec.Struct, eq=False):
 
     def close(self) -> None:
         """Release the attempt's in-flight count and circuit permit. This method is idempotent."""
-        if not self._number:
+        if self._is_closed:
             return
         with shared_state.lock:
             self._balancer.ended(self._candidate, self._number)
-            self._number = 0
+            self._is_closed = True
             if self._permit is not None:
                 self._permit.dropped()
 

@@ -76,7 +76,7 @@ def test_a_call_that_selects_instances_leaves_those_of_other_calls_unchanged(
 
     for selection in selections:
         try:
-            found = endpoint.choose(0.0, only=selection, tried={}, declined={})
+            found = endpoint.choose(0.0, selector=selection, tried={}, declined={})
         except NoMemberError:
             assert selection.fallback is None
             continue
@@ -95,10 +95,10 @@ def test_a_split_call_falls_back_to_any_version_and_a_selected_one_fails() -> No
     endpoint = endpoint_with("1", "1")
 
     assert endpoint.choose(
-        0.0, only=InstanceSelector(version="2", fallback=ANY), tried={}, declined={}
+        0.0, selector=InstanceSelector(version="2", fallback=ANY), tried={}, declined={}
     )
     with pytest.raises(NoMemberError) as caught:
-        endpoint.choose(0.0, only=InstanceSelector(version="2"), tried={}, declined={})
+        endpoint.choose(0.0, selector=InstanceSelector(version="2"), tried={}, declined={})
     assert caught.value.reason == "none_usable"
 
 
@@ -108,7 +108,7 @@ def test_a_split_call_avoids_a_version_whose_checks_fail() -> None:
     endpoint.service.sync([old, msgspec.structs.replace(new, health="critical")], callers=1)
 
     only = InstanceSelector(version="2", fallback=ANY)
-    found = endpoint.choose(0.0, only=only, tried={}, declined={})
+    found = endpoint.choose(0.0, selector=only, tried={}, declined={})
 
     assert found is not None
     assert endpoint.service.instances[found.node_id].version == "1"
@@ -117,10 +117,10 @@ def test_a_split_call_avoids_a_version_whose_checks_fail() -> None:
 def test_a_retry_of_a_split_call_may_leave_its_version() -> None:
     endpoint = endpoint_with("1", "2")
     only = InstanceSelector(version="2", fallback=ANY)
-    first = endpoint.choose(0.0, only=only, tried={}, declined={})
+    first = endpoint.choose(0.0, selector=only, tried={}, declined={})
     assert first is not None
 
-    second = endpoint.choose(0.0, only=only, tried={first.node_id: False}, declined={})
+    second = endpoint.choose(0.0, selector=only, tried={first.node_id: False}, declined={})
 
     assert second is not None
     assert endpoint.service.instances[second.node_id].version == "1"
@@ -132,7 +132,7 @@ def test_a_retry_does_not_reach_a_version_without_calls_while_another_is_usable(
     only = TrafficSplit("shop", {"2": 0.0}).choose(None, random.Random(1))
 
     def second() -> str:
-        found = endpoint.choose(0.0, only=only, tried={old.node: False}, declined={})
+        found = endpoint.choose(0.0, selector=only, tried={old.node: False}, declined={})
         assert found is not None
         return endpoint.service.instances[found.node_id].version
 

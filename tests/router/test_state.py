@@ -374,7 +374,7 @@ def test_keys_retries_selectors_and_zones_override_the_local_instance() -> None:
     assert [shop.choose(key=key) for key in keys] == [Shop(3).choose(key=key) for key in keys]
     assert {shop.choose(0) for _ in range(50)} == {1, 2}
     assert {shop.choose(0, 1, 2) for _ in range(50)} == {0, 1, 2}
-    assert shop.buy.choose(shop.now, only=elsewhere) is not shop.service.balancer.local
+    assert shop.buy.choose(shop.now, selector=elsewhere) is not shop.service.balancer.local
 
     # Our zone has a third of the instances and two thirds of the callers.
     zoned = [msgspec.structs.replace(instance(n), zone=f"eu/{n}") for n in range(3)]
@@ -390,7 +390,7 @@ def test_the_local_instance_only_competes_for_its_share_of_a_split() -> None:
     generator = random.Random(1)
 
     selectors = [shop.service.select(None, None, {}, generator) for _ in range(500)]
-    counts = Counter(shop.buy.choose(shop.now, only=only) for only in selectors)
+    counts = Counter(shop.buy.choose(shop.now, selector=only) for only in selectors)
 
     local, sibling, stable = shop.service.balancer.candidates
     assert 25 < counts[local] < 75

@@ -426,8 +426,8 @@ CANARIES = (
         name="chooses-a-version-by-its-own-clock",
         breaks="A write chooses its version without reading the clocks of the owners.",
         module="microos.ring.fast_path",
-        text="        if needed:\n",
-        replacement="        if False:\n",
+        text="        if clocks_needed == 0:\n",
+        replacement="        if True:\n",
         scenario="ring_churn",
         violates=KV_VIOLATIONS,
         seeds=first(0, 30),
@@ -436,11 +436,10 @@ CANARIES = (
         name="writes-again-above-a-newer-version",
         breaks="A write that encounters a newer version is retried with a higher one.",
         module="microos.ring.fast_path",
-        text="continue\n                write.needed -= 1\n",
+        text="                write.acks_needed -= 1\n",
         replacement=(
-            "continue\n"
-            "                write.needed -= 1\n"
-            "                if response.codes[index] & ReplicaCode.NEWER_VERSION:\n"
+            "                write.acks_needed -= 1\n"
+            "                if acks.codes[index] & ReplicaCode.NEWER_VERSION:\n"
             "                    write.entry = bytes(VERSION_SIZE) + write.entry[VERSION_SIZE:]\n"
             "                    self._give_up(number, write)\n"
             "                    continue\n"
@@ -497,8 +496,8 @@ CANARIES = (
         name="ignores-version-mismatch-on-read",
         breaks="A read returns the local value although another owner has a different version.",
         module="microos.ring.fast_path",
-        text="and head == head_of(entry):",
-        replacement="and head:",
+        text="elif head_of(entry) != head:",
+        replacement="elif False:",
         scenario="ring_churn",
         violates=KV_VIOLATIONS,
         seeds=first(0, 30),
@@ -507,8 +506,8 @@ CANARIES = (
         name="acks-write-below-quorum",
         breaks="A write on the fast path completes after one acknowledgment instead of two.",
         module="microos.ring.fast_path",
-        text="continue\n                write.needed -= 1\n",
-        replacement="continue\n                write.needed = 0\n",
+        text="                write.acks_needed -= 1\n",
+        replacement="                write.acks_needed = 0\n",
         scenario="ring_churn",
         violates=KV_VIOLATIONS,
         seeds=first(0, 30),
@@ -1041,7 +1040,7 @@ CANARIES = (
         name="prefers-a-saturated-local-instance",
         breaks="Calls queue in the caller's own process while other instances are idle.",
         module="microos.router._pick",
-        text="        if threshold < 0.0:\n",
+        text="        if much_lower_load < 0.0:\n",
         replacement="        if True:\n",
         scenario="local_instance",
         violates=("safety router.local",),
