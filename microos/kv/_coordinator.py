@@ -118,49 +118,52 @@ class StoreCoordinator:
                 number = begin(core, self.scheduler.now())
                 waiter = self._waiting[number] = self.scheduler.waiter()
 
-                # Under load, defer sending to the end of this loop iteration, so that the requests
-                # of several operations share frames. The load is `capacity.used` rather than
-                # `len(_waiting)`, because only the former includes the callers that are about to
-                # resume, and that will probably start their next operations.
-                if self.capacity.used < BATCH_THRESHOLD or core.has_results:
+                # The load is `capacity.used` rather than `len(_waiting)`, because only the former
+                # includes the callers that are about to resume, and that will probably start their
+                # next operations.
+                is_under_load = self.capacity.used >= BATCH_THRESHOLD
+                if is_under_load and not core.has_results:
+                    # Send at the end of this loop iteration, so that operations share frames.
+                    if not self._is_flush_scheduled:
+                        self._is_flush_scheduled = True
+                        self.scheduler.call_soon(self._flush)
+                else:
+                    # Waiting would gain little, or would hold up a result that is already known.
                     self._pump(core)
-                elif not self._is_flush_scheduled:
-                    self._is_flush_scheduled = True
-                    self.scheduler.call_soon(self._flush)
                 return await waiter.wait(partial(self._cancel, core, number))
             finally:
                 self.capacity.release(units)
 
     async def run_all(
-        self, name: str, begin: Sequence[BeginOperation], deadline: float, size: int = 0
+        self, name: str, starters: Sequence[BeginOperation], deadline: float, size: int = 0
     ) -> list[object]:
         """Like `run`, but start several operations together so that their requests are batched.
 
         Returns:
             Each operation's result or `MicroosError`, in order.
         """
-        units = len(begin) + size // limits.KV_OPERATION_BYTES
+        units = len(starters) + size // limits.KV_OPERATION_BYTES
         with self.recorder.span("store", name, durations=self.durations):
             try:
                 await self.capacity.acquire(deadline, units)
             except OverloadedError as error:
-                return [error] * len(begin)
+                return [error] * len(starters)
             try:
-                return await self.execute(begin)
+                return await self.execute(starters)
             finally:
                 self.capacity.release(units)
 
-    async def execute(self, begin: Sequence[BeginOperation]) -> list[object]:
+    async def execute(self, starters: Sequence[BeginOperation]) -> list[object]:
         """Like `run_all`, but record no span, and leave it to the caller to limit concurrency."""
-        waiters: list[Waiter[object]] = [self.scheduler.waiter() for _ in begin]
+        waiters: list[Waiter[object]] = [self.scheduler.waiter() for _ in starters]
         operation_numbers: list[int] = []
         core = self._running_core()
         try:
             # Start all operations before sending anything, so that their requests share frames. One
             # that fails to start has the error as its result, and doesn't affect the others.
-            for begin_one, waiter in zip(begin, waiters, strict=True):
+            for begin, waiter in zip(starters, waiters, strict=True):
                 try:
-                    number = begin_one(core, self.scheduler.now())
+                    number = begin(core, self.scheduler.now())
                 except MicroosError as error:
                     waiter.settle(error)
                 else:
@@ -169,11 +172,10 @@ class StoreCoordinator:
             self._pump(core)
 
             for waiter in waiters:
-                # Always wait for the last one, so that the call is a checkpoint even if every
-                # operation has finished immediately.
-                if not waiter.is_settled or waiter is waiters[-1]:
-                    with suppress(MicroosError):  # The error is returned as the result.
-                        await waiter.wait(do_nothing)
+                if waiter.is_settled and waiter is not waiters[-1]:
+                    continue  # The last one is always awaited, which makes this a checkpoint.
+                with suppress(MicroosError):  # The error is returned as the result.
+                    await waiter.wait(do_nothing)
             return [waiter.result for waiter in waiters]
         finally:
             # This has no effect on the operations that have finished.

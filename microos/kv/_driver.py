@@ -71,6 +71,61 @@ PROGRESS_INTERVAL = 1.0
 """Minimum seconds between announcements of this node's progress in filling its replicas."""
 
 
+class _InSyncReporting:
+    """What this node last told the Raft leader about the migrating slots that it has filled."""
+
+    def __init__(self) -> None:
+        self.revision = 0
+        """The ring revision that the report was about."""
+        self.slot_count = 0
+        self.sent_at = -inf
+        self.next_due = inf
+        """When to report again, or inf while there is nothing to report."""
+
+
+class _FillProgress:
+    """What this node last announced about filling its replicas."""
+
+    def __init__(self) -> None:
+        self.entries_filled = 0
+        self.is_full = False
+        self.quiet_until = -inf
+        """The earliest time for the next announcement."""
+
+
+class _CoreFactory:
+    """Creates the node's core and those of its data paths.
+
+    They all get the same start time, because replicas use the sender's uptime to measure how long a
+    request was in transit.
+    """
+
+    def __init__(self, kernel: Kernel, settings: KvSettings, *, now: float, wall: float) -> None:
+        self._kernel = kernel
+        self._settings = settings
+        self._started_at = now
+        self._started_at_wall = wall
+        self._core_class: type[StoreCore] = StoreCore
+        if is_untrusted(kernel.ring.owner.node_id):
+            self._core_class = DelegatingStoreCore  # It has no access to the replicas.
+
+    def create(self, me: ReplicaOwner, last_operation: int, replica: Replica | None) -> StoreCore:
+        random_stream = "kv" if me == self._kernel.ring.owner else "kv.path"
+        return self._core_class(
+            me,
+            self._settings,
+            random=self._kernel.runtime.random(random_stream),
+            now=self._started_at,
+            wall=self._started_at_wall,
+            last_operation=last_operation,
+            name_of=self._name_of,
+            node_replica=replica,
+        )
+
+    def _name_of(self, node_id: NodeId) -> str:
+        return names_of(self._kernel.members.all()).get(node_id) or node_id
+
+
 class StoreDriver(StoreCoordinator):
     """Runs one node's `StoreCore`.
 
@@ -102,19 +157,12 @@ class StoreDriver(StoreCoordinator):
         """Where to send each deferred response, by the handle that the core knows it by."""
         self._last_handle = 0
 
-        self._last_report: tuple[int, int] = (0, 0)
-        """The ring revision and the number of in-sync replicas last reported to the leader."""
-        self._reported_at = -inf
-        self._report_due = inf
-        """When the next in-sync report is due, or inf if none is."""
+        self._reporting = _InSyncReporting()
         self._in_sync_epoch = 0
         """The latest ring epoch in which this node has advertised that it is fully in sync."""
         self._has_draining_owner = False
         """Whether a stopping node still owns slots, and so wants to hear of our fill progress."""
-        self._announced_entries_filled = 0
-        self._announced_is_full = False
-        self._progress_due = -inf
-        """The earliest time at which fill progress may be announced again."""
+        self._announced = _FillProgress()
 
         self._changed = trio.Event()
         """Set whenever `is_ready` may have changed."""
@@ -124,11 +172,14 @@ class StoreDriver(StoreCoordinator):
             "kv.updates", runtime.random("kv.updates"), kernel.calls.request_token
         )
         self._watches = KeyWatches(self.scheduler, lambda: self.core, self._channel.send)
+        self._register_hooks()
 
+    def _register_hooks(self) -> None:
+        kernel = self._kernel
         kernel.members.on_change(self._members_changed)
         kernel.ring.on_change(self._ring_changed)
         # A node that owns no keys needs none of this, and starts its core on first use.
-        if participates:
+        if self._participates:
             kernel.tasks.on_start(self._run)
             kernel.readiness.add_condition(lambda: missing_replicas(kernel, self.core))
             self.hand_over_on_stop()
@@ -161,38 +212,20 @@ class StoreDriver(StoreCoordinator):
     def _start(self) -> None:
         """Create an empty core, and publish what the data paths need to create their own."""
         kernel = self._kernel
-        now = self.scheduler.now()
-        wall = self.scheduler.wall()
-        core_class = StoreCore
-        if is_untrusted(kernel.ring.owner.node_id):
-            core_class = DelegatingStoreCore  # It has no access to the replicas.
-
-        # All cores of a process share one start time, because replicas use the sender's uptime to
-        # measure how long a request was in transit.
-        def create_core(
-            me: ReplicaOwner, last_operation: int, replica: Replica | None
-        ) -> StoreCore:
-            random_stream = "kv" if me == kernel.ring.owner else "kv.path"
-            return core_class(
-                me,
-                self._settings,
-                random=kernel.runtime.random(random_stream),
-                now=now,
-                wall=wall,
-                last_operation=last_operation,
-                name_of=lambda node: names_of(kernel.members.all()).get(node) or node,
-                node_replica=replica,
-            )
+        factory = _CoreFactory(
+            kernel, self._settings, now=self.scheduler.now(), wall=self.scheduler.wall()
+        )
 
         # Continue the numbering of a replaced core, so that the process never reuses a request ID.
         last_operation = 0 if self._core is None else self._core.last_operation
-        self._core = create_core(kernel.ring.owner, last_operation, replica=None)
+        self._core = factory.create(kernel.ring.owner, last_operation, replica=None)
         kernel.calls.store.server = self.serve
 
         # The new core knows neither the members nor the ring. The two handlers tell it, and also
         # fill them in to the status, which therefore has to exist first.
         self.status = StoreStatus(
-            create_core=create_core,
+            generation=0 if self.status is None else self.status.generation + 1,
+            create_core=factory.create,
             replica=self._core.replica,
             ring=self._core.ring,
             members=LiveMembersChanged({}),
@@ -232,12 +265,13 @@ class StoreDriver(StoreCoordinator):
         """Announce fill progress, so that draining nodes see it even before a slot is complete."""
         entries_filled = core.anti_entropy.entries_filled
         is_full = core.anti_entropy.is_full
-        if entries_filled == self._announced_entries_filled and is_full == self._announced_is_full:
+        announced = self._announced
+        if entries_filled == announced.entries_filled and is_full == announced.is_full:
             return
-        if self.scheduler.now() >= self._progress_due:
-            self._announced_entries_filled = entries_filled
-            self._announced_is_full = is_full
-            self._progress_due = self.scheduler.now() + PROGRESS_INTERVAL
+        if self.scheduler.now() >= announced.quiet_until:
+            announced.entries_filled = entries_filled
+            announced.is_full = is_full
+            announced.quiet_until = self.scheduler.now() + PROGRESS_INTERVAL
             self._kernel.members.adverts.set_fill_progress(entries_filled, is_full)
 
     # Membership and ring changes.
@@ -283,7 +317,8 @@ class StoreDriver(StoreCoordinator):
         """Call `method(coordinator, *arguments)` with the coordinator of the caller's data path.
 
         Args:
-            consistency_one: Whether the operation waits for one replica instead of a quorum.
+            consistency_one: Whether the operation waits for one replica instead of a quorum. The
+                first such operation turns on `synchronizes_clocks`.
             is_get: Whether the operation reads a single key.
             needs_loop: See `DataPaths.run`.
         """
@@ -296,12 +331,15 @@ class StoreDriver(StoreCoordinator):
             # A path creates its core from the status, so until there is one, use the node's core.
             return in_node(method(self, *arguments))
 
-        # If the operation needs no other node, the node's own core is the fastest. The exception
-        # is a get, because a path can read the local replica without switching threads.
-        if self._participates and not is_get:
-            is_only_member = len(status.ring.members) < 2
-            if consistency_one or is_only_member:
-                return in_node(method(self, *arguments))
+        if is_get:
+            prefers_node_core = False  # A path can read the local replica without a thread switch.
+        else:
+            # If this node's replica is all that the operation needs, its own core is the fastest.
+            prefers_node_core = self._participates and (
+                consistency_one or len(status.ring.members) < 2
+            )
+        if prefers_node_core:
+            return in_node(method(self, *arguments))
         return self._kernel.paths.run(self._on_path, method, arguments, needs_loop=needs_loop)
 
     def _on_path(
@@ -382,13 +420,14 @@ class StoreDriver(StoreCoordinator):
     def _after_effects(self, core: StoreCore) -> None:
         self._changed.set()
         revision, ready = core.report()
-        if (revision, len(ready)) != self._last_report:
-            self._report_due = min(self._report_due, self._reported_at + REPORT_INTERVAL_MIN)
+        reporting = self._reporting
+        if revision != reporting.revision or len(ready) != reporting.slot_count:
+            reporting.next_due = min(reporting.next_due, reporting.sent_at + REPORT_INTERVAL_MIN)
         in_sync_epoch = core.in_sync_epoch
         if in_sync_epoch > self._in_sync_epoch:
             self._in_sync_epoch = in_sync_epoch
             self._kernel.members.adverts.set_in_sync_epoch(in_sync_epoch)
-        if self._has_draining_owner or core.anti_entropy.is_full != self._announced_is_full:
+        if self._has_draining_owner or core.anti_entropy.is_full != self._announced.is_full:
             self._announce_progress(core)
         self._alarm.moved()
 
@@ -401,13 +440,15 @@ class StoreDriver(StoreCoordinator):
             self._kernel.calls.store.flush()
 
     def _deadline(self) -> float:
-        return min(self._core.deadline, self._report_due) if self._core is not None else inf
+        if self._core is None:
+            return inf
+        return min(self._core.deadline, self._reporting.next_due)
 
     def _wake(self) -> None:
         core = self._core
         now = self.scheduler.now()
         if core is not None:
-            if now >= self._report_due:
+            if now >= self._reporting.next_due:
                 self._report(core, now)
             core.wake(now)
             self._pump(core)
@@ -415,9 +456,10 @@ class StoreDriver(StoreCoordinator):
     def _report(self, core: StoreCore, now: float) -> None:
         """Report in-sync replicas to the Raft leader, and schedule the report to be resent."""
         revision, ready = core.report()
-        self._last_report = (revision, len(ready))
-        self._reported_at = now
-        self._report_due = now + REPORT_REPEAT_INTERVAL if ready else inf
+        self._reporting.revision = revision
+        self._reporting.slot_count = len(ready)
+        self._reporting.sent_at = now
+        self._reporting.next_due = now + REPORT_REPEAT_INTERVAL if ready else inf
         if ready:
             self._kernel.ring.report(InSyncReport(core.me, revision, slot_set(ready)))
 

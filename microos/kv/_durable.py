@@ -18,7 +18,7 @@ an update to proceed without a turn, or after its turn has expired.
 """
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Annotated
@@ -162,6 +162,10 @@ class _KeyChange(msgspec.Struct, frozen=True, gc=False):
     name_hash: int
 
 
+def _is_first_attempt(turn: BeginUpdateTurn) -> bool:
+    return not turn.is_retry
+
+
 class DurableStore:
     """Provides a node with access to durable buckets, and serves other nodes' requests.
 
@@ -175,16 +179,17 @@ class DurableStore:
         self._settings = kernel.settings.kv
         self.state_machine = DurableStateMachine(require_embedded)
         self.declared = DurableNames()
+        """The names that have been reserved for durable buckets."""
         self._expiry = DurableExpiry(kernel, self.state_machine)
 
         # What a member needs in order to respond to other nodes.
-        self._applied = trio.Event()
+        self._state_changed = trio.Event()
         """Set, and then replaced, whenever the state machine changes."""
-        self._recent: deque[_KeyChange] = deque()
+        self._recent_changes: deque[_KeyChange] = deque()
         """The changes since `_forgotten_up_to`, oldest first."""
         self._forgotten_up_to = 0
         """The revision up to which changes have been forgotten."""
-        self._restores = 0
+        self._restore_count = 0
         """How many times a snapshot has replaced the state."""
         self._turns = _UpdateTurns(self._clock)
 
@@ -197,40 +202,40 @@ class DurableStore:
 
         # Each query is both ends of a request: this node sends it to a member, and serves it with
         # the given handler if it has a log replica itself.
-        self._reads = MemberQuery(
+        self._read_query = MemberQuery(
             kernel,
             "microos.kv.durable",
             _decode_request,
             _decode_response,
-            self._read,
+            self._serve_read_query,
             prepare=self._prepare_read,
             authorize=self._authorize_read,
             redact=self._redact,
         )
-        self._updates = MemberQuery(
+        self._turn_query = MemberQuery(
             kernel,
             "microos.kv.turn",
             _decode_turn,
             _decode_entry,
             self._read_in_turn,
-            tolerates_lag=lambda turn: not turn.is_retry,
-            prepare=lambda turn, deadline: self._wait_decided([turn.name], deadline),
+            tolerates_lag=_is_first_attempt,
+            prepare=self._prepare_turn,
             wait=TURN_WAIT,
-            authorize=lambda turn: self._authorize_update(turn.name),
+            authorize=self._authorize_turn,
         )
-        self._polls = MemberQuery(
+        self._poll_query = MemberQuery(
             kernel,
             "microos.kv.changes",
             _decode_poll,
             _decode_changes,
             self._changes_after,
             wait=POLL_WAIT,
-            authorize=lambda poll: self._require("kv.read", poll.buckets),
+            authorize=self._authorize_poll,
         )
 
         kernel.state_machines.register(self.declared)
         kernel.state_machines.register(self.state_machine, self._on_event, members_only=True)
-        kernel.state_machines.on_history_replaced(lambda: self._wake_watchers(hashes=None))
+        kernel.state_machines.on_history_replaced(self._wake_all_watchers)
         kernel.telemetry.metrics.add_source(self._metrics)
         if not kernel.settings.client:
             kernel.shutdown.add_handover("durable buckets", self._keys_at_risk)
@@ -253,16 +258,16 @@ class DurableStore:
         while len(entries) < len(names):
             # A response may be truncated, so each batch starts at the first key without an entry.
             batch = names[len(entries) : len(entries) + limits.KV_BULK_KEYS]
-            response = await self._reads.query(DurableGet(batch), self._clock.now() + wait)
+            response = await self._read_query.query(DurableGet(batch), self._clock.now() + wait)
             entries += response.entries[: len(batch)]
         return entries
 
     async def scan(self, prefix: bytes, after: bytes, deadline: float) -> Sequence[bytes]:
         """Return the next page of up to `limits.KV_BULK_KEYS` key names."""
-        return (await self._reads.query(DurableScan(prefix, after), deadline)).names
+        return (await self._read_query.query(DurableScan(prefix, after), deadline)).names
 
     async def usage(self, deadline: float) -> DurableUsage:
-        return (await self._reads.query(GetDurableUsage(), deadline)).usage
+        return (await self._read_query.query(GetDurableUsage(), deadline)).usage
 
     def member_for_update(self, turn: BeginUpdateTurn) -> NodeId | None:
         """Return the member at which an update should take its turn. Thread-safe."""
@@ -289,8 +294,8 @@ class DurableStore:
         elif path is not None and member is not None and self._is_in_touch_with(member):
             until = min(deadline, self._clock.now() + TURN_WAIT + UPDATE_HOLD)
             with suppress(MicroosError):  # The query reports the error if it persists.
-                return await self._updates.ask_once(path.calls, turn, member, until)
-        return await in_node(self._updates.query(turn, deadline, prefer=member))
+                return await self._turn_query.ask_once(path.calls, turn, member, until)
+        return await in_node(self._turn_query.query(turn, deadline, prefer=member))
 
     def _may_peek(self, turn: BeginUpdateTurn) -> bool:
         """Return whether an update can read this node's replica without taking a turn."""
@@ -307,7 +312,7 @@ class DurableStore:
 
     async def end_update(self, name: bytes, member: NodeId | None, deadline: float) -> bytes | None:
         """End an update that wrote nothing, and return the key's entry from a linearizable read."""
-        response = await self._reads.query(EndUpdateTurn(name), deadline, prefer=member)
+        response = await self._read_query.query(EndUpdateTurn(name), deadline, prefer=member)
         return response.entries[0]
 
     @in_caller
@@ -358,31 +363,23 @@ class DurableStore:
         if not self._settings.require_data_dir:
             return
 
-        # `volatile_majority` names the voters without a data directory for as long as they are too
-        # many. That can resolve itself, because members that have one are promoted in their place.
-        while volatile_voters := kernel.log.volatile_majority():
-            # Honor the cluster members' `require_data_dir` setting rather than the local one, so
-            # that a client with default settings works against a test cluster.
-            if not (await self.usage(deadline)).requires_data_dir:
-                return
+        while True:
+            volatile_voters = kernel.log.volatile_majority()
+            if not volatile_voters:
+                return  # The voters that have a data directory form a quorum.
 
-            problem = (
-                f"bucket {bucket!r} is durable, but the following voters have no data directory "
-                f"and would lose the bucket's data on shutdown: {', '.join(volatile_voters)}"
-            )
+            # The members can waive the requirement too, so that a client with default settings
+            # works against a test cluster.
+            usage = await self.usage(deadline)
+            if not usage.requires_data_dir:
+                return
             if not kernel.members.any_has_data_dir():
-                raise RejectedError(
-                    f"{problem}; configure a data directory with `Settings.load(data_dir=...)`, "
-                    "MICROOS_DATA_DIR or `microos-node --data-dir`; in tests, use "
-                    "`microos.testing` or set `kv.require_data_dir` to false",
-                    reason="no_data_dir",
-                )
-            # Give up while there is still time to say why, before the next query simply times out.
+                raise _no_data_dir_error(bucket, volatile_voters)
+
+            # The members with a data directory will be promoted to voters, so wait for that. But
+            # give up while there is still time to say why, before the next query simply times out.
             if self._clock.now() + 2 * RETRY_DELAY >= deadline:
-                raise UnavailableError(
-                    f"{problem}; retry after members with a data directory have been promoted to "
-                    "voters"
-                )
+                raise _not_promoted_error(bucket, volatile_voters)
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
 
     @contextmanager
@@ -416,33 +413,35 @@ class DurableStore:
             while self._watchers:
                 poll = PollDurableChanges(revision, list(self._watched_buckets))
                 try:
-                    changes = await self._polls.query(poll, self._clock.now() + 3 * POLL_WAIT)
+                    changes = await self._poll_query.query(poll, self._clock.now() + 3 * POLL_WAIT)
                 except UnauthorizedError:
                     # Access to one of the buckets is denied, but the error doesn't say which.
                     # Wake all watchers, so that the affected ones fail when they reread their key.
-                    self._wake_watchers(hashes=None)
-                    await self._clock.sleep_until(self._clock.now() + DENIED_POLL_DELAY)
-                    continue
+                    self._wake_all_watchers()
+                    delay = DENIED_POLL_DELAY
                 except MicroosError:
-                    await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
-                    continue
-
-                # The response only covers the buckets that we asked about. If another one has been
-                # watched meanwhile, stay at the old revision, so that its changes aren't skipped.
-                covers_all_buckets = self._watched_buckets.keys() <= {*poll.buckets}
-                if covers_all_buckets:
-                    revision = changes.revision
-                self._wake_watchers(changes.hashes)
-                await self._clock.sleep_until(self._clock.now() + POLL_DELAY)
+                    delay = RETRY_DELAY
+                else:
+                    # The response only covers the buckets that we asked about. If another one is
+                    # now watched too, stay at the old revision, so that its changes aren't skipped.
+                    covers_all_buckets = self._watched_buckets.keys() <= {*poll.buckets}
+                    if covers_all_buckets:
+                        revision = changes.revision
+                    if changes.hashes is None:
+                        self._wake_all_watchers()
+                    else:
+                        self._wake_watchers(changes.hashes)
+                    delay = POLL_DELAY
+                await self._clock.sleep_until(self._clock.now() + delay)
         finally:
             self._is_polling = False
-            # If the node has stopped, each watcher's next read will raise.
-            self._wake_watchers(hashes=None)
+            self._wake_all_watchers()  # If the node has stopped, their next reads will raise.
 
-    def _wake_watchers(self, hashes: list[int] | None) -> None:
-        """Wake the watchers of the keys with these name hashes, or all of them for None."""
-        if hashes is None:
-            hashes = list(self._watchers)
+    def _wake_all_watchers(self) -> None:
+        self._wake_watchers(list(self._watchers))
+
+    def _wake_watchers(self, hashes: list[int]) -> None:
+        """Wake the watchers of the keys with these name hashes."""
         for name_hash in hashes:
             for changed in self._watchers.get(name_hash, ()):
                 changed.set()
@@ -465,6 +464,12 @@ class DurableStore:
             case GetDurableUsage():
                 pass  # `_redact` removes the names of unreadable buckets.
 
+    def _authorize_poll(self, poll: PollDurableChanges) -> None:
+        self._require("kv.read", poll.buckets)
+
+    def _authorize_turn(self, turn: BeginUpdateTurn) -> None:
+        self._authorize_update(turn.name)
+
     def _authorize_update(self, name: bytes) -> None:
         for operation in ("kv.write", "kv.read"):
             self._require(operation, [bucket_of(name)])
@@ -475,29 +480,30 @@ class DurableStore:
 
     def _on_event(self, event: object) -> None:
         """Record what the state machine has changed, and wake whoever is waiting for that."""
-        if isinstance(event, TtlClockPaused):
-            # A write was turned away because the TTL clock isn't running. Nobody needs waking yet,
-            # because the same command goes on to emit `DurableKeysTouched`.
-            self._expiry.request_clock()
-            return
-
-        revision = self.state_machine.revision
         if isinstance(event, DurableKeysTouched):
+            revision = self.state_machine.revision
             for name in event.names:
                 self._turns.end(name)  # The key's next update may go ahead.
                 bucket, _, _ = name.partition(SEPARATOR)
-                self._recent.append(_KeyChange(revision, bucket, xxh3(name)))
-            while len(self._recent) > limits.KV_DURABLE_CHANGES:
-                oldest = self._recent.popleft()
+                self._recent_changes.append(_KeyChange(revision, bucket, xxh3(name)))
+            while len(self._recent_changes) > limits.KV_DURABLE_CHANGES:
+                oldest = self._recent_changes.popleft()
                 self._forgotten_up_to = oldest.revision
-        else:  # A snapshot has replaced the state.
-            self._recent.clear()
-            self._forgotten_up_to = revision
-            self._restores += 1
+        elif isinstance(event, TtlClockPaused):
+            self._expiry.request_clock()
+            return  # The same command goes on to emit `DurableKeysTouched`, which does the waking.
+        else:
+            self._on_snapshot_restored()
 
         self._expiry.applied()
-        self._applied.set()
-        self._applied = trio.Event()
+        self._state_changed.set()
+        self._state_changed = trio.Event()
+
+    def _on_snapshot_restored(self) -> None:
+        """Forget all changes, because a snapshot doesn't say which keys it has replaced."""
+        self._recent_changes.clear()
+        self._forgotten_up_to = self.state_machine.revision
+        self._restore_count += 1
 
     async def _prepare_read(self, request: DurableReadRequest, deadline: float) -> None:
         if isinstance(request, DurableGet):
@@ -505,19 +511,25 @@ class DurableStore:
         elif isinstance(request, EndUpdateTurn):
             await self._wait_decided([request.name], deadline)
 
+    def _prepare_turn(self, turn: BeginUpdateTurn, deadline: float) -> Awaitable[None]:
+        return self._wait_decided([turn.name], deadline)
+
     async def _wait_decided(self, names: Sequence[bytes], deadline: float) -> None:
-        restores = self._restores
+        restores = self._restore_count
         await self._expiry.wait_decided(names, deadline)
         self._require_same_state(restores)
 
     def _require_same_state(self, restores: int) -> None:
-        if self._restores != restores:  # A restore may have emptied the state machine.
+        if self._restore_count != restores:  # A restore may have emptied the state machine.
             raise UnavailableError(
                 "the member's replicated state was replaced while the request was waiting"
             )
 
-    async def _read(self, request: DurableReadRequest) -> DurableReadResponse:
-        """Serve a read from this node's replica, once `_prepare_read` has settled any expiry."""
+    async def _serve_read_query(self, request: DurableReadRequest) -> DurableReadResponse:
+        """Read from this node's replica, and for `EndUpdateTurn` also let the next update start.
+
+        `_prepare_read` has already waited for the expiry of any key that was due.
+        """
         match request:
             case DurableGet(names):
                 entries = []
@@ -552,7 +564,7 @@ class DurableStore:
 
     async def _read_in_turn(self, turn: BeginUpdateTurn) -> bytes | None:
         name = turn.name
-        restores = self._restores
+        restores = self._restore_count
         await self._turns.take(name)
         self._require_same_state(restores)
         try:
@@ -565,25 +577,31 @@ class DurableStore:
         """Report the changes since the poll's revision, waiting for a command if there are none."""
         if poll.after == self.state_machine.revision:
             with self._clock.timeout_at(self._clock.now() + POLL_WAIT):
-                await self._applied.wait()
+                await self._state_changed.wait()
 
-        # We can only list the changes if `_recent` reaches back to the poll's revision. That
-        # revision may also be ahead of this replica, or from the history before a restore.
         revision = self.state_machine.revision
-        polled_epoch, _ = unpack_position(poll.after)
-        epoch, _ = unpack_position(revision)
-        remembers_all = polled_epoch == epoch and self._forgotten_up_to <= poll.after <= revision
-        if not remembers_all:
+        if not self._remembers_changes_after(poll.after):
             return DurableKeyChanges(revision, hashes=None)  # Any key may have changed.
 
         buckets = {bucket.encode() for bucket in poll.buckets}
         hashes = []
-        for change in reversed(self._recent):
+        for change in reversed(self._recent_changes):
             if change.revision <= poll.after:
                 break
             if change.bucket in buckets:
                 hashes.append(change.name_hash)
         return DurableKeyChanges(revision, hashes)
+
+    def _remembers_changes_after(self, revision: int) -> bool:
+        """Return whether `_recent_changes` has every change that followed `revision`."""
+        current_revision = self.state_machine.revision
+        epoch, _ = unpack_position(revision)
+        current_epoch, _ = unpack_position(current_revision)
+        if epoch != current_epoch:
+            return False  # The revision belongs to another history.
+        if revision > current_revision:
+            return False  # It comes from a member that is ahead of this one.
+        return revision >= self._forgotten_up_to
 
     def _metrics(self) -> Iterator[MetricFamily]:
         state_machine = self.state_machine
@@ -596,6 +614,29 @@ class DurableStore:
                 yield MetricFamily(
                     f"microos_kv_durable_{name}", "gauge", help, (), [Sample((), value)]
                 )
+
+
+def _no_data_dir_error(bucket: str, voters: list[str]) -> RejectedError:
+    return RejectedError(
+        f"{_describe_volatile_voters(bucket, voters)}; configure a data directory with "
+        "`Settings.load(data_dir=...)`, MICROOS_DATA_DIR or `microos-node --data-dir`; in tests, "
+        "use `microos.testing` or set `kv.require_data_dir` to false",
+        reason="no_data_dir",
+    )
+
+
+def _not_promoted_error(bucket: str, voters: list[str]) -> UnavailableError:
+    return UnavailableError(
+        f"{_describe_volatile_voters(bucket, voters)}; retry after members with a data directory "
+        "have been promoted to voters"
+    )
+
+
+def _describe_volatile_voters(bucket: str, voters: list[str]) -> str:
+    return (
+        f"bucket {bucket!r} is durable, but the following voters have no data directory "
+        f"and would lose the bucket's data on shutdown: {', '.join(voters)}"
+    )
 
 
 class _UpdateTurns:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any, TypeVar
 
 from microos._base import limits
@@ -119,34 +118,35 @@ class DurableBucket(Bucket[T]):
 
     async def _has_keys_in_memory(self, deadline: float) -> bool:
         """Return whether the ring holds any live key in an in-memory bucket of the same name."""
-
-        run: Any = partial(self._driver.run, f"scan {self.name}", deadline=deadline)
-
-        async def list_page(after: bytes) -> Any:
-            def begin(core: StoreCore, now: float) -> int:
-                return core.scan(self._prefix, after, deadline=deadline, now=now)
-
-            return await run(begin)
-
-        async def exists(name: bytes) -> bool:
-            def begin(core: StoreCore, now: float) -> int:
-                slot = slot_of(seed_of(self.name), name.removeprefix(self._prefix))
-                return core.get(slot, name, consistency_one=False, deadline=deadline, now=now)
-
-            entry = await run(begin)
-            return entry is not None and not is_tombstone(entry)
-
         after = b""
         while True:
-            page = await list_page(after)
+            page = await self._scan_ring(after, deadline)
             # A replica that hasn't received a delete yet still lists the key, so only a quorum
             # read can tell whether it exists.
             for name in page.names:
-                if await exists(name):
+                if await self._exists_in_ring(name, deadline):
                     return True
             if page.is_last or not page.names:
                 return False
             after = page.names[-1]
+
+    async def _scan_ring(self, after: bytes, deadline: float) -> ScanPage:
+        def begin(core: StoreCore, now: float) -> int:
+            return core.scan(self._prefix, after, deadline=deadline, now=now)
+
+        page = await self._driver.run(f"scan {self.name}", begin, deadline)
+        assert isinstance(page, ScanPage)
+        return page
+
+    async def _exists_in_ring(self, name: bytes, deadline: float) -> bool:
+        slot = slot_of(seed_of(self.name), name.removeprefix(self._prefix))
+
+        def begin(core: StoreCore, now: float) -> int:
+            return core.get(slot, name, consistency_one=False, deadline=deadline, now=now)
+
+        entry = await self._driver.run(f"scan {self.name}", begin, deadline)
+        assert entry is None or isinstance(entry, bytes)
+        return entry is not None and not is_tombstone(entry)
 
     async def _reject_keys_in_memory(self, deadline: float) -> None:
         kernel = self._kernel
@@ -248,11 +248,12 @@ class DurableBucket(Bucket[T]):
             try:
                 result = await self._store.submit(increment, deadline)
             except RejectedError as error:
-                if error.reason not in (NOT_AN_INTEGER, OVERFLOW):
-                    raise
-                # Raise what `update` would: a sum that can't be encoded is a `TypeError` there.
-                error_class = TypeError if error.reason == OVERFLOW else RejectedError
-                raise error_class(f"bucket {self.name!r}, key {key!r}: {error}") from None
+                if error.reason == OVERFLOW:
+                    # `update` also raises `TypeError` for a sum that can't be encoded.
+                    raise TypeError(f"bucket {self.name!r}, key {key!r}: {error}") from None
+                if error.reason == NOT_AN_INTEGER:
+                    raise RejectedError(f"bucket {self.name!r}, key {key!r}: {error}") from None
+                raise
 
             assert isinstance(result, DurableCounted)
             if result.total is not None:

@@ -44,7 +44,11 @@ STOP_DELAY_MAX = 1.0
 
 
 class DurableExpiry:
-    """Drives the expiry of durable keys on a node that stores the Raft log."""
+    """Drives the expiry of durable keys on a node that stores the Raft log.
+
+    A *reading* is a command that records this node's wall clock against the TTL clock. After a
+    restart, the difference from the last reading tells how long the cluster was down.
+    """
 
     def __init__(self, kernel: Kernel, state_machine: DurableStateMachine) -> None:
         self._kernel = kernel
@@ -57,18 +61,19 @@ class DurableExpiry:
         """When the state machine last changed, on this node's own clock."""
         self._synchronized_in: EpochTerm | None = None
         """The last term in which this process committed a reading."""
-        self._requested_in: EpochTerm | None = None
+        self._clock_requested_in: EpochTerm | None = None
         """The last term in which a write was turned away because the clock wasn't running."""
-        self._changed = trio.lowlevel.ParkingLot()
+        self._waiting_reads = trio.lowlevel.ParkingLot()
         """The reads that are waiting for a command."""
         self._sleep_scope = trio.CancelScope()
-        """Cancelled if `_step` must continue before `_sleeping_until`."""
+        """Cancelled to wake the background task, if a command is due before `_sleeping_until`."""
         self._sleeping_until = inf
+        """When the background task will wake by itself."""
 
         kernel.telemetry.subscribe(LeaderChanged, self._on_leader_changed)
         if not kernel.settings.client:
             kernel.tasks.on_start(self._run)
-            kernel.shutdown.on_leave(self._record_last_step)
+            kernel.shutdown.on_leave(self._commit_final_reading)
 
     def applied(self) -> None:
         """Take note that a command or a snapshot has changed the state machine."""
@@ -78,7 +83,7 @@ class DurableExpiry:
 
     def request_clock(self) -> None:
         """Resume the clock although no key has a TTL yet, because a write is waiting for it."""
-        self._requested_in = self._current_term()
+        self._clock_requested_in = self._current_term()
 
     def _on_leader_changed(self, event: LeaderChanged) -> None:
         # After a restart, a follower may find the clock running without applying any command.
@@ -86,7 +91,7 @@ class DurableExpiry:
             self._wake()
 
     def _wake(self) -> None:
-        self._changed.unpark_all()
+        self._waiting_reads.unpark_all()
         # Most commands leave nothing to do, and checking that here is cheaper than a task switch.
         is_sooner = self._next_step() < self._sleeping_until
         if is_sooner or self._needs_resuming() or self._needs_reading():
@@ -117,7 +122,7 @@ class DurableExpiry:
         until = deadline - (deadline - self._clock.now()) / 4
         while self._is_any_undecided(names) and self._clock.now() < until:
             with self._clock.timeout_at(until):
-                await self._changed.park()
+                await self._waiting_reads.park()
 
     def _is_any_undecided(self, names: Sequence[bytes]) -> bool:
         next_expiry = self._state_machine.next_expiry
@@ -199,7 +204,7 @@ class DurableExpiry:
             return False
         return (
             self._state_machine.next_expiry is not None
-            or self._requested_in == self._current_term()
+            or self._clock_requested_in == self._current_term()
         )
 
     def _needs_reading(self) -> bool:
@@ -249,8 +254,8 @@ class DurableExpiry:
             self._synchronized_in = term
             self._wake()
 
-    async def _record_last_step(self) -> None:
-        """Record a step since the last poll, which the next start would mistake for downtime."""
+    async def _commit_final_reading(self) -> None:
+        """Record a late step of the wall clock, which the next start would take for downtime."""
         if self._needs_reading():
             # A node must be able to stop without a quorum.
             with suppress(MicroosError), self._clock.timeout_at(self._clock.now() + STOP_DELAY_MAX):

@@ -223,7 +223,7 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> Result:
-        """Advance the clock, remove the keys that have expired, and then apply the command."""
+        """Advance the clock, remove the keys that have expired, and apply the command."""
         # Every command advances the clock by the log time that has passed since the previous one.
         # The log times of different epochs can't be compared.
         log_time = stamp.time // 1000
@@ -233,32 +233,43 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
         self.revision = pack_position(stamp.epoch, stamp.index)
         self._log_time = log_time
 
-        # A write is turned away if its outcome depends on the clock while that is paused. A command
-        # that adjusts the clock is turned away if it is out of date.
-        if isinstance(command, (DurableWrite, DurableIncrement)):
-            is_accepted = self._may_write(command, stamp)
-            if not is_accepted:
-                events.append(TtlClockPaused())  # This asks the leader to resume the clock.
-        else:
-            is_accepted = self._apply_to_clock(command, stamp)
+        if not isinstance(command, (DurableWrite, DurableIncrement)):
+            return self._execute_clock_command(command, stamp, events)
 
-        # This comes after `_apply_to_clock`, because resuming the clock can make keys expire.
+        may_write = self._may_write(command, stamp)
         touched = self._remove_expired()
         self._forget_old_conflicts()
-        if isinstance(command, DurableTick):
-            self.quota = command.quota
-
         try:
-            if not is_accepted:
+            if not may_write:
+                events.append(TtlClockPaused())  # This asks the leader to resume the clock.
                 return TtlClockPaused()
             if isinstance(command, DurableWrite):
                 return self._write(command, touched)
-            if isinstance(command, DurableIncrement):
-                return self._increment(command, touched)
-            return DurableWritten(self.revision)
+            return self._increment(command, touched)
         finally:
             # Even a command that raises has advanced the clock, and may have expired some keys.
             events.append(DurableKeysTouched(tuple(touched)))
+
+    def _execute_clock_command(
+        self,
+        command: DurableTick | RecordWallClock | ResumeTtlClock,
+        stamp: CommandStamp,
+        events: list[object],
+    ) -> Result:
+        """Apply a command from `_durable_expiry.py`, unless it is out of date."""
+        if isinstance(command, RecordWallClock):
+            is_applied = self.clock.record(command, stamp)
+        elif isinstance(command, ResumeTtlClock):
+            is_applied = self.clock.resume(command, stamp, is_in_use=bool(self._expiries))
+        else:
+            self.quota = command.quota
+            is_applied = True
+
+        # This comes last, because resuming the clock can make keys expire.
+        expired = self._remove_expired()
+        self._forget_old_conflicts()
+        events.append(DurableKeysTouched(tuple(expired)))
+        return DurableWritten(self.revision) if is_applied else TtlClockPaused()
 
     def _may_write(self, write: DurableWrite | DurableIncrement, stamp: CommandStamp) -> bool:
         """Return False if the write's outcome could depend on a clock that is still paused."""
@@ -266,16 +277,6 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
             return True
         depends_on_time = write.ttl or self._expiries
         return not depends_on_time or self.clock.is_running(stamp)
-
-    def _apply_to_clock(self, command: Command, stamp: CommandStamp) -> bool:
-        """Apply a command's effect on the clock, and return False if it is out of date."""
-        match command:
-            case RecordWallClock():
-                return self.clock.record(command, stamp)
-            case ResumeTtlClock():
-                return self.clock.resume(command, stamp, is_in_use=bool(self._expiries))
-            case _:
-                return True
 
     def _remove_expired(self) -> list[bytes]:
         removed: list[bytes] = []
@@ -329,18 +330,28 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
                 changes[name] = None
                 continue
 
-            # A TTL of None keeps the current one. For TTLs and expiry times alike, 0 means never.
-            remaining_ttl = 0 if current is None else expiry_of(current)
-            ttl = remaining_ttl if write.ttl is None else write.ttl
-            expiry = min(self.clock.time + ttl, EXPIRY_MAX) if ttl else 0
+            if write.ttl is not None:
+                ttl = write.ttl
+            elif current is not None:
+                ttl = expiry_of(current)  # Keep what is left of the current TTL.
+            else:
+                ttl = 0
+            expiry = min(self.clock.time + ttl, EXPIRY_MAX) if ttl else 0  # 0 means never.
             version = version_bytes(self.revision, position)
             changes[name] = pack_entry(version, expiry=expiry, flags=0, value=value)
 
         # The updates of a key take turns, and touching the key lets the next one start. That is why
         # a conflict returns before this line: the turn then belongs to another update, and ending
         # it early would make that update conflict with its successor.
-        touched.extend(changes.keys())
+        touched.extend(changes)
 
+        self._require_room(changes)
+        for name, entry in changes.items():
+            self._replace(name, entry)
+        return DurableWritten(self.revision)
+
+    def _require_room(self, changes: dict[bytes, bytes | None]) -> None:
+        """Raise `LimitError` if storing these entries would exceed the quota."""
         growth = 0
         for name, entry in changes.items():
             growth += _cost(name, entry) - _cost(name, self._entries.get(name))
@@ -352,9 +363,6 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
                 "`kv.durable_quota` on the voters",
                 reason="quota",
             )
-        for name, entry in changes.items():
-            self._replace(name, entry)
-        return DurableWritten(self.revision)
 
     def _mark_contended(self, name: bytes) -> None:
         self.contended.pop(name, None)  # Reinserting the key keeps the earliest one first.

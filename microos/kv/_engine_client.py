@@ -170,12 +170,11 @@ class EngineClient:
         if self._is_closed:
             raise stopped_error()
 
-        # `volatility` says how the engine could lose data. It is empty if the engine can't, and
-        # None until a ping has found out, in which case we assume the worst.
-        may_lose_data = backend.volatility != ""
-        if request.is_durable and may_lose_data:
-            raise self._volatile_error(request.bucket)
-        if backend.evicts and not backend.accepts_eviction and isinstance(request, EngineWrite):
+        if request.is_durable:
+            self._require_persistence(request.bucket)
+        # If the URL accepts eviction, it does so for every bucket. Otherwise the bucket has to.
+        needs_evictable_bucket = backend.evicts and not backend.accepts_eviction
+        if needs_evictable_bucket and isinstance(request, EngineWrite):
             self._require_evictable(request)
 
         queue = self._scans if isinstance(request, EngineScan) else self._jobs
@@ -219,18 +218,21 @@ class EngineClient:
             error = UncertainError(f"{text}; the write may still be applied, so read the key")
         job.waiter.settle(error)
 
-    def _volatile_error(self, bucket: str) -> MicroosError:
-        if self.backend.volatility is None:
-            return UnavailableError(
+    def _require_persistence(self, bucket: str) -> None:
+        """Reject the use of a durable bucket, unless a ping has verified that its data is safe."""
+        volatility = self.backend.volatility
+        if volatility is None:
+            raise UnavailableError(
                 f"bucket {bucket!r}: {self._setting} hasn't been reachable since this node "
                 "started, so its persistence is unverified; check the server"
             )
-        return RejectedError(
-            f"bucket {bucket!r} is durable, but {self._setting} may lose its data: "
-            f"{self.backend.volatility}. Keep the bucket in the cluster with kv.backends, or add "
-            "`?durable=true` to a Redis URL to accept the server's persistence as it is",
-            reason="not_durable",
-        )
+        if volatility:
+            raise RejectedError(
+                f"bucket {bucket!r} is durable, but {self._setting} may lose its data: "
+                f"{volatility}. Keep the bucket in the cluster with kv.backends, or add "
+                "`?durable=true` to a Redis URL to accept the server's persistence as it is",
+                reason="not_durable",
+            )
 
     def _require_evictable(self, request: EngineWrite) -> None:
         """Reject a write whose value must not be evicted. Deleting keys is always safe."""

@@ -77,31 +77,41 @@ def _parts(value: Any) -> Iterator[str | bytes]:
     if value is None:
         return
     if isinstance(value, Enum):
-        # Composite flags and pseudo-members created by `_missing_` have no declared name.
         is_declared = type(value).__members__.get(value._name_) is value
-        yield value._name_ if is_declared else _digest(value._value_)
-    elif isinstance(value, type):
+        if is_declared:
+            yield value._name_
+        else:  # A composite flag, or a pseudo-member that `_missing_` has created.
+            yield _digest(value._value_)
+        return
+    if isinstance(value, type):
         yield qualified_name(value)
-    elif type(value).__module__ in _BY_STR:
+        return
+    if type(value).__module__ in _BY_STR:
         yield str(value)
+        return
+
+    # Any other value consists of built-in contents, such as a list's items, and of attributes.
+    contents = _contents(value)
+    fields = _field_names(value)
+    if contents is not None:
+        yield contents
+    elif fields is not None:
+        yield b""  # A record, such as a dataclass, has nothing but its attributes.
     else:
-        # Any other value is its built-in contents, such as a list's items, plus its attributes. It
-        # needs contents or declared fields, or it may have state that we can't see.
-        contents = _contents(value)
-        fields = _field_names(value)
-        if contents is None and fields is None:
-            raise TypeError(
-                f"{type(value).__qualname__} objects are not supported; pass plain "
-                "data, a dataclass or a pydantic model"
-            )
-        yield contents or b""
-        yield from map(_digest, _attributes(value, fields or []))
+        # It may have state that we can't see, so two different values could get the same hash.
+        raise TypeError(
+            f"{type(value).__qualname__} objects are not supported; pass plain "
+            "data, a dataclass or a pydantic model"
+        )
+    yield from map(_digest, _attributes(value, fields or []))
 
 
 def _contents(value: Any) -> str | bytes | None:
-    """Return the state not stored in attributes, or None if the value's class is unsupported."""
+    """Return the state that isn't stored in attributes, or None if the class has none that we know.
+
+    This calls the methods of the base class, because a subclass may have overridden them.
+    """
     if isinstance(value, str):
-        # Here and below, bypass the value's own methods, which a subclass may have overridden.
         return str.__str__(value)
     if isinstance(value, bytes | bytearray):
         return bytes(memoryview(value))
@@ -111,7 +121,8 @@ def _contents(value: Any) -> str | bytes | None:
     if isinstance(value, datetime | time):
         return _time_contents(value)
     if isinstance(value, _BY_REPR):
-        text: str = _base_among(_BY_REPR, value).__repr__(value)
+        base = _base_among(_BY_REPR, value)
+        text: str = base.__repr__(value)
         return text
     if isinstance(value, _COLLECTIONS):
         return _collection_contents(value)

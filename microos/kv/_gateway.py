@@ -114,8 +114,8 @@ class StoreGateway:
         response: bytes = await self._handlers[type(request)](request, call)
         return response
 
-    def _require(self, name: bytes, *operations: str) -> int:
-        """Authorize operations on a key, and return the key's slot."""
+    def _authorize_key(self, name: bytes, *operations: str) -> int:
+        """Authorize operations on a key, and return its slot, for which no client is trusted."""
         bucket = bucket_of(name)
         for operation in operations:
             self._access.require(operation, bucket)
@@ -152,15 +152,18 @@ class StoreGateway:
         if len(request.work) > 1 and not is_batchable:
             raise RemoteProtocolError("only gets and puts can be batched")
 
+        # A scan's prefix starts with its bucket's name, so an empty one asks for the buckets.
         first = request.work[0]
+        asks_for_buckets = isinstance(first, DelegatedScan) and not first.prefix
+
         release = self._admit(call, len(request.work))
         try:
-            # A scan's prefix starts with its bucket's name, so an empty one asks for the buckets.
-            if isinstance(first, DelegatedScan) and not first.prefix:
+            if asks_for_buckets:
                 results = [await self._list_buckets(deadline)]
             else:
-                # A denial becomes that operation's result, and doesn't fail the whole batch.
-                starters = [self._authorize(work, request, deadline) for work in request.work]
+                starters = [
+                    self._starter_or_denial(work, request, deadline) for work in request.work
+                ]
                 with on_behalf_of(None):  # From here on, this node acts in its own name.
                     results = await self._driver.execute(starters)
         finally:
@@ -178,37 +181,48 @@ class StoreGateway:
             return error
         return ScanPage([name_of(bucket, b"") for bucket in buckets], is_last=True)
 
-    def _authorize(
+    def _starter_or_denial(
         self, work: DelegatedWork, request: DelegateRequest, deadline: float
     ) -> BeginOperation:
-        """Return the function that starts an operation, or that raises its denial."""
+        """Return the function that starts an operation, or one that raises its denial.
+
+        Raised that late, a denial becomes the operation's result instead of failing the batch.
+        """
         try:
-            return self._starter(work, request.consistency_one, deadline)
+            return self._authorized_starter(work, request.consistency_one, deadline)
         except MicroosError as error:
             return partial(_raise, error)
 
-    def _starter(
+    def _authorized_starter(
         self, work: DelegatedWork, consistency_one: bool, deadline: float
     ) -> BeginOperation:
-        """Authorize one operation, and return the function that starts it.
-
-        Slots come from `_require`, which computes them here because the client isn't trusted to.
-        """
-        options: dict[str, Any] = {"consistency_one": consistency_one, "deadline": deadline}
+        """Authorize one operation, and return the function that starts it."""
         match work:
             case DelegatedGet(name):
-                slot = self._require(name, "kv.read")
-                return lambda core, now: core.get(slot, name, now=now, **options)
+                slot = self._authorize_key(name, "kv.read")
+                return lambda core, now: core.get(
+                    slot, name, consistency_one=consistency_one, deadline=deadline, now=now
+                )
             case DelegatedGetMany(names):
-                slots_and_names = [(self._require(name, "kv.read"), name) for name in names]
-                return lambda core, now: core.get_many(slots_and_names, now=now, **options)
+                slots_and_names = [(self._authorize_key(name, "kv.read"), name) for name in names]
+                return lambda core, now: core.get_many(
+                    slots_and_names, consistency_one=consistency_one, deadline=deadline, now=now
+                )
             case DelegatedPut(name, value, ttl_ms, is_evictable):
-                slot = self._require(name, "kv.write")
-                flags = EVICTABLE if is_evictable else 0
-                options.update(ttl_ms=ttl_ms, version=None, flags=flags)
-                return lambda core, now: core.put(slot, name, value, now=now, **options)
+                slot = self._authorize_key(name, "kv.write")
+                return lambda core, now: core.put(
+                    slot,
+                    name,
+                    value,
+                    ttl_ms=ttl_ms,
+                    consistency_one=consistency_one,
+                    version=None,
+                    deadline=deadline,
+                    now=now,
+                    flags=EVICTABLE if is_evictable else 0,
+                )
             case DelegatedScan(prefix, after):
-                # A prefix isn't a key and has no slot, so `_require` doesn't apply.
+                # A prefix isn't a key and has no slot, so `_authorize_key` doesn't apply.
                 bucket = bucket_of(prefix, is_prefix=True)
                 self._access.require("kv.read", bucket)
                 self._require_embedded(bucket)
@@ -221,26 +235,27 @@ class StoreGateway:
     ) -> bytes:
         """Authorize a request for a key's coordinator, which the client may ask to be forwarded."""
         core = self._driver.core
-        inner = request if isinstance(request, CoordinateRequest) else request.request
+        claimed = request if isinstance(request, CoordinateRequest) else request.request
 
-        # A request without an entry is an update's read, which returns the value. An increment
-        # returns the sum.
-        reveals_value = inner.entry is None or inner.increment is not None
+        # An update's read returns the value, and an increment returns the sum.
+        is_update_read = claimed.entry is None
+        reveals_value = is_update_read or claimed.increment is not None
         operations = ("kv.write", "kv.read") if reveals_value else ("kv.write",)
         try:
-            slot = self._require(inner.name, *operations)
+            slot = self._authorize_key(claimed.name, *operations)
         except MicroosError as error:
             return encode(_denial(core, error))
 
-        # Replace the fields that the client isn't trusted with. Then coordinate the request here,
-        # or pass it on to the coordinator that the client has named.
-        rebuilt = _rebuild_request(core, inner, slot, call.caller)
+        rebuilt = _rebuild_request(core, claimed, slot, call.caller)
+        message: CoordinateRequest | ForwardToCoordinator
         if isinstance(request, CoordinateRequest):
-            return await self._submit(rebuilt, call, self._admit(call))
-        if is_untrusted(request.coordinator):
+            message = rebuilt  # This node is to coordinate it.
+        elif is_untrusted(request.coordinator):
             raise RemoteProtocolError("a client cannot be the coordinator of a key")
-        forwarded = replace(request, **_header(core), request=rebuilt)
-        return await self._submit(forwarded, call, self._admit(call))
+        else:
+            message = replace(request, **_header(core), request=rebuilt)
+        release = self._admit(call)
+        return await self._submit(message, call, on_finish=release)
 
     async def _submit(
         self,
@@ -267,21 +282,16 @@ class StoreGateway:
         """Add the keys that the client may read to its change stream, and decline the others."""
         core = self._driver.core
 
-        # Permission is per bucket, so first extend the set of buckets that the stream covers.
+        # Permission is per bucket, so a key is accepted if the stream may cover its bucket.
         old_stream = None if request.is_new else core.change_stream(call.caller)
-        covered_buckets = {} if old_stream is None else dict(old_stream.buckets)
+        old_buckets: Iterable[str] = () if old_stream is None else old_stream.buckets
         bucket_by_name = {name: bucket_of(name) for _, name in request.add}
-        for bucket in dict.fromkeys(bucket_by_name.values()):
-            has_room = len(covered_buckets) < limits.KV_CLIENT_WATCHED_BUCKETS_MAX
-            if has_room and self._may_read([bucket]):
-                covered_buckets[bucket] = None
-
-        # Then accept the keys in those buckets, with slots that we compute instead of the client.
+        covered_buckets = self._cover_buckets(old_buckets, bucket_by_name.values())
         accepted = []
         declined = []
         for name, bucket in bucket_by_name.items():
             if bucket in covered_buckets:
-                accepted.append((_slot_of(name), name))
+                accepted.append((_slot_of(name), name))  # The client's slot isn't trusted.
             else:
                 declined.append(name)
 
@@ -295,6 +305,15 @@ class StoreGateway:
         if stream is not None:
             stream.buckets |= covered_buckets
         return encode(replace(response, declined=tuple(declined)))
+
+    def _cover_buckets(self, old: Iterable[str], requested: Iterable[str]) -> dict[str, None]:
+        """Return a stream's old buckets, plus the requested ones that are readable and that fit."""
+        covered: dict[str, None] = dict.fromkeys(old)
+        for bucket in dict.fromkeys(requested):
+            has_room = len(covered) < limits.KV_CLIENT_WATCHED_BUCKETS_MAX
+            if has_room and self._may_read([bucket]):
+                covered[bucket] = None
+        return covered
 
     async def _poll(self, request: PollKeysRequest, call: IncomingCall) -> bytes:
         core = self._driver.core

@@ -186,41 +186,53 @@ async def wait_for_last_epoch(kernel: Kernel, deadline: float) -> None:
 
 def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
     """Return what a draining node must still hand over, or None if it is safe to stop."""
+    # `foreign` counts the slots that this node no longer owns, but whose data it still stores.
+    own_slots = len(core.ring.slots_of(core.me)) + core.anti_entropy.foreign
+    if own_slots:
+        return _backlog_of_own_slots(kernel, core, own_slots)
+    if kernel.log.staying_voters_have_quorum():
+        return None
+
+    # This node has nothing left, but handovers are committed through the Raft log. If it stopped
+    # now, the other nodes that are shutting down could lack a quorum for theirs.
+    draining = draining_owners(core.ring, kernel.members.adverts.views())
+    other_slots = sum(len(core.ring.slots_of(owner)) for owner in draining)
+    if not other_slots:
+        return None
+    description = f"{other_slots} slots owned by other nodes that are shutting down"
+    return _transfer_backlog(kernel, core, other_slots, description)
+
+
+def _backlog_of_own_slots(kernel: Kernel, core: StoreCore, slots: int) -> HandoverBacklog | None:
+    store = core.replica.store
+    key_count = count_application_keys(store)
+    noun = "key" if key_count == 1 else "keys"
+    description = f"{key_count} {noun} in {slots} slots"
+
+    # If nobody can take the slots, keep serving them to the stopping nodes that may still use them.
+    working = [] if recipients_of(kernel) else _still_working(kernel)
+    if working:
+        return HandoverBacklog(
+            remaining=slots,
+            description=description,
+            has_recipient=False,
+            marker=working,
+            obstacle=f"still finishing their work: {', '.join(map(core.name_of, working))}",
+            is_at_risk=store.has_application_data,
+            is_in_use=True,
+        )
+    return _transfer_backlog(kernel, core, slots, description)
+
+
+def _transfer_backlog(
+    kernel: Kernel, core: StoreCore, remaining: int, description: str
+) -> HandoverBacklog | None:
+    """Describe slots that have yet to move, or return None if waiting for them is pointless."""
     ring = core.ring
     store = core.replica.store
     recipients = recipients_of(kernel)
-    key_count = count_application_keys(store)
-    # `foreign` counts the slots that this node no longer owns, but whose data it still stores.
-    own_slots = len(ring.slots_of(core.me)) + core.anti_entropy.foreign
-
-    if own_slots:
-        remaining = own_slots
-        noun = "key" if key_count == 1 else "keys"
-        description = f"{key_count} {noun} in {own_slots} slots"
-    elif kernel.log.staying_voters_have_quorum():
-        return None
-    else:
-        # This node has nothing left, but handovers are committed through the Raft log. If it
-        # stopped now, the other nodes that are shutting down could lack a quorum for theirs.
-        draining = draining_owners(ring, kernel.members.adverts.views())
-        remaining = sum(len(ring.slots_of(owner)) for owner in draining)
-        description = f"{remaining} slots owned by other nodes that are shutting down"
-
-    if own_slots and not recipients:
-        # Nobody can take the slots, but the other stopping nodes may still be using the keys.
-        working = _still_working(kernel)
-        if working:
-            return HandoverBacklog(
-                remaining=remaining,
-                description=description,
-                has_recipient=False,
-                marker=working,
-                obstacle=f"still finishing their work: {', '.join(map(core.name_of, working))}",
-                is_at_risk=store.has_application_data,
-                is_in_use=True,
-            )
-
-    if not remaining or _may_skip_handover(kernel, core, recipients, has_keys=key_count != 0):
+    has_keys = count_application_keys(store) != 0
+    if _may_skip_handover(kernel, core, recipients, has_keys=has_keys):
         return None
 
     down = [owner for owner in ring.holdings if not core.is_up(owner)]

@@ -115,6 +115,15 @@ class _ScannedEntry(NamedTuple):
     read_at: float
 
 
+class _EntryPage(NamedTuple):
+    """What `Scan` expects from its `read_page` function."""
+
+    items: list[tuple[Any, _ScannedEntry]]
+    """Each entry, with its key in the form that the application gets."""
+    last_key: bytes
+    is_last: bool
+
+
 class BucketScanner:
     """Supplies a `Scan` of a bucket with pages, by listing keys and then reading their entries.
 
@@ -140,8 +149,8 @@ class BucketScanner:
         self._unread = ScanPage([], is_last=False)
         """The keys that have been listed, but whose entries haven't been read yet."""
 
-    async def read_page(self, after: bytes) -> tuple[list[tuple[Any, _ScannedEntry]], bytes, bool]:
-        """Return the next items, the key to continue after, and whether the scan is complete."""
+    async def read_page(self, after: bytes) -> _EntryPage:
+        """Read the entries of the next keys, leaving out those deleted since they were listed."""
         if not self._unread.names:
             self._unread = await self._list_page(after)
 
@@ -149,25 +158,25 @@ class BucketScanner:
         # bound memory usage.
         batch = self._unread.names[: limits.KV_BULK_KEYS]
         rest = self._unread.names[limits.KV_BULK_KEYS :]
-        # The application gets each key as a string, unless it has asked for bytes.
-        yielded_keys: Sequence[str | bytes] = batch
-        if self._decode_key is not None:
-            yielded_keys = [self._decode_key(key) for key in batch]
+        application_keys = self._application_keys(batch)
 
-        # Take the time before the read, so that no TTL appears to end later than it does. Keys that
-        # have been deleted since they were listed are left out.
-        read_at = self._now()
+        read_at = self._now()  # Taken before the read, so that no TTL appears to end too late.
         entries = await self._read_entries(batch)
-        items = [
-            (yielded_key, _ScannedEntry(key, entry, read_at))
-            for yielded_key, key, entry in zip(yielded_keys, batch, entries, strict=True)
-            if entry is not None and not is_tombstone(entry)
-        ]
+        items: list[tuple[Any, _ScannedEntry]] = []
+        for application_key, key, entry in zip(application_keys, batch, entries, strict=True):
+            if entry is not None and not is_tombstone(entry):
+                items.append((application_key, _ScannedEntry(key, entry, read_at)))
 
         # Advance only now, so that a scan that continues after a failed read skips nothing.
         self._unread = ScanPage(rest, self._unread.is_last)
         last_key = batch[-1] if batch else after
-        return items, last_key, self._unread.is_last and not rest
+        return _EntryPage(items, last_key, is_last=self._unread.is_last and not rest)
+
+    def _application_keys(self, keys: list[bytes]) -> Sequence[str | bytes]:
+        """Convert keys to strings, unless the application has asked for bytes."""
+        if self._decode_key is None:
+            return keys
+        return [self._decode_key(key) for key in keys]
 
     async def unexpired_value(self, scanned: _ScannedEntry) -> bytes | None:
         """Return a scanned value, rereading it if its TTL has passed since its page was read."""
@@ -217,7 +226,8 @@ class KeyWatch(ClosableIterator[S]):
 
         Args:
             read: Returns the key's current entry.
-            wait_for_newer: Waits until the key may have changed, and returns its newest header.
+            wait_for_newer: Waits until the key may have changed, and returns its newest header, or
+                empty bytes if the bucket doesn't report headers.
             sleep: Sleeps for the given number of seconds.
             state_of: Converts an entry to the state that the user sees.
         """
@@ -225,8 +235,8 @@ class KeyWatch(ClosableIterator[S]):
         self._wait_for_newer = wait_for_newer
         self._sleep = sleep
         self._state_of = state_of
-        self._last_entry = b""
-        """The last entry read, or empty before the first read."""
+        self._last_entry: bytes | None = None
+        """The last entry read, with a tombstone for an absent key, or None before the first."""
         self._yielded: tuple[bytes, bytes] | None = None
         """The `watched_state` that was last yielded, or None before the first."""
 
@@ -235,15 +245,16 @@ class KeyWatch(ClosableIterator[S]):
         return self._state_of(await in_node(self._next()))
 
     async def _receive(self) -> bytes | None:
-        return await self._unless_closed(self._changed_entry())
+        return await self._unless_closed(self._wait_for_change())
 
-    async def _changed_entry(self) -> bytes | None:
+    async def _wait_for_change(self) -> bytes | None:
         """Wait until the key's state differs from the last one yielded, and return its entry."""
         rereads = 0
         while not self._is_closed:
-            # The key's newest known entry header, or empty if the wait didn't provide one.
-            reported_header = b""
-            if self._last_entry:  # The first state is yielded without waiting for a change.
+            reported_header: bytes | None
+            if self._last_entry is None:
+                reported_header = None  # The first state is yielded without waiting for a change.
+            else:
                 reported_header = await self._wait_for_newer(self._last_entry)
 
             # The wait only gives a hint, so read the key.
@@ -256,14 +267,14 @@ class KeyWatch(ClosableIterator[S]):
                 await self._sleep(WATCH_RETRY_DELAY)
                 continue
 
-            # An absent key is remembered as a tombstone, because empty means "not read yet".
             self._last_entry = tombstone(NO_VERSION) if entry is None else entry
             state = watched_state(entry)
             if state != self._yielded:
                 self._yielded = state
                 return entry
 
-            # Back off if a replica reported a newer write that hasn't reached a quorum yet.
+            # A replica may have reported a write that hasn't reached a quorum yet. The next wait
+            # would then return immediately, so back off.
             if reported_header and is_newer(reported_header, self._last_entry[:HEADER_SIZE]):
                 await self._sleep(REREAD_BACKOFF.delay(rereads))
                 rereads += 1

@@ -9,6 +9,7 @@ from typing import Any, TypeVar, overload
 import msgspec
 
 from microos._base.arguments import require_bool, require_seconds
+from microos._base.types import NodeId
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_ownership import OwnershipStateMachine
 from microos._execution.handle import Handle, any_thread, reusable
@@ -21,6 +22,7 @@ from microos.kv._durable import DurableUsage
 from microos.kv._handover import INTERNAL_PREFIX
 from microos.kv._losses import DataLoss, DataLossStateMachine
 from microos.ring.epochs import DecommissionOwners
+from microos.ring.ring import Ring
 
 T = TypeVar("T")
 
@@ -315,23 +317,15 @@ class Kv(Handle):
         wait = self._resolve_timeout(timeout)
         members = self._kernel.members.all()
         ring, _ = self._kernel.ring.current()
-        holdings = ring.holdings
 
         # A name can stand for several IDs, because a new node may reuse that of a former one.
         named = [member for member in members if node in (member.name, member.node_id)]
         if any(member.state in (MemberState.ALIVE, MemberState.SUSPECT) for member in named):
-            # The operator may have meant a dead node of the same name, so offer the IDs of the
-            # owners that are no longer members.
-            member_ids = {member.node_id for member in members}
-            former_ids = {owner.node_id for owner in holdings} - member_ids
-            advice = "stop the node first"
-            if former_ids:
-                advice += f", or specify the ID of a former node: {', '.join(sorted(former_ids))}"
-            raise RejectedError(f"node {node!r} is alive and cannot be force-removed; {advice}")
+            raise _alive_error(node, ring, member_ids={member.node_id for member in members})
 
         # `node` may also be the ID of a former node, which only the ring still knows.
         node_ids = {node, *(member.node_id for member in named)}
-        owners = tuple(owner for owner in holdings if owner.node_id in node_ids)
+        owners = tuple(owner for owner in ring.holdings if owner.node_id in node_ids)
         if not owners:
             raise RejectedError(
                 f"node {node!r} owns no slots, so there is nothing to remove; run `microos ring "
@@ -369,3 +363,13 @@ class Kv(Handle):
             bytes_pulled=core.anti_entropy.bytes_pulled,
             in_flight=core.in_flight,
         )
+
+
+def _alive_error(node: str, ring: Ring, member_ids: set[NodeId]) -> RejectedError:
+    # The operator may have meant a dead node of the same name, so offer the IDs of the owners that
+    # are no longer members.
+    former_ids = {owner.node_id for owner in ring.holdings} - member_ids
+    advice = "stop the node first"
+    if former_ids:
+        advice += f", or specify the ID of a former node: {', '.join(sorted(former_ids))}"
+    return RejectedError(f"node {node!r} is alive and cannot be force-removed; {advice}")

@@ -15,9 +15,8 @@ import select
 import socket
 import time
 from collections import deque
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
 from hashlib import sha256
 from typing import Any
 from urllib.parse import parse_qs, quote_from_bytes, unquote_to_bytes, urlsplit
@@ -126,20 +125,10 @@ class MemcachedBackend(BucketBackend):
     @contextmanager
     def _connected(self) -> Iterator[Any]:
         """Borrow a client that has a live connection."""
-        # Threads share the pool, so checking for an idle client before popping would be a race.
+        client = self._take_client()
         try:
-            client = self._idle.pop()
-        except IndexError:
-            timeouts = {"timeout": self._timeout, "connect_timeout": self._timeout}
-            client = Client(self._address, no_delay=True, default_noreply=False, **timeouts)
-
-        try:
-            # An idle connection has nothing to read, unless the server has closed it.
-            if client.sock is not None:
-                poll = select.poll()
-                poll.register(client.sock, select.POLLIN)
-                if poll.poll(0):
-                    client.close()
+            if client.sock is not None and _is_closed_by_server(client.sock):
+                client.close()
             if client.sock is None:
                 client.version()  # Connect now, so that a failure isn't taken for a lost write.
             yield client
@@ -149,6 +138,20 @@ class MemcachedBackend(BucketBackend):
         finally:
             self._idle.append(client)  # A closed client reconnects when it is next borrowed.
 
+    def _take_client(self) -> Any:
+        """Take an idle client out of the pool, or create one that isn't connected yet."""
+        # Threads share the pool, so checking for an idle client before popping would be a race.
+        try:
+            return self._idle.pop()
+        except IndexError:
+            return Client(
+                self._address,
+                no_delay=True,
+                default_noreply=False,
+                timeout=self._timeout,
+                connect_timeout=self._timeout,
+            )
+
     def close(self) -> None:
         with suppress(IndexError):
             while True:
@@ -156,31 +159,37 @@ class MemcachedBackend(BucketBackend):
 
     def execute(self, operations: Sequence[BackendOperation]) -> list[BackendResult]:
         """Run reads (given as names) and writes, and return a result or an error for each."""
-        # Group the operations by key, leaving out the writes that are too large.
+        batch = self._new_batch(operations)
+        try:
+            with self._connected() as client:
+                # A key stays pending if another client changes it between our read and our write.
+                for _ in range(CAS_ATTEMPTS_MAX):
+                    if not batch.pending:
+                        return batch.results
+                    batch.attempt(client, evicts=self.evicts)
+        except (MemcacheError, OSError) as error:
+            batch.fail_after_error(error)
+        else:
+            batch.fail_as_contended()  # Any key that is left has lost every attempt.
+        return batch.results
+
+    def _new_batch(self, operations: Sequence[BackendOperation]) -> _MemcachedBatch:
+        """Group the operations by key, and fail those whose items would be too large."""
         batch = _MemcachedBatch(operations)
         for index, operation in enumerate(operations):
             name = _name_of(operation)
-            size = 0 if isinstance(operation, bytes) else len(operation.value or b"") + len(name)
-            if size + ITEM_OVERHEAD <= self._item_max:
+            item_size = ITEM_OVERHEAD
+            if not isinstance(operation, bytes):  # Only a write stores any data.
+                item_size += len(name) + len(operation.value or b"")
+
+            if item_size <= self._item_max:
                 batch.pending.setdefault(self._key(name), []).append(index)
             else:  # The server would not only reject the value, but also remove the old one.
                 batch.results[index] = LimitError(
                     f"the value exceeds memcached's item size limit of {self._item_max} bytes; "
                     "start the server with `-I 2m`"
                 )
-
-        # A key stays pending if another client changes it between our read and our write.
-        try:
-            with self._connected() as client:
-                for _ in range(CAS_ATTEMPTS_MAX):
-                    if not batch.pending:
-                        break
-                    batch.attempt(client, evicts=self.evicts)
-        except (MemcacheError, OSError) as error:
-            batch.fail_pending(partial(connection_error, "memcached", error))
-        else:
-            batch.fail_pending(_contended_error)  # Any key that is left has lost every attempt.
-        return batch.results
+        return batch
 
     def scan(self, prefix: bytes) -> Iterator[Sequence[bytes]]:
         # A hashed key keeps only the head of its name, so the names must be checked again.
@@ -213,30 +222,27 @@ class MemcachedBackend(BucketBackend):
             # Walking the hash table finds every item, whereas `all` misses those that are in use.
             request = b"lru_crawler metadump hash\r\n"
             connection.sendall(request)
+            line = lines.readline()
+            while line.startswith(b"BUSY"):
+                # The server's only crawler is in use, so ask again. The empty batch gives the
+                # caller a chance to stop if it has given up.
+                yield []
+                time.sleep(CRAWLER_RETRY_DELAY)
+                connection.sendall(request)
+                line = lines.readline()
 
             # The response has a line for each item, such as `key=NAME exp=...`, and then `END`.
             keys: list[bytes] = []
-            for line in lines:
-                if line.startswith(b"key="):
-                    quoted_key = line[len(b"key=") : line.index(b" ")]
-                    keys.append(unquote_to_bytes(quoted_key))
-                    if len(keys) == limits.KV_BULK_KEYS:
-                        yield keys
-                        keys = []
-                elif line.startswith(b"BUSY"):
-                    # The server's only crawler is in use, so ask again. The empty batch gives the
-                    # caller a chance to stop if it has given up.
-                    yield []
-                    time.sleep(CRAWLER_RETRY_DELAY)
-                    connection.sendall(request)
-                elif line.startswith(b"END"):
+            while line.startswith(b"key="):
+                quoted_key = line[len(b"key=") : line.index(b" ")]
+                keys.append(unquote_to_bytes(quoted_key))
+                if len(keys) == limits.KV_BULK_KEYS:
                     yield keys
-                    return
-                elif re.match(LISTING_UNSUPPORTED, line):
-                    raise _unlistable_error(line)
-                else:
-                    raise MemcacheError(line.decode(errors="replace").strip())
-        raise ConnectionResetError("the server closed the connection")
+                    keys = []
+                line = lines.readline()
+            if not line.startswith(b"END"):
+                raise _listing_error(line)
+            yield keys
 
     def _key(self, name: bytes) -> bytes:
         key = quote_from_bytes(self._prefix + name, safe=":/@,;=+!$").encode()
@@ -282,25 +288,29 @@ class _MemcachedBatch:
             for index in indexes:
                 entry, self.results[index] = _apply(self._operations[index], entry)
 
-            was_read = key in keys_to_read
-            if was_read and entry is old_entry:
+            if key not in keys_to_read:  # The write is unconditional.
+                if entry is None:
+                    commands[key] = b"delete %b\r\n" % key
+                else:
+                    commands[key] = self._store_command(b"set", key, entry, now)
+            elif entry is old_entry:
                 del self.pending[key]  # There is nothing to write.
-            elif not was_read and entry is None:
-                commands[key] = b"delete %b\r\n" % key
-            else:
-                commands[key] = self._store_command(key, entry, now, cas_token, was_read)
+            elif cas_token:  # The read found an item, which must still be the same.
+                commands[key] = self._store_command(b"cas", key, entry, now, cas_token)
+            else:  # The read found no item, and there must still be none.
+                commands[key] = self._store_command(b"add", key, entry, now)
         if commands:
             self._send(client.sock, commands, keys_to_read)
 
     def _store_command(
-        self, key: bytes, entry: bytes | None, now: int, cas_token: bytes | None, was_read: bool
+        self, verb: bytes, key: bytes, entry: bytes | None, now: int, cas_token: bytes | None = None
     ) -> bytes:
-        """Return a command that stores `entry`, unless the key has changed since it was read.
+        """Return a `set`, `add` or `cas` command that stores an entry.
 
         Args:
             entry: The new entry, or None to delete the key.
             now: The Unix time in milliseconds.
-            cas_token: The token that the read returned, or None if there was no item or no read.
+            cas_token: For `cas`, the token that the read returned.
         """
         if entry is None:
             # There is no conditional delete, so write a tombstone that expires immediately.
@@ -317,11 +327,10 @@ class _MemcachedBatch:
             data = len(name).to_bytes(NAME_LENGTH_SIZE) + name + data
 
         # The syntax is `VERB KEY FLAGS EXPIRATION LENGTH [TOKEN]`, and we use no flags.
-        arguments = b"%b 0 %d %d" % (key, expiration, len(data))
-        if cas_token:
-            return b"cas %b %b\r\n%b\r\n" % (arguments, cas_token, data)
-        verb = b"add" if was_read else b"set"  # `add` requires the key to be still absent.
-        return b"%b %b\r\n%b\r\n" % (verb, arguments, data)
+        line = b"%b %b 0 %d %d" % (verb, key, expiration, len(data))
+        if cas_token is not None:
+            line += b" " + cas_token
+        return b"%b\r\n%b\r\n" % (line, data)
 
     def _send(
         self, connection: socket.socket, commands: dict[bytes, bytes], read_keys: Container[bytes]
@@ -337,25 +346,42 @@ class _MemcachedBatch:
                 if not line.endswith(b"\n"):
                     raise ConnectionResetError("the server closed the connection")
 
-                # NOT_FOUND is a success for a plain delete, but means that a `cas` has lost.
                 is_conditional = key in read_keys
-                was_already_deleted = line == b"NOT_FOUND\r\n" and not is_conditional
-                must_retry = line in WRITE_CONDITION_FAILED and is_conditional
-                if line in WRITE_SUCCEEDED or was_already_deleted:
+                if line in WRITE_SUCCEEDED:
                     del self.pending[key]
+                elif is_conditional and line in WRITE_CONDITION_FAILED:
+                    pass  # Another client has changed the key, so the next attempt rereads it.
+                elif line == b"NOT_FOUND\r\n":
+                    del self.pending[key]  # A plain delete found the key already absent.
                 elif line.startswith(b"SERVER_ERROR out of memory"):
                     for index in self.pending.pop(key):
                         self.results[index] = _out_of_memory_error(self._operations[index])
-                elif not must_retry:
+                else:
                     raise MemcacheError(line.decode(errors="replace").strip())
                 self._unanswered.remove(key)
 
-    def fail_pending(self, error_for: Callable[[bool], MicroosError]) -> None:
-        """Give up on the remaining keys. `error_for` is told whether a write may have happened."""
+    def fail_after_error(self, error: Exception) -> None:
+        """Give up on the remaining keys, because the connection or the server has failed."""
         for key, indexes in self.pending.items():
             for index in indexes:
                 is_write = not isinstance(self._operations[index], bytes)
-                self.results[index] = error_for(is_write and key in self._unanswered)
+                may_have_written = is_write and key in self._unanswered
+                self.results[index] = connection_error("memcached", error, may_have_written)
+
+    def fail_as_contended(self) -> None:
+        """Give up on the remaining keys, because other clients keep changing them."""
+        for indexes in self.pending.values():
+            for index in indexes:
+                self.results[index] = UnavailableError(
+                    "the key is too contended; nothing was written, so retry later"
+                )
+
+
+def _is_closed_by_server(idle_connection: socket.socket) -> bool:
+    # An idle connection has nothing to read, apart from the end of the stream.
+    poll = select.poll()
+    poll.register(idle_connection, select.POLLIN)
+    return bool(poll.poll(0))
 
 
 def _name_of(operation: BackendOperation) -> bytes:
@@ -381,29 +407,27 @@ def _apply(operation: BackendOperation, entry: bytes | None) -> tuple[bytes | No
     if isinstance(operation, bytes):  # A read.
         return entry, entry
 
-    value: bytes | None
+    # A TTL of None always keeps the current expiry. `keeps_expiry` only does so if there is one.
+    remaining_ms = 0 if entry is None else expiry_of(entry)
+    if operation.ttl_ms is None or (operation.keeps_expiry and remaining_ms):
+        ttl_ms = remaining_ms
+    else:
+        ttl_ms = operation.ttl_ms
+
     if operation.amount is not None:  # An increment.
         count = 0 if entry is None else _counter_of(entry)
         if count is None:
             return entry, None  # The bucket falls back to an update.
         total = msgspec.msgpack.encode(count + operation.amount)
-        value = total
-        result = total
-    else:
-        if operation.condition is not None and operation.condition != version_of(entry):
-            expected = version_to_int(operation.condition)
-            return entry, conflict(expected, version_to_int(version_of(entry)))
-        value = operation.value
-        result = operation.version
-    if value is None:  # A delete.
-        return None, result
+        return pack_entry(operation.version, expiry=ttl_ms, flags=0, value=total), total
 
-    # A TTL of None always keeps the current expiry. `keeps_expiry` only does so if there is one.
-    ttl_ms = operation.ttl_ms
-    remaining_ms = 0 if entry is None else expiry_of(entry)
-    if ttl_ms is None or (operation.keeps_expiry and remaining_ms):
-        ttl_ms = remaining_ms
-    return pack_entry(operation.version, expiry=ttl_ms, flags=0, value=value), result
+    if operation.condition is not None and operation.condition != version_of(entry):
+        expected = version_to_int(operation.condition)
+        return entry, conflict(expected, version_to_int(version_of(entry)))
+    if operation.value is None:  # A delete.
+        return None, operation.version
+    new_entry = pack_entry(operation.version, expiry=ttl_ms, flags=0, value=operation.value)
+    return new_entry, operation.version
 
 
 def _out_of_memory_error(operation: BackendOperation) -> MicroosError:
@@ -413,15 +437,18 @@ def _out_of_memory_error(operation: BackendOperation) -> MicroosError:
     return LimitError(text, reason="quota")
 
 
-def _contended_error(may_have_written: bool) -> MicroosError:
-    return UnavailableError("the key is too contended; nothing was written, so retry later")
-
-
-def _unlistable_error(response: bytes) -> MicroosError:
-    return RejectedError(
-        f"memcached cannot list keys ({response.decode(errors='replace').strip()}); use version "
-        "1.6.18 or later, with `lru_crawler metadump` enabled"
-    )
+def _listing_error(line: bytes) -> Exception:
+    """Return the error for a line that isn't part of a list of keys."""
+    if not line:
+        return ConnectionResetError("the server closed the connection")
+    text = line.decode(errors="replace").strip()
+    if re.match(LISTING_UNSUPPORTED, line):
+        return RejectedError(
+            f"memcached cannot list keys ({text}); use version 1.6.18 or later, with "
+            "`lru_crawler metadump` enabled"
+        )
+    error: Exception = MemcacheError(text)
+    return error
 
 
 def _counter_of(entry: bytes) -> int | None:

@@ -8,6 +8,7 @@ an interrupted move loses nothing and can be repeated.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -46,7 +47,11 @@ class BucketMove:
     async def move_batch(self) -> bool:
         """Move the next keys, or return False if there are none left."""
         with self._change:
-            return await self._move_batch()
+            batch = await self._next_batch()
+            if not batch:
+                return False
+            await self._move_concurrently(batch)
+            return True
 
     async def is_bucket_unknown(self) -> bool:
         """Return whether neither end had any keys. Call this once the move has finished."""
@@ -55,40 +60,32 @@ class BucketMove:
         page = await self._destination._scan_page(prefix=b"", after=b"", wait=self._wait)
         return not page.names
 
-    async def _move_batch(self) -> bool:
-        """Move the next keys concurrently, or return False if there are none left."""
-        batch = await self._next_batch()
-        if not batch:
-            return False
-
+    async def _move_concurrently(self, batch: list[bytes]) -> None:
         keys = iter(batch)  # The tasks share this iterator, so that each key is moved once.
-        unconfirmed: list[UncertainError] = []
-        failures: list[MicroosError] = []
-
-        async def work() -> None:
-            try:
-                for key in keys:
-                    outcome = await self._move_key(key)
-                    self.outcomes[outcome] += 1
-            except UncertainError as error:
-                unconfirmed.append(error)
-            except MicroosError as error:
-                failures.append(error)
-
+        errors: list[MicroosError] = []
         async with trio.open_nursery() as nursery:
             for _ in range(CONCURRENCY):
-                nursery.start_soon(work)
+                nursery.start_soon(self._move_until_error, keys, errors)
 
         # An unconfirmed write takes precedence, because any other error would claim that nothing
         # was written. Its own advice, to read the key, doesn't apply to a move.
+        unconfirmed = [error for error in errors if isinstance(error, UncertainError)]
         if unconfirmed:
             raise UncertainError(
                 "the move is incomplete because a write wasn't confirmed; run it again",
                 reason=unconfirmed[-1].reason,
             )
-        if failures:
-            raise failures[0]
-        return True
+        if errors:
+            raise errors[0]
+
+    async def _move_until_error(self, keys: Iterator[bytes], errors: list[MicroosError]) -> None:
+        """Move keys one by one, and add a failure to `errors`, so that it cancels no other task."""
+        try:
+            for key in keys:
+                outcome = await self._move_key(key)
+                self.outcomes[outcome] += 1
+        except MicroosError as error:
+            errors.append(error)
 
     async def _next_batch(self) -> list[bytes]:
         """Take the next keys of the source, or return an empty list if there are none left."""

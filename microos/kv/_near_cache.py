@@ -30,7 +30,6 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from math import inf
-from typing import Any
 
 from microos._base import limits, shared_state
 from microos._cluster.kernel import Kernel
@@ -115,20 +114,37 @@ class NearCache:
         self.is_enabled = False
         """Whether any bucket reads through this cache. If none does, writes needn't invalidate."""
 
-        def metric(kind: Any, name: str, help: str, *labels: str) -> Any:
-            registry = kernel.telemetry.metrics
-            return kind(f"microos_kv_near_cache_{name}", help, labels, registry=registry)
-
-        self.hits = metric(Counter, "hits", "Reads served from the near cache.", "bucket")
-        self.misses = metric(Counter, "misses", "Reads that missed the near cache.", "bucket")
-        drops_help = (
-            "Entries dropped from the near cache: `invalidated` by a write, `evicted` for lack of "
-            "memory, or left `unconfirmed` by a lost connection or a ring change."
+        registry = kernel.telemetry.metrics
+        self.hits = Counter(
+            "microos_kv_near_cache_hits",
+            "Reads served from the near cache.",
+            ("bucket",),
+            registry=registry,
         )
-        self._dropped = metric(Counter, "drops", drops_help, "reason")
-        self._declined = metric(Counter, "declined", "Keys that an owner had no room to watch.")
-        self._entries = metric(Gauge, "entries", "Keys in the near cache.")
-        self._bytes = metric(Gauge, "bytes", "Memory used by the near cache.")
+        self.misses = Counter(
+            "microos_kv_near_cache_misses",
+            "Reads that missed the near cache.",
+            ("bucket",),
+            registry=registry,
+        )
+        self._dropped = Counter(
+            "microos_kv_near_cache_drops",
+            "Entries dropped from the near cache: `invalidated` by a write, `evicted` for lack of "
+            "memory, or left `unconfirmed` by a lost connection or a ring change.",
+            ("reason",),
+            registry=registry,
+        )
+        self._declined = Counter(
+            "microos_kv_near_cache_declined",
+            "Keys that an owner had no room to watch.",
+            registry=registry,
+        )
+        self._entries = Gauge(
+            "microos_kv_near_cache_entries", "Keys in the near cache.", registry=registry
+        )
+        self._bytes = Gauge(
+            "microos_kv_near_cache_bytes", "Memory used by the near cache.", registry=registry
+        )
 
     def enable(self) -> None:
         """Start following changes. That costs traffic, so it waits until a bucket asks for it."""

@@ -34,6 +34,8 @@ WRITER_BYTES = 8
 class StoreStatus(msgspec.Struct, frozen=True):
     """What the node's thread currently knows about the store."""
 
+    generation: int
+    """How many times the node has replaced its core, because the cluster's history was replaced."""
     create_core: Callable[[ReplicaOwner, int, Replica | None], StoreCore]
     """Given an identity, the last operation number and `replica`, creates a core for a path."""
     replica: Replica
@@ -81,16 +83,11 @@ class PathStore(StoreCoordinator):
             return
         self._status = status
 
-        core = self._core
-        # The node publishes another `create_core` whenever it replaces its own core, which it does
-        # when the cluster's history is replaced. This path then has to start over as well.
-        if core is None or previous is None or status.create_core is not previous.create_core:
-            self._fail_all(HISTORY_REPLACED)
-            # Continue the old core's numbering and the process's clock, so that neither request IDs
-            # nor timestamps go back.
-            last_operation = 0 if core is None else core.last_operation
-            core = self._core = status.create_core(self._me, last_operation, status.replica)
-            self._advance_clock(core, self._driver.latest_timestamp())
+        is_history_replaced = previous is not None and status.generation != previous.generation
+        if self._core is None or is_history_replaced:
+            core = self._start_new_core(status)
+        else:
+            core = self._core
 
         # No member has this core's ID, so tell the core that it is in the node's zone.
         zones = dict(status.members.zones)
@@ -98,6 +95,16 @@ class PathStore(StoreCoordinator):
         core.receive(msgspec.structs.replace(status.members, zones=zones), now)
         core.receive(RingChanged(status.ring), now)
         self._pump(core)
+
+    def _start_new_core(self, status: StoreStatus) -> StoreCore:
+        """Switch to an empty core, and fail the operations of the old one, if there is one."""
+        self._fail_all(HISTORY_REPLACED)
+        # Continue the old core's numbering and the process's clock, so that neither request IDs nor
+        # timestamps go back.
+        last_operation = 0 if self._core is None else self._core.last_operation
+        core = self._core = status.create_core(self._me, last_operation, status.replica)
+        self._advance_clock(core, self._driver.latest_timestamp())
+        return core
 
     def _running_core(self) -> StoreCore:
         if self._status is not self._driver.status:

@@ -155,6 +155,18 @@ class _PrimaryReport(NamedTuple):
     evicts: bool = False
 
 
+class _RedisUrl(NamedTuple):
+    """The options in a URL."""
+
+    seeds: list[Address]
+    """The URL's own host, followed by those of its `seed` options."""
+    prefix: str
+    is_declared_durable: bool
+    accepts_eviction: bool
+    connection_options: dict[str, Any]
+    """The options that we don't handle ourselves, in the form that `_RedisPool` takes."""
+
+
 class _RedisBatch:
     """The commands of one `execute` call, which refers to each by its index, and their replies."""
 
@@ -193,23 +205,31 @@ class _RedisBatch:
             reply = self.replies[index] = next(remaining)
 
             if isinstance(reply, NoScriptError):
-                # The server doesn't have the script, so send its text instead of its digest.
-                # EVAL also makes the server cache the script, for the next EVALSHA.
-                _, digest, *arguments = self._commands[index]
-                self._commands[index] = (b"EVAL", _SCRIPTS[digest], *arguments)
+                self._include_script(index)
                 not_run.append(index)
             elif isinstance(reply, AskError):  # `MovedError` is a subclass.
-                # Another server has the key. MOVED is permanent and corrects the slot map, whereas
-                # ASK only applies to this command. An empty host stands for the responding one.
-                own_host, _ = server
-                target = (reply.host or own_host, reply.port)
-                if isinstance(reply, MovedError) and slots is not None:
-                    slots[reply.slot_id] = target
-                    self.redirects.pop(index, None)
-                else:
-                    self.redirects[index] = target
+                self._redirect(index, reply, server, slots)
                 not_run.append(index)
+            # Any other reply is final, even if it is an error.
         return not_run
+
+    def _include_script(self, index: int) -> None:
+        """Make a command send its script instead of the digest. The server then caches it."""
+        _, digest, *arguments = self._commands[index]
+        self._commands[index] = (b"EVAL", _SCRIPTS[digest], *arguments)
+
+    def _redirect(
+        self, index: int, reply: AskError, server: Address, slots: list[Address] | None
+    ) -> None:
+        """Route a command to the server that, according to `server`, has its key."""
+        own_host, _ = server
+        target = (reply.host or own_host, reply.port)  # An empty host stands for the same one.
+        if isinstance(reply, MovedError) and slots is not None:
+            # MOVED is permanent, so correct the slot map, and route the command by that.
+            slots[reply.slot_id] = target
+            self.redirects.pop(index, None)
+        else:
+            self.redirects[index] = target  # This only applies to the one command.
 
 
 class RedisBackend(BucketBackend):
@@ -226,23 +246,22 @@ class RedisBackend(BucketBackend):
     )
 
     def __init__(self, url: str, timeout: float, default_prefix: str) -> None:
-        # Take out the options that we handle ourselves. The rest go to each connection.
-        options = _parse_options(url)
-        self._is_declared_durable = _pop_flag(options, "durable")
-        self.accepts_eviction = _pop_flag(options, "evict")
-        host = options.pop("host", "localhost")
-        port = options.pop("port", 6379)
-        if options.pop("connection_class", None) is redis.SSLConnection:
-            options["url_host"] = host  # This makes the pools create TLS connections.
-        self._prefix: bytes = options.pop("prefix", default_prefix).encode()
-        self._seeds = [(host, port), *map(_parse_address, options.pop("seed"))]
-        timeouts = {"socket_timeout": timeout, "socket_connect_timeout": timeout}
-        self._options = {**options, **timeouts, "protocol": 2}
+        parsed = _split_url(url, default_prefix)
+        self._seeds = parsed.seeds
+        self._prefix = parsed.prefix.encode()
+        self._is_declared_durable = parsed.is_declared_durable
+        self.accepts_eviction = parsed.accepts_eviction
+        self._options: dict[str, Any] = {
+            **parsed.connection_options,
+            "socket_timeout": timeout,
+            "socket_connect_timeout": timeout,
+            "protocol": 2,
+        }
 
         # Creating a connection doesn't open it, but does validate the options.
         self._pools = {seed: _RedisPool(seed, self._options) for seed in self._seeds}
         try:
-            self._pools[host, port].create_connection()
+            self._pools[self._seeds[0]].create_connection()
         except (TypeError, redis.RedisError):  # An `ssl_*` option is invalid, or TLS is off.
             raise ValueError from None
 
@@ -251,7 +270,10 @@ class RedisBackend(BucketBackend):
         self._slots: list[Address] | None = None
         """The primary of each hash slot, or None for a standalone server."""
         self._role_check = ("EVAL", READ, 1, self._prefix)
-        """Fails on a standalone replica. No bucket has a key that consists of the prefix alone."""
+        """A command that fails on a standalone replica.
+
+        No bucket has a key that consists of the prefix alone.
+        """
         self.volatility: str | None = None
         """How the engine could lose data: empty if it can't, or None until a ping has succeeded."""
         self.evicts = False
@@ -285,23 +307,26 @@ class RedisBackend(BucketBackend):
             return b"EVALSHA", _READ, b"1", self._prefix + operation
 
         key = self._prefix + operation.name
-        ttl_ms = operation.ttl_ms
-        # `WRITE_IF` takes empty data for a delete.
-        data = b"" if operation.value is None else operation.version + operation.value
-        # These are options of SET. A TTL of None keeps the current expiry, and 0 means none.
-        expiry: Command = ()
-        if ttl_ms is None:
+        expiry: Command  # The options for SET, which the scripts pass on to it.
+        if operation.ttl_ms is None:
             expiry = (b"KEEPTTL",)
-        elif ttl_ms:
-            expiry = (b"PX", ttl_ms)
+        elif operation.ttl_ms:
+            expiry = (b"PX", operation.ttl_ms)
+        else:
+            expiry = ()  # The key never expires.
 
-        if operation.amount is not None:
+        if operation.amount is not None:  # An increment.
             arguments = operation.version, operation.amount, int(operation.keeps_expiry)
             return b"EVALSHA", _INCREMENT, b"1", key, *arguments, *expiry
+
+        if operation.value is None:  # A delete, for which `WRITE_IF` takes empty data.
+            if operation.condition is not None:
+                return b"EVALSHA", _WRITE_IF, b"1", key, operation.condition, b"", *expiry
+            return b"DEL", key
+
+        data = operation.version + operation.value
         if operation.condition is not None:
             return b"EVALSHA", _WRITE_IF, b"1", key, operation.condition, data, *expiry
-        if operation.value is None:
-            return b"DEL", key
         return b"SET", key, data, *expiry
 
     def _primary_of(self, operation: BackendOperation) -> Address:
@@ -347,7 +372,7 @@ class RedisBackend(BucketBackend):
     def _exchange(self, pipelines: dict[Address, list[Command]]) -> dict[Address, list[Any]]:
         """Send each server its commands, and then return a reply or an exception for each."""
         replies: dict[Address, list[Any]] = {}
-        sent = []
+        awaiting_replies: dict[_RedisPool, _RedisConnection] = {}
         for address, commands in pipelines.items():
             pool = self._pool_of(address)
             try:
@@ -358,13 +383,14 @@ class RedisBackend(BucketBackend):
                 connection = pool.acquire()
             except _NotExecutedError as error:
                 replies[address] = [error] * len(commands)
-                continue
-            connection.send_pipeline(commands)
-            sent.append((pool, connection, len(commands)))
+            else:
+                connection.send_pipeline(commands)
+                awaiting_replies[pool] = connection
 
         # Receive only once everything has been sent, so that the servers work in parallel.
-        for pool, connection, count in sent:
-            replies[pool.address] = connection.receive_pipeline(count)
+        for pool, connection in awaiting_replies.items():
+            command_count = len(pipelines[pool.address])
+            replies[pool.address] = connection.receive_pipeline(command_count)
             pool.release(connection)
         return replies
 
@@ -384,16 +410,13 @@ class RedisBackend(BucketBackend):
         is_first = self.volatility is None  # No ping has succeeded yet.
         if is_first:
             _check_tls_files(self._options)
-        if self._slots is None:  # In a cluster, a replaced primary stops serving by itself.
+        # A standalone primary may have been replaced without knowing it, and then only DNS tells.
+        # In a cluster, a replaced primary stops serving by itself.
+        if self._slots is None:
             self._pool_of(self._seeds[0]).follow_host_name()
 
-        reports = []
         try:
-            for address in self._discover():
-                if is_first:
-                    self._check_permissions(address)
-                _require_primary(self._ask(address, *self._role_check))
-                reports.append(self._inspect(address))
+            reports = self._inspect_primaries(checks_permissions=is_first)
         except redis.RedisError as error:
             self._change_source()
             raise self._ping_error(error) from None
@@ -405,6 +428,16 @@ class RedisBackend(BucketBackend):
             # One volatile primary is enough. `max` merely picks the same reason on every ping.
             reasons = [report.volatility for report in reports if report.volatility]
             self.volatility = max(reasons, default="")
+
+    def _inspect_primaries(self, *, checks_permissions: bool) -> list[_PrimaryReport]:
+        """Refresh the slot map, and report on each primary. Raise if one of them is unusable."""
+        reports = []
+        for address in self._discover():
+            if checks_permissions:
+                self._check_permissions(address)
+            _require_primary(self._ask(address, *self._role_check))
+            reports.append(self._inspect(address))
+        return reports
 
     def _ping_error(self, error: redis.RedisError) -> MicroosError:
         cause = error.cause if isinstance(error, _NotExecutedError) else error
@@ -501,8 +534,7 @@ class RedisBackend(BucketBackend):
         if _is_denied(reply):
             return _PrimaryReport("its configuration can't be verified, because INFO is disabled")
 
-        # The reply has a `name:value` line for each property.
-        info = dict(re.findall(r"(?m)^(\w+):(.*)\r", _checked(reply).decode()))
+        info = _parse_info(_checked(reply))
         if info.get("role") == "slave":
             host, port = address
             raise ReadOnlyError(f"{host}:{port} is a replica, not a primary")
@@ -515,8 +547,7 @@ class RedisBackend(BucketBackend):
             return _PrimaryReport(
                 "it has no append-only file; set `appendonly yes`, `appendfsync always`"
             )
-        # A backup with `redis-cli --rdb` is listed as a replica too, but it never comes online.
-        if any("state=online" in value for value in info.values()):
+        if _has_online_replica(info):
             return _PrimaryReport(
                 "it replicates asynchronously, so a failover can lose recent writes"
             )
@@ -533,6 +564,28 @@ class RedisBackend(BucketBackend):
             if config.get(name.encode()) != value.encode():
                 return f"a power loss can undo recent writes; set `{name} {value}`"
         return ""
+
+
+def _split_url(url: str, default_prefix: str) -> _RedisUrl:
+    """Separate the options that we handle ourselves from those that go to each connection."""
+    options = _parse_options(url)
+    is_declared_durable = _pop_flag(options, "durable")
+    accepts_eviction = _pop_flag(options, "evict")
+    prefix = options.pop("prefix", default_prefix)
+    host = options.pop("host", "localhost")
+    port = options.pop("port", 6379)
+    other_seeds = [_parse_address(seed) for seed in options.pop("seed")]
+
+    uses_tls = options.pop("connection_class", None) is redis.SSLConnection
+    if uses_tls:
+        options["url_host"] = host  # This makes the pools create TLS connections.
+    return _RedisUrl(
+        seeds=[(host, port), *other_seeds],
+        prefix=prefix,
+        is_declared_durable=is_declared_durable,
+        accepts_eviction=accepts_eviction,
+        connection_options=options,
+    )
 
 
 def _parse_options(url: str) -> dict[str, Any]:
@@ -563,6 +616,17 @@ def _pop_flag(options: dict[str, Any], name: str) -> bool:
 def _parse_address(text: str) -> Address:
     parts = urlsplit(f"//{text}")
     return parts.hostname or "localhost", parts.port or 6379
+
+
+def _parse_info(reply: bytes) -> dict[str, str]:
+    """Parse a reply to INFO, which has a `name:value` line for each property."""
+    return dict(re.findall(r"(?m)^(\w+):(.*)\r", reply.decode()))
+
+
+def _has_online_replica(info: dict[str, str]) -> bool:
+    # Each replica has a line like `slave0:ip=...,state=online,...`. A backup with `redis-cli --rdb`
+    # is listed too, but it never comes online.
+    return any("state=online" in value for value in info.values())
 
 
 def _checked(reply: Any) -> Any:

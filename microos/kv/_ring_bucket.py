@@ -31,10 +31,6 @@ T = TypeVar("T")
 BUCKETS_MAX = 100
 """The maximum number of bucket names that `Kv.buckets` returns."""
 
-# `run_on_path` calls these with the coordinator of the caller's data path as `self`.
-_run = StoreCoordinator.run
-_run_all = StoreCoordinator.run_all
-
 
 class RingBucket(Bucket[T]):
     """A bucket that is replicated in memory on the ring."""
@@ -80,7 +76,12 @@ class RingBucket(Bucket[T]):
         deadline = self._driver.deadline_after(wait)
         begin = self._read_starter(key, consistency_one, deadline)
         entry = await self._driver.run_on_path(
-            _run, f"get {self.name}", begin, deadline, consistency_one=consistency_one, is_get=True
+            StoreCoordinator.run,
+            f"get {self.name}",
+            begin,
+            deadline,
+            consistency_one=consistency_one,
+            is_get=True,
         )
         assert entry is None or isinstance(entry, bytes)
         return entry
@@ -99,18 +100,16 @@ class RingBucket(Bucket[T]):
     async def _read_batch(
         self, keys: Sequence[bytes], consistency_one: bool, wait: float
     ) -> list[Any]:
-        """Read keys in batches, then reread individually any whose result was inconclusive."""
+        """Read keys in concurrent groups, and then reread those whose result was inconclusive."""
         slots_and_names = [(slot_of(self._seed, key), self._prefix + key) for key in keys]
         deadline = self._driver.deadline_after(wait)
 
-        def read_group(start: int, core: StoreCore, now: float) -> int:
+        group_reads = []
+        for start in range(0, len(slots_and_names), limits.KV_BATCH_MAX):
             group = slots_and_names[start : start + limits.KV_BATCH_MAX]
-            return core.get_many(group, consistency_one=consistency_one, deadline=deadline, now=now)
-
-        starts = range(0, len(slots_and_names), limits.KV_BATCH_MAX)
-        group_reads = [partial(read_group, start) for start in starts]
+            group_reads.append(_group_read_starter(group, consistency_one, deadline))
         entries: list[Any] = []
-        for group_entries in await self._run_all(group_reads, consistency_one, deadline):
+        for group_entries in await self._run_reads(group_reads, consistency_one, deadline):
             entries += group_entries
 
         # A group leaves a key undecided if there is any doubt about it. A single read can resolve
@@ -122,20 +121,21 @@ class RingBucket(Bucket[T]):
                 self._read_starter(keys[index], consistency_one, reread_deadline)
                 for index in undecided
             ]
-            reread_entries = await self._run_all(rereads, consistency_one, reread_deadline)
+            reread_entries = await self._run_reads(rereads, consistency_one, reread_deadline)
             for index, entry in zip(undecided, reread_entries, strict=True):
                 entries[index] = entry
         return entries
 
-    async def _run_all(
-        self,
-        begin: Sequence[BeginOperation],
-        consistency_one: bool,
-        deadline: float,
+    async def _run_reads(
+        self, starters: Sequence[BeginOperation], consistency_one: bool, deadline: float
     ) -> list[Any]:
         """Run reads concurrently, and raise the first error if any of them fails."""
         results = await self._driver.run_on_path(
-            _run_all, f"get_many {self.name}", begin, deadline, consistency_one=consistency_one
+            StoreCoordinator.run_all,
+            f"get_many {self.name}",
+            starters,
+            deadline,
+            consistency_one=consistency_one,
         )
         for result in results:
             if isinstance(result, MicroosError):
@@ -175,7 +175,7 @@ class RingBucket(Bucket[T]):
         size = len(value or b"")
         try:
             new_version = await self._driver.run_on_path(
-                _run,
+                StoreCoordinator.run,
                 f"{operation} {self.name}",
                 begin,
                 deadline,
@@ -196,7 +196,7 @@ class RingBucket(Bucket[T]):
         results: list[Any] = []
         for batch, size in batches(values, limits.KV_BULK_BYTES):
             deadline = self._driver.deadline_after(wait)  # The timeout applies to each batch.
-            begin = [
+            starters = [
                 self._write_starter(
                     key,
                     value,
@@ -209,9 +209,9 @@ class RingBucket(Bucket[T]):
             ]
             try:
                 results += await self._driver.run_on_path(
-                    _run_all,
+                    StoreCoordinator.run_all,
                     f"{bulk_operation_of(batch)} {self.name}",
-                    begin,
+                    starters,
                     deadline,
                     size,
                     consistency_one=consistency_one,
@@ -291,16 +291,17 @@ class RingBucket(Bucket[T]):
         driver = self._driver
         deadline = driver.deadline_after(wait)
 
-        async def update(store: StoreCoordinator) -> None:
-            run_operation = partial(store.run, f"update {self.name}")
-            target = RingUpdateTarget(run_operation, slot, name, self._flags)
+        async def update_on_path(coordinator: StoreCoordinator) -> None:
+            target = RingUpdateTarget(coordinator, f"update {self.name}", slot, name, self._flags)
+            scheduler = coordinator.scheduler
             time_left = deadline - self._now()
-            await driver.updates.update(store.scheduler, name, target, change, time_left, run=run)
+            await driver.updates.update(scheduler, name, target, change, time_left, run=run)
 
+        # Unless `change` runs inline, the update needs an event loop: a thread that ran the
+        # application's function itself couldn't give up at the deadline.
+        needs_loop = run is not run_inline
         try:
-            # Unless `change` runs inline, the update needs an event loop: a thread that ran the
-            # application's function itself couldn't give up at the deadline.
-            await driver.run_on_path(update, needs_loop=run is not run_inline)
+            await driver.run_on_path(update_on_path, needs_loop=needs_loop)
         finally:
             self._invalidate((key,))  # Even a failed or cancelled update may have taken effect.
 
@@ -329,13 +330,16 @@ class RingBucket(Bucket[T]):
             return core.increment(slot, name, increment, deadline=deadline, now=now)
 
         try:
-            counter = await self._driver.run_on_path(_run, f"incr {self.name}", begin, deadline)
+            counter = await self._driver.run_on_path(
+                StoreCoordinator.run, f"incr {self.name}", begin, deadline
+            )
         except RejectedError as error:
-            if error.reason not in (NOT_AN_INTEGER, OVERFLOW):
-                raise
-            # Raise what `update` would: a sum that can't be encoded is a `TypeError` there.
-            error_class = TypeError if error.reason == OVERFLOW else RejectedError
-            raise error_class(f"bucket {self.name!r}, key {key!r}: {error}") from None
+            if error.reason == OVERFLOW:
+                # `update` also raises `TypeError` for a sum that can't be encoded.
+                raise TypeError(f"bucket {self.name!r}, key {key!r}: {error}") from None
+            if error.reason == NOT_AN_INTEGER:
+                raise RejectedError(f"bucket {self.name!r}, key {key!r}: {error}") from None
+            raise
         except UncertainError as error:
             raise UncertainError(
                 f"bucket {self.name!r}, key {key!r}: the increment was sent but not confirmed, so "
@@ -379,6 +383,17 @@ class InternalBucket(RingBucket[T]):
 
     def _check(self, operation: str) -> None:
         pass
+
+
+def _group_read_starter(
+    slots_and_names: list[tuple[int, bytes]], consistency_one: bool, deadline: float
+) -> BeginOperation:
+    def begin(core: StoreCore, now: float) -> int:
+        return core.get_many(
+            slots_and_names, consistency_one=consistency_one, deadline=deadline, now=now
+        )
+
+    return begin
 
 
 async def find_buckets(driver: StoreDriver, access: Authorizer, deadline: float) -> list[str]:

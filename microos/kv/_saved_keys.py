@@ -29,7 +29,7 @@ from microos.errors import MicroosError, StorageError
 from microos.kv._driver import StoreDriver
 from microos.kv._handover import count_application_keys, is_ring_in_directory, recipients_of
 from microos.ring.epochs import RestoreRing
-from microos.ring.ring import SLOTS
+from microos.ring.ring import SLOTS, Ring
 from microos.ring.saved import ReplicaMerge, UnusableReplicasError, current_owners, freeze
 
 POLL_INTERVAL = 0.02
@@ -123,31 +123,32 @@ class SavedKeys:
 
     async def _restore(self) -> None:
         """Load the previous run's keys and take over the ring, or let the ring start empty."""
-        kernel = self._kernel
-        await kernel.readiness.wait_ready()  # Only then is the ring known to be the latest.
+        await self._kernel.readiness.wait_ready()  # Only then is the ring known to be the latest.
         try:
-            merge = await self._load()
+            merge = await self._consume_files()
             await self._take_over_ring(merge)
         except (UnusableReplicasError, StorageError) as error:
-            # This node has announced that it has saved keys, so the leader is holding the slots
-            # for it. Withdraw that, so that the ring can start without them.
-            kernel.members.adverts.withdraw_saved_keys()
-            log_event(
-                kernel.telemetry.emit,
-                "warning",
-                "kv.saved_keys_discarded",
-                reason=str(error),
-                advice=(
-                    "in-memory buckets start empty; to keep them, stop all workers with SIGTERM "
-                    "and give them time to exit"
-                ),
-            )
+            self._let_ring_start_empty(reason=str(error))
         else:
             self._report(merge)
             await self._on_restored()
         self._restore_ended.set()
 
-    async def _load(self) -> ReplicaMerge:
+    def _let_ring_start_empty(self, reason: str) -> None:
+        # The leader holds the slots for this node for as long as it announces saved keys.
+        self._kernel.members.adverts.withdraw_saved_keys()
+        log_event(
+            self._kernel.telemetry.emit,
+            "warning",
+            "kv.saved_keys_discarded",
+            reason=reason,
+            advice=(
+                "in-memory buckets start empty; to keep them, stop all workers with SIGTERM "
+                "and give them time to exit"
+            ),
+        )
+
+    async def _consume_files(self) -> ReplicaMerge:
         """Merge the files, and remove them whether or not they are usable."""
         kernel = self._kernel
         disk = kernel.runtime.disk
@@ -185,7 +186,8 @@ class SavedKeys:
         replica.stamps.observe(merge.stamp, self._clock.now())
         replica.restored = merge.store
         if not kernel.settings.ring.participate:
-            # This node has taken over the directory, and passes the keys on to the workers.
+            # This node normally owns no keys, so it hasn't registered a handover. It needs one now,
+            # to pass the restored keys on to the workers before it stops.
             self._driver.hand_over_on_stop()
 
         # Submit the command until the ring does name this process, which ends `is_restoring`.
@@ -195,14 +197,18 @@ class SavedKeys:
             if any(ring.current(slot) != merge.ring.current(slot) for slot in range(SLOTS)):
                 replica.restored = None
                 raise UnusableReplicasError("other nodes have taken over the ring")
-
-            views = kernel.members.adverts.views()
-            member = next(view.as_member() for view in views if view.node_id == kernel.node_id)
-            command = RestoreRing(member, ring.revision)
-            with suppress(MicroosError):  # The ring shows whether the command has been applied.
-                await kernel.log.execute(OwnershipStateMachine, command, timeout=COMMIT_TIMEOUT)
-            if kernel.ring.is_restoring:
+            await self._submit_restore(ring)
+            if kernel.ring.is_restoring:  # The command has failed, or hasn't been applied yet.
                 await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+
+    async def _submit_restore(self, ring: Ring) -> None:
+        """Try once to commit `RestoreRing`. Only the ring shows whether that has worked."""
+        kernel = self._kernel
+        views = kernel.members.adverts.views()
+        own_view = next(view for view in views if view.node_id == kernel.node_id)
+        command = RestoreRing(own_view.as_member(), ring.revision)
+        with suppress(MicroosError):
+            await kernel.log.execute(OwnershipStateMachine, command, timeout=COMMIT_TIMEOUT)
 
     def _report(self, merge: ReplicaMerge) -> None:
         emit = self._kernel.telemetry.emit

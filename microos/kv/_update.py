@@ -7,7 +7,6 @@ the key until the corresponding write arrives (`ring/conditional_write.py`).
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from math import inf
 
@@ -15,18 +14,18 @@ import msgspec
 
 from microos._base.types import Version
 from microos.errors import MicroosError
+from microos.kv._coordinator import StoreCoordinator
 from microos.ring.conditional_write import UPDATE_HOLD
 from microos.ring.core import StoreCore
 from microos.ring.entry import expiry_of, is_tombstone, value_of, version_to_int, visible_version_of
-
-RunOperation = Callable[[Callable[[StoreCore, float], int], float, int], Awaitable[object]]
-"""Runs one core operation and returns its result, like `StoreCoordinator.run`."""
 
 
 class RingUpdateTarget(msgspec.Struct, frozen=True):
     """Adapts one key to the update combiner (`_cluster/combiner.py`), with its entry as state."""
 
-    run: RunOperation
+    coordinator: StoreCoordinator
+    """What runs the operations on this data path, as opposed to the key's coordinator."""
+    span_name: str
     slot: int
     name: bytes
     flags: int
@@ -35,13 +34,13 @@ class RingUpdateTarget(msgspec.Struct, frozen=True):
         def begin(core: StoreCore, now: float) -> int:
             return core.begin_update(self.slot, self.name, deadline=deadline, now=now)
 
-        entry = await self.run(begin, deadline, 0)
+        entry = await self.coordinator.run(self.span_name, begin, deadline)
         assert entry is None or isinstance(entry, bytes)
         return entry
 
     async def write(self, before: bytes | None, after: bytes | None, deadline: float) -> None:
         """Store the entry `after`, unless the key has changed since `before` was read."""
-        assert after is not None
+        assert after is not None  # An update never deletes its key.
         value = value_of(after)
         ttl_ms = expiry_of(after)
         if before is None or is_tombstone(before):
@@ -66,8 +65,7 @@ class RingUpdateTarget(msgspec.Struct, frozen=True):
                 flags=self.flags,
             )
 
-        size = len(value)
-        await self.run(begin, deadline, size)
+        await self.coordinator.run(self.span_name, begin, deadline, len(value))
 
     async def confirm(self, before: bytes | None, deadline: float) -> None:
         """Do nothing, because `read` is never stale."""
@@ -77,4 +75,4 @@ class RingUpdateTarget(msgspec.Struct, frozen=True):
             return core.end_update(self.slot, self.name, deadline=now + UPDATE_HOLD, now=now)
 
         with suppress(MicroosError):  # If this fails, the reservation simply times out.
-            await self.run(begin, inf, 0)
+            await self.coordinator.run(self.span_name, begin, inf)

@@ -97,13 +97,13 @@ class _OwnerStream:
 
     def __init__(self, owner: ReplicaOwner) -> None:
         self.owner = owner
-        self.names: dict[bytes, float] = {}
-        """For each key, the value of `updates` after it was last sent, or inf until it is sent."""
-        self.updates = 0
+        self.names: dict[bytes, int | None] = {}
+        """The watched keys, each with the number of the request that last added it, if any has."""
+        self.requests_sent = 0
         """The number of `WatchKeysRequest`s sent since the stream was opened."""
         self.lease = StreamLease()
         self.unsent: OrderedDict[bytes, None] = OrderedDict()
-        """The keys added or removed since the last request to the owner."""
+        """The keys that the owner has yet to add if they are in `names`, or else to remove."""
         self.number = 0
         """The stream's ID at the owner, or 0 until it is opened."""
         self.is_busy = False
@@ -160,13 +160,15 @@ class KeyWatches:
                 # An owner without an entry may just be lagging. But the key may also have been
                 # deleted and its tombstone collected, and then no newer header will ever arrive.
                 may_be_deleted = None in key.heads.values() and not is_tombstone(known)
-                may_miss_change = may_be_deleted or key.declined_by is not None
-                until = self._clock.now() + REREAD_INTERVAL if may_miss_change else inf
-                with self._clock.timeout_at(until) as scope:
+                if may_be_deleted or key.declined_by is not None:
+                    # No report may ever come, so have the caller poll the key.
+                    with self._clock.timeout_at(self._clock.now() + REREAD_INTERVAL) as scope:
+                        await key.reported.park()
+                    if scope.cancelled_caught:
+                        return known
+                else:
                     await key.reported.park()
-                if scope.cancelled_caught:
-                    break  # No report may ever come, so have the caller poll the key.
-            return known
+            return known  # The node has stopped, which the caller's read will report.
         finally:
             self.release(name)
 
@@ -177,7 +179,7 @@ class KeyWatches:
             key = self._keys[name] = _WatchedKey(slot)
             if slot not in self._owners:
                 self._owners[slot] = () if self._is_closed else self._owners_up(slot)
-            self._move(name, key, (), self._owners[slot])
+            self._change_owners(name, key, old=(), new=self._owners[slot])
         self._idle.pop(name, None)
         self._expiring.pop(name, None)
         key.waiters += 1
@@ -220,7 +222,7 @@ class KeyWatches:
         moved = [name for name, key in self._keys.items() if before[key.slot] != after[key.slot]]
         for name in moved:
             key = self._keys[name]
-            self._move(name, key, before[key.slot], after[key.slot])
+            self._change_owners(name, key, old=before[key.slot], new=after[key.slot])
         self.flush()
         self._revalidate(moved)
 
@@ -232,7 +234,7 @@ class KeyWatches:
         core = self._core()
         return tuple(filter(core.is_up, core.ring.current(slot)))
 
-    def _move(
+    def _change_owners(
         self,
         name: bytes,
         key: _WatchedKey,
@@ -240,14 +242,13 @@ class KeyWatches:
         new: tuple[ReplicaOwner, ...],
     ) -> None:
         """Move a key from the `old` owners' streams to the `new` ones'. `flush` tells them."""
-        # Forget what the departing owners have reported. A name that is in `unsent` but not in
-        # `names` is sent as a removal.
         for owner in old:
             if owner in new:
                 continue
             stream = self._streams[owner]
             del stream.names[name]
             stream.unsent[name] = None
+            # This owner won't report the key's next change, so its last report mustn't count.
             key.heads.pop(owner, None)
             key.leases.pop(owner, None)
             if key.declined_by == owner:
@@ -259,13 +260,13 @@ class KeyWatches:
             if owner not in self._streams:
                 self._streams[owner] = _OwnerStream(owner)
             stream = self._streams[owner]
-            stream.names[name] = inf  # The owner hasn't been told yet.
+            stream.names[name] = None  # No request has added it yet.
             stream.unsent[name] = None
 
     def _unwatch(self, name: bytes) -> None:
         key = self._keys.pop(name)
         if not self._is_closed:
-            self._move(name, key, self._owners[key.slot], ())
+            self._change_owners(name, key, old=self._owners[key.slot], new=())
 
     def _schedule_sweep(self) -> None:
         if not self._is_sweep_scheduled and (self._idle or self._expiring) and not self._is_closed:
@@ -292,9 +293,9 @@ class KeyWatches:
         if self._is_closed:
             return
         for stream in list(self._streams.values()):  # Flushing an empty stream removes it.
-            self._flush(stream)
+            self._flush_stream(stream)
 
-    def _flush(self, stream: _OwnerStream) -> None:
+    def _flush_stream(self, stream: _OwnerStream) -> None:
         """Send the next batch of added and removed keys to an owner."""
         if self._streams.get(stream.owner) is not stream:
             return  # A timer or a response has outlived its stream.
@@ -304,28 +305,29 @@ class KeyWatches:
         if stream.is_busy or not stream.unsent:
             return  # A busy stream is flushed again after its response or its backoff.
 
+        stream.is_busy = True
+        request = self._take_next_request(stream)
+        self._send(stream, request, partial(self._on_watch_response, stream, request))
+
+    def _take_next_request(self, stream: _OwnerStream) -> WatchKeysRequest:
+        """Turn a batch of a stream's unsent keys into a request, and record them as sent."""
+        is_new = stream.number == 0  # This request opens the stream, or reopens it.
+        if is_new:
+            self._last_number += 1
+            stream.number = self._last_number
+        stream.requests_sent += 1
+
         add = []
         remove = []
         for _ in range(min(len(stream.unsent), limits.KV_WATCH_BATCH)):
             name, _ = stream.unsent.popitem(last=False)
             if name in stream.names:
                 add.append((self._keys[name].slot, name))
+                stream.names[name] = stream.requests_sent  # `_record_headers` relies on this.
             else:
                 remove.append(name)
 
-        stream.is_busy = True
-        is_new = stream.number == 0  # This request opens the stream, or reopens it.
-        if is_new:
-            self._last_number += 1
-            stream.number = self._last_number
-
-        # Note which request adds each key, so that `_on_poll_response` can tell whether a report
-        # was made after the owner had processed it.
-        stream.updates += 1
-        for _, name in add:
-            stream.names[name] = stream.updates
-
-        request = WatchKeysRequest(
+        return WatchKeysRequest(
             *self._header(stream),
             stream=stream.number,
             is_new=is_new,
@@ -333,7 +335,6 @@ class KeyWatches:
             remove=tuple(remove),
             has_near_cache=self.cache is not None,
         )
-        self._send(stream, request, partial(self._on_watch_response, stream, request))
 
     def _on_watch_response(
         self, stream: _OwnerStream, request: WatchKeysRequest, response: KeyChangesResponse
@@ -354,11 +355,11 @@ class KeyWatches:
         stream.is_busy = False
         if not stream.is_polling:
             self._poll(stream)
-        self._flush(stream)
+        self._flush_stream(stream)
 
     def _resend(self, stream: _OwnerStream, names: list[bytes]) -> None:
         stream.unsent.update((name, None) for name in names if name in stream.names)
-        self._flush(stream)
+        self._flush_stream(stream)
 
     def _poll(self, stream: _OwnerStream) -> None:
         stream.is_polling = True
@@ -371,29 +372,42 @@ class KeyWatches:
     ) -> None:
         """Record the reported headers, renew the lease if they are complete, and poll again."""
         stream.failures = 0
-        for name, header in response.heads:
-            if name in stream.names:
-                key = self._keys[name]
-                key.heads[stream.owner] = header
-                # The key may have been removed from the stream and added again. A report from
-                # before that says nothing about the writes in between, so it earns no lease.
-                added_in_update = stream.names[name]
-                if response.updates >= added_in_update:
-                    key.leases[stream.owner] = stream.lease
-                key.reported.unpark_all()
-
+        number = stream.number
+        self._record_headers(stream, response)
         if self.cache is not None:
-            # Revalidating may drop keys and so close the stream, so note its current identity.
-            lease = stream.lease
-            number = stream.number
-            # Revalidate first, because other threads rely on the lease as soon as it is renewed.
-            self.cache.revalidate([name for name, _ in response.heads])
-            # An owner with a newer ring may know of a migration, after which writes can bypass it.
-            if response.is_complete and response.revision <= self._core().ring.revision:
-                lease.until = sent_at + self.cache.staleness
-            if not self._is_current(stream, number):
-                return  # Dropping keys from the cache has closed the stream.
-        self._poll(stream)
+            self._revalidate_and_renew(self.cache, stream, sent_at, response)
+        if self._is_current(stream, number):  # Dropping keys from the cache may have closed it.
+            self._poll(stream)
+
+    def _record_headers(self, stream: _OwnerStream, response: KeyChangesResponse) -> None:
+        """Note what an owner has reported about each key, and wake the key's waiters."""
+        requests_processed = response.updates
+        for name, header in response.heads:
+            if name not in stream.names:
+                continue  # The key has left the stream since the owner responded.
+            key = self._keys[name]
+            key.heads[stream.owner] = header
+            # The key may have been removed from the stream and added again. A report from before
+            # that says nothing about the writes in between, so it earns no lease.
+            added_by_request = stream.names[name]
+            if added_by_request is not None and added_by_request <= requests_processed:
+                key.leases[stream.owner] = stream.lease
+            key.reported.unpark_all()
+
+    def _revalidate_and_renew(
+        self,
+        cache: WatchObserver,
+        stream: _OwnerStream,
+        sent_at: float,
+        response: KeyChangesResponse,
+    ) -> None:
+        """Pass a poll's changes on to the near cache, and renew the lease if it had them all."""
+        lease = stream.lease  # If the stream restarts below, its new lease mustn't be renewed.
+        # Revalidate first, because other threads rely on the lease as soon as it is renewed.
+        cache.revalidate([name for name, _ in response.heads])
+        # An owner with a newer ring may know of a migration, after which writes can bypass it.
+        if response.is_complete and response.revision <= self._core().ring.revision:
+            lease.until = sent_at + cache.staleness
 
     def _is_current(self, stream: _OwnerStream, number: int) -> bool:
         """Return whether a stream has neither closed nor restarted since it had this number."""
@@ -433,8 +447,8 @@ class KeyWatches:
         reopen_at = self._clock.now() + REOPEN_BACKOFF.delay(stream.failures)
         self._clock.call_at(reopen_at, partial(self._reopen, stream))
         stream.failures += 1
-        stream.updates = 0
-        stream.names = dict.fromkeys(stream.names, inf)
+        stream.requests_sent = 0
+        stream.names = dict.fromkeys(stream.names)
 
         # The reopened stream's polls must not renew a lease that rests on the old one's reports.
         stream.lease = StreamLease()
@@ -449,4 +463,4 @@ class KeyWatches:
         stream.is_busy = False
         # The owner reports the current header of each key that is added, so no change is missed.
         stream.unsent = OrderedDict.fromkeys(stream.names)
-        self._flush(stream)
+        self._flush_stream(stream)
