@@ -107,14 +107,14 @@ class CronExpression:
             raise ValueError(
                 f"unknown time zone {timezone!r}; expected an IANA name such as 'Europe/Berlin'"
             ) from None
+
         try:
             # An expression can be well formed and yet never match, so look for a first match.
             next(CronSim(expression, self._local_time(Y2K)))
-        except (CronSimError, StopIteration) as error:
-            raise ValueError(
-                f"invalid cron expression {expression!r}: {str(error).lower() or 'no date matches'}"
-                "; expected 'MINUTE HOUR DAY-OF-MONTH MONTH DAY-OF-WEEK', such as '0 3 * * *'"
-            ) from None
+        except CronSimError as error:
+            raise _invalid_expression(expression, str(error).lower()) from None
+        except StopIteration:
+            raise _invalid_expression(expression, "no date matches") from None
 
         self._matches_after = partial(CronSim, expression)
         """Returns an iterator over the matching local times that follow a given one."""
@@ -172,3 +172,10 @@ class CronExpression:
 
     def _local_time(self, instant: float) -> LocalTime:
         return to_datetime(instant, self._zone).replace(tzinfo=None, fold=0)
+
+
+def _invalid_expression(expression: str, problem: str) -> ValueError:
+    return ValueError(
+        f"invalid cron expression {expression!r}: {problem}; expected "
+        "'MINUTE HOUR DAY-OF-MONTH MONTH DAY-OF-WEEK', such as '0 3 * * *'"
+    )

@@ -148,11 +148,11 @@ class _Ticker:
 
     async def _advance(self, stored: ScheduleRecord | None, now: float) -> None:
         """Move the cursor to `now`, and enqueue the latest tick that it passes, if any."""
-        # A schedule that isn't stored yet starts now, and has no earlier ticks to settle.
-        expected_cursor = None
-        tick = None
-        missed = 0
-        if stored is not None:
+        if stored is None:  # The schedule starts now, so it has no earlier ticks to settle.
+            expected_cursor = None
+            tick = None
+            missed = 0
+        else:
             expected_cursor = stored.cursor
             tick, missed = self._settle(stored, now)
 
@@ -176,9 +176,9 @@ class _Ticker:
                 f"the service already has {limits.SERVICE_SCHEDULES_MAX} schedules, or the cluster "
                 f"has {limits.SCHEDULES_MAX}"
             )
-        if verdict == "ignored":
-            return  # Another command moved the cursor first, so ours has skipped nothing.
-        if missed:
+        # A command is ignored if another one moved the cursor first. It has then skipped no ticks.
+        has_moved_cursor = verdict != "ignored"
+        if has_moved_cursor and missed:
             self._warn(missed, "no instance of the service could enqueue them in time")
         if verdict == "overlapped":
             self._warn(1, "the previous run hasn't finished")

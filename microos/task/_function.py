@@ -25,6 +25,12 @@ TaskExecutor = Literal["process", "thread"]
 BACKOFF_JITTER = (0.9, 1.1)
 """Keeps tasks that failed together from all being retried in the same instant."""
 
+BUDGET_MAX = limits.EVENT_ATTEMPTS_MAX
+"""The most attempts, crashes or interruptions that a task may be allowed."""
+
+GLOBAL_CONCURRENCY_MAX = 1 << 32
+"""The largest count that a command accepts (`_commands.py`)."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class TaskOptions:
@@ -51,16 +57,15 @@ class TaskOptions:
                     "added to it"
                 )
 
-        # The three budgets have the same upper bound as the attempts of an event handler.
-        _require_between_one_and(limits.EVENT_ATTEMPTS_MAX, "attempts", self.attempts)
-        _require_between_one_and(limits.EVENT_ATTEMPTS_MAX, "max_crashes", self.max_crashes)
-        _require_between_one_and(
-            limits.EVENT_ATTEMPTS_MAX, "max_interruptions", self.max_interruptions
-        )
+        _require_between_one_and(BUDGET_MAX, "attempts", self.attempts)
+        _require_between_one_and(BUDGET_MAX, "max_crashes", self.max_crashes)
+        _require_between_one_and(BUDGET_MAX, "max_interruptions", self.max_interruptions)
 
         _require_between_one_and(limits.TASK_CONCURRENCY_MAX, "concurrency", self.concurrency)
         if self.global_concurrency is not None:
-            _require_between_one_and(1 << 32, "global_concurrency", self.global_concurrency)
+            _require_between_one_and(
+                GLOBAL_CONCURRENCY_MAX, "global_concurrency", self.global_concurrency
+            )
 
         require_seconds("timeout", self.timeout)
         self._check_rate()

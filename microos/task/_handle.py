@@ -280,29 +280,25 @@ class TaskHandle(Handle, Generic[R]):
         while True:
             # Usually, a shared long poll delivers the outcome. It needs the function's name, which
             # a handle that has only an ID learns from the lookup below.
+            outcome = None
             if name is not None and self._clock.now() < deadline:
                 self._store.kernel.access.require("task.read", name)
                 with self._clock.timeout_at(deadline):
                     outcome = await self._results.wait(name, self.id, is_original=self._is_original)
-                    if outcome is not None:
-                        return outcome
+            if outcome is not None:
+                return outcome
 
-            # The lookup may outlast the deadline, so that even a timeout of 0 finds the task's
-            # outcome, or can say what state it is in.
-            found = await self._find_outcome(max(deadline, self._clock.now()) + RESPONSE_GRACE)
-            status = found.status
-            if found.record is not None and status.state in FINISHED:
+            # The poll was skipped, timed out or couldn't tell, so look the task up. This may
+            # outlast the deadline, so that even a timeout of 0 finds the outcome or the state.
+            lookup_deadline = max(deadline, self._clock.now()) + RESPONSE_GRACE
+            found = await self._find_outcome(lookup_deadline)
+            if found.record is not None and found.status.state in FINISHED:
                 return outcome_of(found.record)
             if self._clock.now() >= deadline:
-                advice = f": {status.error}" if status.error else "; wait for its result again"
-                raise UncertainError(
-                    f"task {self.id!r} ({status.name}) is still {status.state} after "
-                    f"{timeout:g} s{advice}",
-                    state=status.state,
-                )
+                raise _unfinished_error(self.id, found.status, timeout)
 
             # The task is unfinished and there is time left, so go back to the long poll.
-            name = status.name
+            name = found.status.name
 
     async def _find_outcome(self, deadline: float) -> FoundTask:
         """Like `_find`, but never raise an error that would deny that the task has run."""
@@ -325,6 +321,15 @@ class TaskHandle(Handle, Generic[R]):
             )
         self._is_known = True
         return found
+
+
+def _unfinished_error(id: str, status: TaskStatus, timeout: float) -> UncertainError:
+    """Return the error for a task that hasn't finished after waiting for `timeout` seconds."""
+    advice = f": {status.error}" if status.error else "; wait for its result again"
+    return UncertainError(
+        f"task {id!r} ({status.name}) is still {status.state} after {timeout:g} s{advice}",
+        state=status.state,
+    )
 
 
 def _raise_stored_error(id: str, outcome: TaskOutcome) -> NoReturn:

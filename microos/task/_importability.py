@@ -40,29 +40,44 @@ def describe_application(
     """
     # Errors about the application as a whole name this task as an example.
     first_task = next(task.name for service in services for task in service.tasks)
-    is_child_process = bool(lazy_substitutes)  # Only a child registers any.
-    if is_child_process:  # It must not start children of its own.
+    if _is_child_process():  # It must not start children of its own.
         _reject(first_task, "loading it opens a node; do that under `if __name__ == '__main__':`")
-    described = [_describe_service(service) for service in services]
+    child_services = [_describe_service(service) for service in services]
 
-    # The child imports the main module only if it needs something from it.
-    needed_modules = [getattr(function, "__module__", "") for function in middleware]
-    for service in described:
-        needed_modules += [path.module for path in (*service.tasks, *service.lifespans)]
     preparation: dict[str, object] = {"sys_argv": list(sys.argv)}
-    if any(module in MAIN_MODULES for module in needed_modules):
+    if _needs_main_module(child_services, middleware):
         preparation |= _main_module_source(first_task)
+    uses_django = _should_set_up_django()
 
-    # A child can set Django up only if the environment names the settings.
-    django = sys.modules.get("django.apps")
-    is_django_ready = django is not None and django.apps.apps_ready
     return ChildApplication(
-        services=described,
+        services=child_services,
         middleware=_pickle_middleware(middleware, first_task),
         front_end=_front_end_of(adapter),
         preparation=preparation,
-        uses_django=is_django_ready and "DJANGO_SETTINGS_MODULE" in os.environ,
+        uses_django=uses_django,
     )
+
+
+def _is_child_process() -> bool:
+    """Return whether this process is a child, which alone registers substitutes for lazy nodes."""
+    return bool(lazy_substitutes)
+
+
+def _needs_main_module(
+    services: Sequence[ChildService], middleware: Sequence[Callable[..., Any]]
+) -> bool:
+    """Return whether the main module defines a task, a lifespan hook or some middleware."""
+    modules = [getattr(function, "__module__", "") for function in middleware]
+    for service in services:
+        modules += [path.module for path in (*service.tasks, *service.lifespans)]
+    return any(module in MAIN_MODULES for module in modules)
+
+
+def _should_set_up_django() -> bool:
+    """Return whether this process has set up Django, with settings that a child can find."""
+    django = sys.modules.get("django.apps")
+    is_ready = django is not None and django.apps.apps_ready
+    return is_ready and "DJANGO_SETTINGS_MODULE" in os.environ
 
 
 def _front_end_of(adapter: Adapter) -> Literal["asyncio", "background", "threads", "trio"]:

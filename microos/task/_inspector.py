@@ -215,13 +215,10 @@ class TaskInspector:
         state_machine = self._state_machine
         table = state_machine.tasks
 
-        # Find the work that the leader is about to release, or has had to put off.
         upcoming_keys = keys_until(table.delayed_events, now + POSTPONED_HORIZON, SCAN_BATCH)
-        upcoming = [table[key] for key in upcoming_keys]
-        # For a delayed event, `enqueued` is its original due time. If `due` is later than that, the
-        # leader has failed to publish it, and has postponed it.
-        postponed_topics = {event.name for event in upcoming if (event.due or 0.0) > event.enqueued}
-        has_due_event = any((event.due or 0.0) <= now for event in upcoming)
+        upcoming_events = [table[key] for key in upcoming_keys]
+        postponed_topics = {event.name for event in upcoming_events if _is_postponed(event)}
+        has_due_event = any((event.due or 0.0) <= now for event in upcoming_events)
         has_due_task = state_machine.next_due <= now or state_machine.has_unfinished_steps
 
         schedules = [
@@ -229,10 +226,6 @@ class TaskInspector:
             for name, stored in sorted(state_machine.schedules.items())
             if not stored.has_expired(now)
         ]
-
-        forgot_ago = inf
-        if table.state.forgotten > 0:  # Some IDs were forgotten before `result_ttl`.
-            forgot_ago = self._store.uptime() - table.state.forgotten_at
 
         largest = table.largest_backlog()
         return TaskReading(
@@ -246,9 +239,16 @@ class TaskInspector:
             largest_size=table.backlogs[largest],
             postponed=sorted(postponed_topics),
             has_due=has_due_event or has_due_task,
-            forgot_ago=forgot_ago,
+            forgot_ago=self._seconds_since_id_forgotten(),
             forgotten_age=table.state.forgotten_age,
         )
+
+    def _seconds_since_id_forgotten(self) -> float:
+        """Return how long ago an ID was last forgotten before `result_ttl`, or infinity."""
+        state = self._state_machine.tasks.state
+        if state.forgotten > 0:
+            return self._store.uptime() - state.forgotten_at
+        return inf
 
     def _count(self) -> list[TaskCounts]:
         table = self._state_machine.tasks
@@ -293,7 +293,7 @@ class TaskInspector:
         request: ListTasks | SelectTasks,
         keys: Iterable[str],
         limit: int,
-        is_wanted: Callable[[TaskRecord], bool],
+        extra_filter: Callable[[TaskRecord], bool],
     ) -> list[tuple[str, TaskRecord]]:
         """Return the first tasks that match a request, without their arguments and results.
 
@@ -306,7 +306,8 @@ class TaskInspector:
             return []  # Don't decode every record only to find nothing.
 
         def is_match(task: TaskRecord) -> bool:
-            return task.name in request.names and task.state in request.states and is_wanted(task)
+            is_requested = task.name in request.names and task.state in request.states
+            return is_requested and extra_filter(task)
 
         matches: list[tuple[str, TaskRecord]] = []
         for examined, key in enumerate(keys, 1):
@@ -348,6 +349,12 @@ class TaskInspector:
             missed=stored.missed,
             overlapped=stored.overlapped,
         )
+
+
+def _is_postponed(event: TaskRecord) -> bool:
+    """Return whether the leader has failed to publish a delayed event, and will try again later."""
+    original_due = event.enqueued  # That is what a delayed event keeps in this field.
+    return (event.due or 0.0) > original_due
 
 
 def _metrics(summary: TaskReading) -> list[MetricFamily]:

@@ -191,21 +191,22 @@ class ProcessPool:
         kernel = self.kernel
         settings = self._client_settings()
 
-        # With a shared secret, the settings are all that the child needs. With join tokens, it
-        # needs a token or a credential.
-        credential = None
         if kernel.admission is not None:
-            # Only members have the cluster's keys, so the child joins as an untrusted client. The
-            # token has two uses, because the child opens a second node if the application uses a
-            # lazy one while it is being imported.
+            # We are a member of a cluster with join tokens. Only members have the cluster's keys,
+            # so the child joins as an untrusted client. The token has two uses, because the child
+            # opens a second node if the application uses a lazy one while it is being imported.
             services = [service.name for service in self._application.services]
             token = await kernel.admission.create_token(
                 services, ttl=START_TIMEOUT, uses=2, timeout=EXIT_TIMEOUT, client_only=True
             )
             settings = settings.replace(join_token=token, secret=None)
+            credential = None
         elif kernel.registered is not None:
-            # This node is itself an untrusted client, so the child shares its credential.
+            # We are an untrusted client of such a cluster, so the child shares our credential.
             credential = encode(kernel.registered.credentials)
+        else:
+            # Without join tokens, the settings are all that the child needs.
+            credential = None
 
         user = kernel.runtime.user_credential
         workers = kernel.runtime.workers
@@ -245,8 +246,10 @@ class _Child:
 
     def __init__(self, workers: WorkerRegistry | None) -> None:
         self._workers = workers
+        self.is_ready = False
+        """Whether the child has finished starting. This stays true after it has exited."""
         self.node_id = ""
-        """Set once the child is ready."""
+        """The ID of the child's node, which is known once it is ready."""
         self.boots: tuple[BootId, ...] = ()
         """The boot IDs of the child's nodes, whose sessions are closed once it has exited."""
         self.attempts = 0
@@ -260,22 +263,20 @@ class _Child:
         self.has_exited = trio.Event()
         """Set once the process has exited, and all of its messages have been handled."""
         self.idle_since = 0.0
+        """When it last became idle, on the monotonic clock."""
         self._changed = trio.lowlevel.ParkingLot()
+        """Where an attempt waits for the child to become ready, to finish or to exit."""
         self._stream: trio.SocketStream | None = None
-        self._alive = trio.CancelScope()
+        self._kill_scope = trio.CancelScope()
         """Cancelling this kills the child (see `_reap`)."""
 
         # The current attempt, and what the child has said about it.
         self.listener: AttemptListener | None = None
         self.has_returned = False
+        """Whether the function has returned, although its result may not have arrived yet."""
         self.is_flushing = False
         """Whether the function has failed, and the child is reporting that to Sentry."""
         self.finished: ChildFinished | None = None
-
-    @property
-    def is_ready(self) -> bool:
-        """Whether the child has finished starting. This stays true after it has exited."""
-        return bool(self.node_id)
 
     def wake(self) -> None:
         self._changed.unpark_all()
@@ -298,14 +299,14 @@ class _Child:
     def retire(self) -> None:
         """Have the child exit by itself, and kill it if it takes too long."""
         self.is_ending = True
-        self._alive.deadline = trio.current_time() + EXIT_TIMEOUT
+        self._kill_scope.deadline = trio.current_time() + EXIT_TIMEOUT
         if self._stream is not None:
             with suppress(OSError):
                 self._stream.socket.shutdown(socket.SHUT_WR)
 
     def kill(self) -> None:
         self.is_ending = True
-        self._alive.cancel()
+        self._kill_scope.cancel()
 
     def describe_exit(self) -> str:
         status = self.status or 0
@@ -335,7 +336,7 @@ class _Child:
     async def _reap(self, process: trio.Process) -> None:
         """Wait until the process exits or has to be killed, and then kill its whole group."""
         try:
-            with self._alive:
+            with self._kill_scope:
                 await process.wait()
         finally:
             self.is_ending = True
@@ -372,9 +373,10 @@ class _Child:
                 if self._workers is not None:
                     with suppress(OSError):  # The child's locks would still expire.
                         await self._workers.add_boots(boots)
-                # This marks the child as ready, so it comes after the registration. A task could
-                # otherwise take locks that the registration doesn't list.
+                # Only now may a task start. Any earlier, it could take locks that this worker's
+                # registration doesn't list.
                 self.node_id = node_id
+                self.is_ready = True
                 self.wake()
             case ChildFailed():
                 # Nobody is woken yet, because `_supervise` does that once the child has exited.
@@ -382,8 +384,9 @@ class _Child:
             case ChildLog(record):
                 # The application's handlers may block. Waiting for them slows down only the child.
                 await trio.to_thread.run_sync(emit_forwarded, record, abandon_on_cancel=True)
-            case ChildProgress(fraction, text) if self.listener is not None:
-                self.listener.on_progress(fraction, text)
+            case ChildProgress(fraction, text):
+                if self.listener is not None:  # There is none before the first attempt.
+                    self.listener.on_progress(fraction, text)
             case ChildReturned():
                 self.has_returned = True
             case ChildFlushing():
@@ -454,7 +457,7 @@ class _ProcessAttempt:
 
         child = self._pool.acquire()
         has_started = False
-        with self._scope:  # `stop` cancels this.
+        with self._scope:  # `stop` cancels this, either before or after the function has started.
             if not child.is_ready:
                 # The child's startup doesn't count toward the task's own timeout.
                 with self._clock.timeout_at(self._clock.now() + START_TIMEOUT):
@@ -463,17 +466,18 @@ class _ProcessAttempt:
             if child.is_ready and not child.is_ending:
                 has_started = True
                 await self._run_within_timeout(child)
+
         if not has_started:
             child.kill()
             return self._failure_to_start(child)
+        if child.finished is not None or child.has_exited.is_set():
+            return await self._conclude(child, was_killed=False)
 
-        # The function is still running if the attempt has timed out or been stopped.
-        is_running = child.finished is None and not child.has_exited.is_set()
-        if is_running:
-            child.kill()
-            # Its result may be on the way, and its capacity isn't free before it has exited.
-            await child.has_exited.wait()
-        return await self._conclude(child, was_killed=is_running)
+        # The attempt has timed out or been stopped. Wait for the child to exit, because its result
+        # may be on the way, and its capacity isn't free before then.
+        child.kill()
+        await child.has_exited.wait()
+        return await self._conclude(child, was_killed=True)
 
     async def _run_within_timeout(self, child: _Child) -> None:
         clock = self._clock

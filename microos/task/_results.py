@@ -90,6 +90,7 @@ class _PollGroup:
         self.polls: dict[trio.CancelScope, list[_Wanted]] = {}
         """The polls in flight, oldest first."""
         self.is_starting = False
+        """Whether a poll has been spawned, and has yet to take its tasks from `unpolled`."""
 
 
 class TaskResults:
@@ -99,6 +100,7 @@ class TaskResults:
         self._store = store
         self._kernel = store.kernel
         self._groups: dict[str, _PollGroup] = {}
+        """By access token."""
         self._polls = MemberQuery(
             store.kernel,
             "microos.task.result",
@@ -112,22 +114,23 @@ class TaskResults:
 
     async def wait(self, name: str, id: str, *, is_original: bool) -> TaskOutcome | None:
         """Return a task's outcome once it has finished, or None if the caller must look it up."""
-        # A trusted node authorizes its callers itself, so its requests carry no token.
+        # A trusted node authorizes its callers itself, so its requests carry no access token.
         is_untrusted = self._kernel.local.is_untrusted
-        token = self._kernel.access.request_token() if is_untrusted else ""
-        group = self._groups.get(token)
+        access_token = self._kernel.access.request_token() if is_untrusted else ""
+        group = self._groups.get(access_token)
         if group is None:
-            group = _PollGroup(actor.get() if is_untrusted else None)
-            self._groups[token] = group
+            group = _PollGroup(sender=actor.get() if is_untrusted else None)
+            self._groups[access_token] = group
 
         # Callers that wait for the same task share one waiter, and only the first starts a poll.
         wanted = _Wanted(name, id, is_original)
         waiter = group.waiters.get(wanted)
-        is_shared = waiter is not None
+        is_first_caller = waiter is None
         if waiter is None:
             waiter = _ResultWaiter()
             group.waiters[wanted] = waiter
             self._poll_soon(group, [wanted])
+
         waiter.callers += 1
         try:
             await waiter.is_woken.wait()
@@ -138,14 +141,16 @@ class TaskResults:
             if waiter.callers == 0 and group.waiters.get(wanted) is waiter:
                 del group.waiters[wanted]
             if not group.waiters:
-                self._close_group(token, group)
+                self._close_group(access_token, group)
 
-        # If we joined a poll that was already under way, it may report a failure that this caller
-        # has since retried. Only a success is sure to be current, because it can't be retried.
         outcome = waiter.outcome
-        if is_shared and outcome is not None and outcome.state != "succeeded":
-            return None
-        return outcome
+        if outcome is None:
+            return None  # The poll has failed, or hasn't found the task.
+        if is_first_caller or outcome.state == "succeeded":
+            return outcome
+        # We joined a poll that was already under way, so this caller may since have retried the
+        # task. Only a success is sure to be current, because it can't be retried.
+        return None
 
     def _close_group(self, token: str, group: _PollGroup) -> None:
         """Forget a group without waiters and cancel its polls, unless another caller has."""
@@ -176,8 +181,10 @@ class TaskResults:
         if not tasks:
             return  # All of their callers have left.
 
-        original_waiters = [group.waiters[wanted] for wanted in tasks]
+        waiters_at_start = [group.waiters[wanted] for wanted in tasks]
         outcomes: dict[int, TaskOutcome | None] = {}  # By position in `tasks`.
+        # We are cancelled, and get no outcomes, if all of the group's callers leave, or if a newer
+        # poll takes our tasks over.
         with trio.CancelScope() as scope, on_behalf_of(group.sender):
             group.polls[scope] = tasks
             try:
@@ -185,12 +192,13 @@ class TaskResults:
             except MicroosError:
                 # Each caller finds out what the error means for its own task with a lookup.
                 _wake_all(group, tasks)
+                return
             finally:
                 # If our entry is gone, `_take_unpolled` has moved our tasks to a newer poll.
                 is_taken_over = group.polls.pop(scope, None) is None
 
         for position, wanted in enumerate(tasks):
-            if group.waiters.get(wanted) is not original_waiters[position]:
+            if group.waiters.get(wanted) is not waiters_at_start[position]:
                 continue  # Its callers have left, and any new ones have a poll of their own.
             if position in outcomes:
                 _wake(group, wanted, outcomes[position])

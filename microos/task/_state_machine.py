@@ -187,7 +187,9 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             case SettleDelayedEvents():
                 self._settle_events(command)
 
-        events.append(self._conclude())
+        changed = self._conclude()  # This is what assigns the tasks.
+        events.append(changed)
+
         # If the quota is used up, tell the caller which function has the largest backlog.
         largest = self.tasks.largest_backlog() if "full" in verdicts else ""
         return TaskVerdicts(verdicts, largest)
@@ -321,20 +323,20 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             return "full"
         self.dependencies.unblock(key)  # The task that this one replaces may have been blocked.
 
-        # Find the dependencies that are unmet, and whether any of them can no longer succeed. One
-        # that has failed stays among the unmet ones, so that a retry waits for it.
         unmet: list[str] = []
-        problem = ""
+        problem: str | None = None  # Why the task can't run, if a dependency can no longer succeed.
         for dependency_key in task.after:
             dependency = self.tasks.recall(dependency_key)
             state = None if dependency is None else dependency.state
-            if state != "succeeded":
-                unmet.append(dependency_key)
+            if state == "succeeded":
+                continue
+            # Even a dependency that has failed counts as unmet, so that a retry waits for it.
+            unmet.append(dependency_key)
             if state in (None, "failed", "cancelled"):
                 problem = _dependency_problem(dependency_key, state)
         task.after = tuple(unmet)
 
-        if problem:
+        if problem is not None:
             self._finish(key, task, "failed", problem, "dependency")
         elif unmet:
             task.state = "blocked"
@@ -563,45 +565,49 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         task.traceback = outcome.traceback or task.traceback
         task.was_handed_back = False
 
-        # Each kind has a budget of its own. `explanation` becomes the error if that is used up.
         if outcome.kind == "crashed":
+            reason = "crashed"
             task.crashes += 1
             # A task in a child process takes no other task down with it, so it needs no isolation.
             task.is_isolated = task.crashes >= ISOLATE_AFTER and not function.uses_process
-            reason = "crashed"
-            is_final = task.crashes >= function.max_crashes
-            explanation = (
+            may_retry = task.crashes < function.max_crashes
+        elif outcome.kind == "interrupted":
+            reason = "interrupted"
+            task.interruptions += 1
+            may_retry = task.interruptions < function.max_interruptions
+        else:
+            reason = "failed"
+            task.failures += 1
+            is_retryable = outcome.kind == "failed"  # As opposed to rejected or mismatched.
+            may_retry = is_retryable and task.failures < function.attempts
+
+        self._add_to_history(task, reason, outcome.error)
+        if may_retry:
+            self._wait_again(key, task, outcome)
+        else:
+            self._give_up(key, task, outcome, reason)
+
+    def _give_up(self, key: str, task: TaskRecord, outcome: AttemptOutcome, reason: str) -> None:
+        """Fail a task whose last attempt has ended with `outcome`."""
+        if reason == "crashed":
+            error = (
                 f"it crashed {task.crashes} times, which is its `max_crashes`; the last time, "
                 f"{outcome.error}"
             )
-        elif outcome.kind == "interrupted":
-            task.interruptions += 1
-            reason = "interrupted"
-            is_final = task.interruptions >= function.max_interruptions
-            explanation = (
+        elif reason == "interrupted":
+            error = (
                 f"it was interrupted {task.interruptions} times, which is its "
                 "`max_interruptions`; run it on workers that are restarted less often, split it "
                 f"up, or raise `shutdown.grace_period`; the last time, {outcome.error}"
             )
         else:
-            task.failures += 1
-            reason = "failed"
-            is_retryable = outcome.kind == "failed"  # As opposed to rejected or mismatched.
-            is_final = not is_retryable or task.failures >= function.attempts
-            explanation = outcome.error
-
-        self._add_to_history(task, reason, outcome.error)
-        if not is_final:
-            self._wait_again(key, task, outcome)
-            return
+            error = outcome.error
+            task.data = outcome.data  # This is the encoded error, which `TaskHandle.result` raises.
 
         # A task whose arguments didn't fit the function never ran. Hold on to it, so that it can be
         # retried once a compatible function has been deployed.
         task.is_held = outcome.kind == "mismatched"
-        if reason == "failed":
-            # This is the encoded error, which `TaskHandle.result` raises.
-            task.data = outcome.data
-        self._finish(key, task, "failed", explanation, reason)
+        self._finish(key, task, "failed", error, reason)
 
     def _wait_again(self, key: str, task: TaskRecord, outcome: AttemptOutcome) -> None:
         if outcome.retry_at is None:
@@ -744,31 +750,29 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 return "full"
             stored = ScheduleRecord(command.spec, command.cursor, command.next_tick)
 
-        # Enqueue the run, unless the schedule forbids it to overlap with the previous one.
-        verdict: Verdict = "done"
-        last_run_id = stored.last_run
-        overlapped = stored.overlapped
-        if (run := command.run) is not None:
-            if command.spec.overlap == "skip" and self._is_unfinished(name, last_run_id):
-                verdict = "overlapped"
-                overlapped += 1
-            else:
-                last_run_id = self._unused_id(name, run)
-                task = EnqueueTask(
-                    last_run_id, name, run.arguments, has_own_id=False, span=run.span
-                )
-                if self._enqueue(task) == "full":
-                    return "full"  # The cursor stays, so that the tick can be tried again.
-
-        self.schedules[name] = ScheduleRecord(
+        advanced = msgspec.structs.replace(
+            stored,
             spec=command.spec,
             cursor=command.cursor,
             next_tick=command.next_tick,
-            last_run=last_run_id,
             missed=stored.missed + command.missed,
-            overlapped=overlapped,
         )
-        return verdict
+        run = command.run
+        if run is None:
+            self.schedules[name] = advanced
+            return "done"
+
+        if command.spec.overlap == "skip" and self._is_unfinished(name, stored.last_run):
+            overlapped = stored.overlapped + 1
+            self.schedules[name] = msgspec.structs.replace(advanced, overlapped=overlapped)
+            return "overlapped"
+
+        run_id = self._unused_id(name, run)
+        request = EnqueueTask(run_id, name, run.arguments, has_own_id=False, span=run.span)
+        if self._enqueue(request) == "full":
+            return "full"  # The cursor stays, so that the tick can be tried again.
+        self.schedules[name] = msgspec.structs.replace(advanced, last_run=run_id)
+        return "done"
 
     def _has_room_for_schedule(self, name: str) -> bool:
         if len(self.schedules) >= limits.SCHEDULES_MAX:

@@ -50,10 +50,13 @@ class TaskStore:
         """Empty unless this node stores the Raft log."""
         self.changed = trio.Event()
         """Set and replaced whenever the state machine changes while this node is the leader."""
+
+        # Hooks, which the code that opens the node may replace.
         self.is_stray: Callable[[], bool] = lambda: False
         """Returns whether this is a script in a cluster that no application has ever served."""
         self.after_enqueue: Callable[[Any], Coroutine[Any, Any, None]] | None = None
         """Receives each new `TaskHandle` before `enqueue` returns. Django's tests wait in it."""
+
         self._clock = kernel.runtime.clock
         self._changed_at = self._clock.now()
         """When the state machine last changed, from which `uptime` extrapolates."""
@@ -67,7 +70,9 @@ class TaskStore:
             Decoder[TaskLookup](TaskLookup),
             Decoder[FoundTask | None](FoundTask | None),
             self._look_up,
-            authorize=lambda lookup: None,  # Only the response names the function.
+            # Access is granted by function, but a lookup may have only an ID. So we let every
+            # request through, and check the function that the response names.
+            authorize=lambda lookup: None,
             redact=self._require_readable,
             final=RejectedError,
         )

@@ -97,23 +97,26 @@ class TaskTable:
         self.backlog_size = 0
         """The part of `size` that belongs to unfinished tasks, and so can't be freed."""
         self.backlogs: Counter[str] = Counter()
-        """That size by function or topic."""
+        """`backlog_size`, broken down by function or topic."""
         self._completed_size = 0
         """The part of `size` that belongs to tasks that have succeeded or been cancelled."""
         self.counts: Counter[tuple[str, str]] = Counter()
         """The number of tasks by function and state, plus `held`, `overdue` and `handed_back`."""
+
         self.queues: dict[tuple[str, bool], Index] = {}
         """The queued tasks by function and by whether they are isolated, next to run first."""
         self.delayed_tasks: Index = SortedList()
         """The scheduled and retrying tasks, by the time at which they are due."""
         self.delayed_events: Index = SortedList()
+        """The delayed events, by the time at which they are due."""
         self.expiring: Index = SortedList()
         """The waiting tasks that have an expiry time, by that time."""
-        # The finished tasks, oldest first: those that succeeded or were cancelled, those that
-        # failed, and those that are held because their arguments didn't fit the function.
         self._completed: Index = SortedList()
+        """The tasks that have succeeded or been cancelled, oldest first."""
         self._failed: Index = SortedList()
+        """The tasks that have failed and aren't held, oldest first."""
         self._held: Index = SortedList()
+        """The failed tasks whose arguments didn't fit the function, oldest first."""
 
         for key, data in state.records.items():
             self._index(key, decode_task(data), data)

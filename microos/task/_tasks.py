@@ -42,7 +42,7 @@ from microos.errors import (
 )
 from microos.task._commands import ChangeTask, EnqueueTask, TaskAction, TaskVerdicts
 from microos.task._handle import TIMEOUT, TaskHandle
-from microos.task._inspector import ListTasks, SelectTasks, TaskInspector
+from microos.task._inspector import ListTasks, SelectTasks, TaskInspector, TaskReading
 from microos.task._record import (
     FINISHED,
     TaskReference,
@@ -249,27 +249,33 @@ class Tasks(Handle):
         _check_priority(priority)
         _check_arguments(contract, body)
 
+        due = due_time(self._clock, delay, at)
+        is_delayed = due > 0
+        expiry = expiry_time(self._clock, expires)
+        dependencies = _references_to(after)
+        if is_delayed and expiry is not None and expiry <= due:
+            raise ValueError("the task would expire before it is due; raise `expires`")
+
         request = EnqueueTask(
             id=id,
             name=contract.name,
             arguments=body,
-            # A task without a delay has no due time, and is queued at once.
-            due=due_time(self._clock, delay, at) or None,
+            due=due if is_delayed else None,
             has_own_id=bool(id),
             priority=priority,
-            expires=expiry_time(self._clock, expires),
-            after=_references_to(after),
+            expires=expiry,
+            after=dependencies,
             replace=replace,
         )
-        if request.due and request.expires and request.expires <= request.due:
-            raise ValueError("the task would expire before it is due; raise `expires`")
-
         handle = await self._enqueue(contract, request, timeout)
         if self._store.after_enqueue is not None:
             await in_node(self._store.after_enqueue(handle))
+
         # Give the handle the caller's kind of API, such as asyncio or blocking.
         front_end = current_front_end.get()
-        return handle if front_end is None else cast(TaskHandle[Any], front_end.wrap(handle))
+        if front_end is None:
+            return handle
+        return cast(TaskHandle[Any], front_end.wrap(handle))
 
     @in_caller
     async def _enqueue(
@@ -282,13 +288,14 @@ class Tasks(Handle):
         id = request.id or new_id(self._kernel)
         self._kernel.access.require("task.write", name)
         # A script that is alone in its own cluster would take the task with it when it exits.
-        if len(self._kernel.members.all()) == 1 and self._store.is_stray():
+        is_alone = len(self._kernel.members.all()) == 1
+        if is_alone and self._store.is_stray():
             raise self._stray_error(name)
 
         with self._kernel.telemetry.recorder.span("publish", name, {"task": id}) as span:
-            request = msgspec.structs.replace(request, id=id, span=span.encode_event_context())
+            operation = msgspec.structs.replace(request, id=id, span=span.encode_event_context())
             try:
-                result = await self._store.submit([request], timeout)
+                result = await self._store.submit([operation], timeout)
             except UncertainError as error:
                 raise UncertainError(
                     f"task {name} was sent but not acknowledged within {timeout:g} s, so it may or "
@@ -298,7 +305,7 @@ class Tasks(Handle):
             verdict = result.verdicts[0]
             # An ignored request is no error. Its ID was taken, and the handle is that task's.
             if verdict not in ("done", "ignored"):
-                raise _enqueue_error(request, result)
+                raise _enqueue_error(operation, result)
 
         handle = TaskHandle[Any](self._store, self._results, id, contract)
         handle.created = verdict == "done"
@@ -458,30 +465,26 @@ class Tasks(Handle):
         self._kernel.access.require("task.write", name)
 
         request = SelectTasks(frozenset([name]), _states_among(STATES_BY_ACTION[action], state))
-        count = 0
+        changed_count = 0
         # Once there is progress, an error must no longer claim that the call had no effect.
-        with MultiStepChange() as change:
+        with MultiStepChange() as steps:
             while True:
-                reading = await self._inspector.read(request, timeout)
-                if not reading.selected:
+                page = await self._inspector.read(request, timeout)
+                if not page.selected:
                     break
 
                 # Passing `state` spares a task that has left that state since it was selected.
-                changes = [ChangeTask(each.id, name, action, state) for each in reading.selected]
-                for batch in in_batches(changes, lambda each: (encode(each),)):
+                operations = [ChangeTask(each.id, name, action, state) for each in page.selected]
+                for batch in in_batches(operations, lambda operation: (encode(operation),)):
                     result = await self._store.submit(batch, timeout)
-                    count += result.verdicts.count("done")
-                    if count:
-                        change.progress = f"{count} tasks of {name} have been changed"
-                    if "full" in result.verdicts:
+                    changed_count += result.verdicts.count("done")
+                    if changed_count > 0:
+                        steps.progress = f"{changed_count} tasks of {name} have been changed"
+                    if "full" in result.verdicts:  # Only a retry needs room.
                         raise quota_error(f"cannot retry the tasks of {name}", result.largest)
 
-                # Ask for the next page, but only up to the last task that existed when we began. A
-                # retried task moves to the end, so one that keeps failing would come up forever.
-                request = msgspec.structs.replace(
-                    request, after=reading.selected[-1].serial, until=reading.last_serial
-                )
-        return count
+                request = _next_page_request(request, page)
+        return changed_count
 
 
 class TaskEnqueuer(Handle):
@@ -525,6 +528,13 @@ class TaskEnqueuer(Handle):
         """
         contract = _contract_of(task)
         return await self._enqueue(contract, contract.encode_call(arguments, keywords))
+
+
+def _next_page_request(request: SelectTasks, page: TaskReading) -> SelectTasks:
+    """Return the request for the tasks that follow a page, which must not be empty."""
+    # Stop at the last task that existed when the first page was read. A retried task moves to the
+    # end, so one that keeps failing would otherwise come up forever.
+    return msgspec.structs.replace(request, after=page.selected[-1].serial, until=page.last_serial)
 
 
 def _enqueue_error(request: EnqueueTask, result: TaskVerdicts) -> MicroosError:

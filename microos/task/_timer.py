@@ -106,33 +106,40 @@ class TaskTimer:
             self._store.wake()
 
     async def _run(self) -> None:
-        self._on_members_changed()
+        """Send each command when it is needed, and log warnings in between."""
+        self._on_members_changed()  # Find out who is alive to begin with.
         failures = 0
         while True:
-            # Only the leader warns. A new one may still be replaying the log, whose problems its
-            # predecessor has reported.
-            if self._kernel.log.leads() and not self._is_new_leader:
-                self._warn_about_losses()
-                warn_in = self._warn_about_unserved()
-            else:
-                self._unserved_since.clear()
-                warn_in = inf
-            # Followers do this too, so that they don't report old losses if they are elected.
-            self._mark_losses_as_seen()
-
-            delay = self._delay()
-            if delay > 0:
-                await sleep_until_changed(self._store, min(delay, warn_in))
+            until_warning = self._warn_if_leader()
+            until_command = self._delay()
+            if until_command > 0:
+                await sleep_until_changed(self._store, min(until_command, until_warning))
                 continue
+
             try:
                 await self._advance()
-                failures = 0
             except MicroosError as error:
                 # A single failure, or one that comes with losing the leadership, is no stall.
-                if failures and self._kernel.log.leads() and self._warnings.is_due("stalled"):
+                is_stalled = failures > 0 and self._kernel.log.leads()
+                if is_stalled and self._warnings.is_due("stalled"):
                     log_event(self._observe, "warning", "task.tasks_stalled", reason=str(error))
                 await self._clock.sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
                 failures += 1
+            else:
+                failures = 0
+
+    def _warn_if_leader(self) -> float:
+        """Log the warnings that are due, and return the seconds until the next one may be."""
+        # A new leader may still be replaying the log, whose problems its predecessor has reported.
+        if self._kernel.log.leads() and not self._is_new_leader:
+            self._warn_about_losses()
+            until_warning = self._warn_about_unserved()
+        else:
+            self._unserved_since.clear()
+            until_warning = inf
+        # Followers do this too, so that they don't report old losses if they are elected.
+        self._mark_losses_as_seen()
+        return until_warning
 
     def _delay(self) -> float:
         """Return the number of seconds until the state machine needs a command."""

@@ -117,10 +117,10 @@ class TaskWorker:
         """Numbers the registrations, so that a late command about an earlier one is ignored."""
         self._last_rejection = ""
         """The message of the rejection that was logged last, so that it isn't logged again."""
-        self._unreported = 0
-        """The attempts whose outcomes haven't been committed, under any registration."""
-        self._reported = trio.lowlevel.ParkingLot()
-        """Where `_wait_reported` waits for `_unreported` to reach zero."""
+        self._uncommitted_count = 0
+        """The number of attempts whose outcomes haven't been committed, under any registration."""
+        self._all_committed = trio.lowlevel.ParkingLot()
+        """Where `_wait_reported` waits for `_uncommitted_count` to reach zero."""
         self._reporter = OutcomeReporter(kernel, self._commit, self._report_problem)
         self.has_registered = trio.Event()
         """Set once the worker has offered its capacity, or has logged its rejection."""
@@ -277,7 +277,7 @@ class TaskWorker:
     ) -> None:
         registration.attempts[assignment.fence] = attempt
         self._leases.hold(attempt, f"task {assignment.name}", registration.session)
-        self._unreported += 1
+        self._uncommitted_count += 1
         jobs.start(self._run_attempt, registration, assignment, attempt)
 
     async def _run_attempt(
@@ -296,7 +296,7 @@ class TaskWorker:
             else:
                 end = await attempt.run()
         finally:
-            self._leases.drop(attempt)
+            self._leases.drop(attempt)  # `_track` has held this, to make a shutdown wait for us.
 
         # Whatever a cancelled task raises on its way out is not worth reporting.
         was_cancelled = assignment.fence in registration.cancelled_fences
@@ -309,18 +309,21 @@ class TaskWorker:
 
         # The attempt stays in the registration until its outcome has been committed.
         outcome = self._outcome_of(assignment, end)
-        report = FinishAttempt(assignment.id, assignment.name, assignment.fence, outcome)
-        forget = partial(self._forget, registration, assignment.fence)
-        self._reporter.add(OutcomeReport(report, registration.session.history, on_done=forget))
+        report = OutcomeReport(
+            operation=FinishAttempt(assignment.id, assignment.name, assignment.fence, outcome),
+            history=registration.session.history,
+            on_done=partial(self._forget, registration, assignment.fence),
+        )
+        self._reporter.add(report)
 
     def _forget(self, registration: _Registration, fence: int) -> None:
         del registration.attempts[fence]
         registration.cancelled_fences.discard(fence)
         if not registration.attempts:
             registration.poll.cancel()
-        self._unreported -= 1
-        if not self._unreported:
-            self._reported.unpark_all()
+        self._uncommitted_count -= 1
+        if not self._uncommitted_count:
+            self._all_committed.unpark_all()
 
     def _outcome_of(self, assignment: Assignment, end: AttemptEnd) -> AttemptOutcome:
         """Return the outcome to report, which for a failure includes the time of its retry."""
@@ -355,8 +358,8 @@ class TaskWorker:
         )
 
     async def _wait_reported(self) -> None:
-        while self._unreported:
-            await self._reported.park()
+        while self._uncommitted_count:
+            await self._all_committed.park()
 
     # Commands, all of which are idempotent.
 

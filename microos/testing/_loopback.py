@@ -110,22 +110,22 @@ class nodes:
         self._policy = policy
         self._has_auth = accounts is not None or policy is not None
 
-        settings = (settings or Settings.local()).replace(
+        common = (settings or Settings.local()).replace(
             kv={"require_data_dir": False}, task={"executor": "thread", "schedules": schedules}
         )
         # Accounts require a cluster with keys, from either a secret or join tokens.
-        if self._has_auth and settings.secret is None and not uses_tokens(settings):
-            settings = settings.replace(secret=generate_secret())
-        self._settings = [
-            settings.replace(name=f"n{number}", bind="127.0.0.1:0") for number in range(size)
+        if self._has_auth and common.secret is None and not uses_tokens(common):
+            common = common.replace(secret=generate_secret())
+        self._settings_by_node = [
+            common.replace(name=f"n{number}", bind="127.0.0.1:0") for number in range(size)
         ]
-        self._blocks: list[Any] = []
+        self._node_contexts: list[Any] = []
         """The context managers of the open nodes."""
 
     def _begin_shutdown(self) -> None:
         """Start shutting down all nodes concurrently, which is faster than one at a time."""
-        while self._blocks:
-            self._blocks.pop()._begin_exit()
+        while self._node_contexts:
+            self._node_contexts.pop()._begin_exit()
 
     def _setup_steps(self, cluster: LocalCluster[Any]) -> Iterator[Any]:
         """Start each step in its node's event loop. The caller awaits it, unless it blocked."""
@@ -147,11 +147,11 @@ class nodes:
             loop = None
             if any(map(is_async, functions)):
                 loop = stack.enter_context(loop_in_thread())
-            for settings in self._settings:
+            for settings in self._settings_by_node:
                 seeds = [node.address for node in cluster[:1]]
                 block = _open_for_threads(self._services, seeds, settings, loop)
                 cluster.append(stack.enter_context(block))
-                self._blocks.append(block)
+                self._node_contexts.append(block)
             stack.callback(self._begin_shutdown)
             for _ in self._setup_steps(cluster):
                 pass  # With the blocking API, each step has finished by the time it is yielded.
@@ -165,11 +165,11 @@ class nodes:
         cluster = LocalCluster[aio.Node]()
         open_node = _TrioBlock if trio.lowlevel.in_trio_task() else aio.open
         async with AsyncExitStack() as stack:
-            for settings in self._settings:
+            for settings in self._settings_by_node:
                 seeds = [node.address for node in cluster[:1]]
                 block = open_node(*self._services, seeds=seeds, settings=settings)
                 cluster.append(await stack.enter_async_context(block))
-                self._blocks.append(block)
+                self._node_contexts.append(block)
             stack.callback(self._begin_shutdown)
             for step in self._setup_steps(cluster):
                 await step

@@ -216,28 +216,27 @@ def _backend_of(functions: Iterable[Callable[..., Any]]) -> Literal["asyncio", "
     """Return "trio" if the functions, or the helpers that they name, refer to trio."""
     # Search the functions, and then every global that their code names, for anything from trio.
     todo: list[Any] = list(functions)
-    seen: set[CodeType] = set()
+    searched: set[CodeType] = set()
     while todo:
         value = todo.pop()
         package = _package_of(value)
         if package == "trio":
             return "trio"
 
-        # Only Python functions have code to search. A decorator may hide the real one.
-        if inspect.ismethod(value):
-            value = value.__func__
-        if not inspect.isfunction(value):
+        function = value.__func__ if inspect.ismethod(value) else value
+        if not inspect.isfunction(function):
+            continue  # It has no code to search.
+        if wrapped := getattr(function, "__wrapped__", None):
+            todo.append(wrapped)  # A decorator hides the real function.
+        if package == "microos":
+            continue  # It may use trio itself, which says nothing about the code that calls it.
+        if function.__code__ in searched:
             continue
-        if wrapped := getattr(value, "__wrapped__", None):
-            todo.append(wrapped)
-        # microos itself uses trio, which says nothing about the code that calls it.
-        if package == "microos" or value.__code__ in seen:
-            continue
-        seen.add(value.__code__)
+        searched.add(function.__code__)
 
-        for name in _names_in(value.__code__):
-            if name in value.__globals__:
-                todo.append(value.__globals__[name])
+        for name in _names_in(function.__code__):
+            if name in function.__globals__:
+                todo.append(function.__globals__[name])
             elif name == "trio":  # The function imports it locally.
                 return "trio"
     return "asyncio"

@@ -164,29 +164,44 @@ def verify_zipkin(url: str) -> None:
 
 def start_exporter(url: str, send: Send, observe: Callable[[str, object], None]) -> TraceExporter:
     """Start a background exporter for one server. `observe` is called from the exporter thread."""
-    reported_drops = 0
+    return _Export(url, send, observe).exporter
 
-    def send_and_report(spans: Sequence[Span]) -> None:
-        nonlocal reported_drops
+
+class _Export:
+    """The export to one server. The exporter's thread calls these methods."""
+
+    def __init__(self, url: str, send: Send, observe: Callable[[str, object], None]) -> None:
+        self._url = url
+        self._send = send
+        self._observe = observe
+        self._logged_drops = 0
+        """How many of the traces that the exporter has dropped have been logged."""
+        self.exporter: TraceExporter = BackgroundSender(
+            "microos-trace",
+            self._export,
+            self._log_failure,
+            capacity=TRACES_MAX,
+            attempts=ATTEMPTS_MAX,
+        )
+
+    def _export(self, spans: Sequence[Span]) -> None:
         with untraced():  # An export must not produce spans, which would be exported in turn.
-            send(spans)
-        if exporter.queued:
-            return  # Report the dropped traces only once the exporter has caught up.
-        new_drops = exporter.dropped - reported_drops
+            self._send(spans)
+        has_caught_up = not self.exporter.queued
+        if has_caught_up:
+            self._log_new_drops()
+
+    def _log_new_drops(self) -> None:
+        new_drops = self.exporter.dropped - self._logged_drops
         if new_drops > 0:
-            reported_drops += new_drops
-            log_event(
-                observe, "warning", "traces.exports_dropped", url=redact_url(url), count=new_drops
-            )
+            self._logged_drops += new_drops
+            url = redact_url(self._url)
+            log_event(self._observe, "warning", "traces.exports_dropped", url=url, count=new_drops)
 
-    def report_failure(error: BaseException) -> None:
+    def _log_failure(self, error: BaseException) -> None:
         reason = str(error)
-        log_event(observe, "warning", "traces.export_failed", url=redact_url(url), reason=reason)
-
-    exporter: TraceExporter = BackgroundSender(
-        "microos-trace", send_and_report, report_failure, capacity=TRACES_MAX, attempts=ATTEMPTS_MAX
-    )
-    return exporter
+        url = redact_url(self._url)
+        log_event(self._observe, "warning", "traces.export_failed", url=url, reason=reason)
 
 
 def exporters_of(

@@ -128,12 +128,12 @@ class _OtelSpanProcessor(SpanProcessor):
             return  # No node is open in this process.
         span_context = span.get_span_context()
         if span_context is None or not span.start_time or not span.end_time:
-            return
+            return  # Without its IDs and its times, a span has no place in a trace.
 
-        # Start a copy in the same trace and under the same parent, whose ID is 0 for a root span.
+        # Start a copy in the same trace and under the same parent.
         parent = RemoteParent(
             trace=span_context.trace_id.to_bytes(16, "big"),
-            span=span.parent.span_id if span.parent else 0,
+            span=span.parent.span_id if span.parent else recorder.NO_PARENT,
             is_sampled=bool(span_context.trace_flags & SAMPLED),
         )
         attributes = span.attributes or {}
@@ -147,7 +147,8 @@ class _OtelSpanProcessor(SpanProcessor):
         duration = (span.end_time - span.start_time) / 1e9
         # Our copy has only just started and is about to end, so backdate it by the duration.
         ours.started -= duration
-        # `started` is on the monotonic clock, and adding the offset must give the Unix time.
+        # That is on the monotonic clock. The recorder adds the trace's offset to get Unix time, so
+        # choose the offset that yields the original's start time.
         ours.trace.clock_offset = start_time - ours.started
 
         ours.events = tuple(SpanEvent(event.timestamp / 1e9, event.name) for event in span.events)

@@ -183,32 +183,40 @@ def _innermost_frame(traceback: str) -> str:
 
 def merge_digests(digests: Sequence[TraceDigest]) -> TraceDigest:
     """Combine what several nodes know about one trace."""
-    # The first digest to mention a span wins, so start with the one that has the most stored spans.
-    digests = sorted(digests, key=lambda digest: digest.stored, reverse=True)
-    is_stored = digests[0].stored > 0
+    # Where digests differ, the one with the most stored spans takes precedence.
+    ranked = sorted(digests, key=lambda digest: digest.stored, reverse=True)
+    outline = _merge_outlines(ranked)
 
-    outline: dict[tuple[str, str], Span] = {}
-    for digest in digests:
-        # Once a stored trace has its root, further roots are ignored. An untrusted client could
-        # otherwise replace the real one, by reporting a root that started earlier.
-        has_stored_root = is_stored and any(not span.parent for span in outline.values())
-        for span in digest.outline:
-            is_root = not span.parent
-            if not (is_root and has_stored_root):
-                outline.setdefault((span.node, span.id), span)
-
+    services: list[str] = []
     durations: dict[str, float] = {}
-    for digest in digests:
+    for digest in ranked:
+        services += digest.services
         for node, duration in digest.durations.items():
             durations[node] = max(duration, durations.get(node, 0.0))
 
     return replace(
-        digests[0],
-        outline=list(outline.values()),
-        services=tuple(dict.fromkeys(name for digest in digests for name in digest.services)),
+        ranked[0],
+        outline=outline,
+        services=tuple(dict.fromkeys(services)),
         durations=durations,
-        terms=END.join(digest.terms for digest in digests),
+        terms=END.join(digest.terms for digest in ranked),
     )
+
+
+def _merge_outlines(ranked: Sequence[TraceDigest]) -> list[Span]:
+    """Return the spans of all outlines, each from the first digest that has it."""
+    is_stored = ranked[0].stored > 0
+    spans: dict[tuple[str, str], Span] = {}
+    for digest in ranked:
+        # Once a stored trace has its root, further roots are ignored. An untrusted client could
+        # otherwise replace the real one, by reporting a root that started earlier.
+        is_root_settled = is_stored and any(not span.parent for span in spans.values())
+        for span in digest.outline:
+            is_root = not span.parent
+            if is_root and is_root_settled:
+                continue
+            spans.setdefault((span.node, span.id), span)
+    return list(spans.values())
 
 
 def summarize(digest: TraceDigest) -> TraceSummary | None:
@@ -221,16 +229,18 @@ def summarize(digest: TraceDigest) -> TraceSummary | None:
     roots = [row for row in rows if row.depth == 0]
     root_row = min(roots, key=lambda row: _root_order(row.span))
     root = root_row.span
-    cause = find_cause(rows)
+    cause = find_cause(rows)  # The span in which a failure originated, if there was one.
     if cause is None and root.kind in NON_REQUEST_KINDS:
         return None  # microos's own work is only of interest if it has failed.
 
-    status: SpanStatus = root_row.status
-    error = root.error
-    if cause is not None and status != "failed":
+    status: SpanStatus
+    if cause is not None and root_row.status != "failed":
         # A span failed without failing the root, as an event handler does.
         status = "failed"
         error = cause.error
+    else:
+        status = root_row.status
+        error = root.error
 
     # A trace counts as recent for as long as its events are being handled.
     delivery_times = [span.time for span in digest.outline if span.is_event_handler]
@@ -444,36 +454,34 @@ def _buffered_candidates(query: TraceQuery, recorder: SpanRecorder) -> list[Trac
 
     # If nothing can rule a candidate out later, the newest ones suffice, so the usual search can
     # stop long before the end of the buffer.
-    can_stop_early = not other_filters and query.until == inf
-    traces_max = 2 * limits.TRACE_RESULTS_MAX if can_stop_early else inf
-    matching = (
-        span for span in reversed(spans) if not span.trace.is_internal and first_filter(span)
-    )
-    unix_times = {
-        span.trace.id: span.started + span.trace.clock_offset
-        for span in _of_first_traces(matching, traces_max)
-    }
+    has_upper_bound = query.until != inf
+    can_stop_early = not other_filters and not has_upper_bound
+    traces_max = 2 * limits.TRACE_RESULTS_MAX if can_stop_early else None
+    match_times = _newest_matches(reversed(spans), first_filter, traces_max)
 
     # A candidate is complete if it passes the other filters too, each perhaps in another span.
-    complete = set(unix_times)
+    complete = set(match_times)
     for accept in other_filters:
         complete = {span.trace.id for span in spans if span.trace.id in complete and accept(span)}
     return [
         TraceCandidate(id.hex(), time, is_complete=id in complete)
-        for id, time in unix_times.items()
+        for id, time in match_times.items()
         if time >= query.since
     ]
 
 
-def _of_first_traces(spans: Iterable[RecordedSpan], count: float) -> Iterator[RecordedSpan]:
-    """Yield the first span of each of the first `count` traces."""
-    seen: set[bytes] = set()
-    for span in spans:
-        if span.trace.id not in seen:
-            seen.add(span.trace.id)
-            yield span
-            if len(seen) == count:
-                return
+def _newest_matches(
+    newest_first: Iterable[RecordedSpan], accept: _SpanFilter, traces_max: int | None
+) -> dict[bytes, float]:
+    """Return the Unix time of each trace's newest accepted span, for up to `traces_max` traces."""
+    times: dict[bytes, float] = {}
+    for span in newest_first:
+        trace = span.trace
+        if not trace.is_internal and accept(span) and trace.id not in times:
+            times[trace.id] = span.started + trace.clock_offset
+            if len(times) == traces_max:
+                break
+    return times
 
 
 def _starts_request(span: RecordedSpan) -> bool:

@@ -184,20 +184,22 @@ class Traces(Handle):
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._recorder = kernel.telemetry.recorder
+        self._recorder.node = name
+        self._recorder.service = service
+
         self._ttl = settings.ttl
         self._bucket = buckets.internal(BUCKET, list[Span], settings.ttl)
         """The stored traces."""
         self._index = TraceIndex()
         self._seed = seed_of(BUCKET)
         """The seed with which the ring hashes the bucket's keys, to find a trace's owners."""
-        self._recorder.node = name
-        self._recorder.service = service
         self._due: dict[str, float] = {}
         """Maps the IDs of traces that this node must store to the time at which to store them."""
         self._received: dict[str, list[Span]] = {}
         """Spans received from other nodes, keyed by trace ID."""
         self._outbox = _TraceOutbox(kernel, self._owners_of)
         self._is_leaving = False
+        """Whether this node is shutting down, and therefore accepts no more traces to store."""
         self._exporters = exporters
         """Exporters that receive every trace that this node stores."""
 
@@ -209,7 +211,7 @@ class Traces(Handle):
             response_type=list[Span],
             operation="trace",
             scope=READ_SCOPE,
-            attribute=self._attribute,
+            attribute=self._attribute_spans,
         )
         self._search_query = ClusterQuery[Candidates](
             kernel,
@@ -237,17 +239,21 @@ class Traces(Handle):
             scope=READ_SCOPE,
         )
 
+        self._serve_storage_endpoints()
+        kernel.tasks.on_start(self._run)
+        kernel.shutdown.on_leave(self._leave)
+        kernel.telemetry.add_queues(self._queues)
+
+    def _serve_storage_endpoints(self) -> None:
+        kernel = self._kernel
         # Untrusted clients reach stored traces through a member's gateway.
         if not kernel.settings.client:
             kernel.gateway.serve(KEEP, self._store_for_client)
             kernel.gateway.serve(READ, self._read_for_client)
             kernel.gateway.serve(DELETE, self._delete_for_client)
-        kernel.calls.serve(FORGET, self._handle_delete)
-        kernel.calls.serve_inline(KEEP, self._handle_store)
-        kernel.calls.serve_inline(LIST, self._handle_index)
-        kernel.tasks.on_start(self._run)
-        kernel.shutdown.on_leave(self._leave)
-        kernel.telemetry.add_queues(self._queues)
+        kernel.calls.serve(FORGET, self._handle_forget)
+        kernel.calls.serve_inline(KEEP, self._handle_keep)
+        kernel.calls.serve_inline(LIST, self._handle_list)
 
     def _queues(self) -> tuple[QueueStatistics, ...]:
         return tuple(
@@ -345,14 +351,12 @@ class Traces(Handle):
         # The first batch is larger than `limit`, because the order is only approximate: a node
         # reports the time of the span that matched, rather than that of the whole trace.
         matches: list[TraceSummary] = []
-        batch_size = limit + CANDIDATES_EXTRA
-        while candidates and len(matches) < limit:
-            batch = candidates[:batch_size]
-            del candidates[:batch_size]
-            batch_size *= 2
+        for batch in _doubling_batches(candidates, first_size=limit + CANDIDATES_EXTRA):
             summaries, timed_out = await self._examine(query, batch, unresponsive, timeout)
             matches += summaries
             unresponsive = tuple(sorted({*unresponsive, *timed_out}))
+            if len(matches) >= limit:
+                break
 
         matches.sort(key=lambda trace: trace.time, reverse=True)
         return TraceSearchResult(matches[:limit], missing=unresponsive)
@@ -404,7 +408,7 @@ class Traces(Handle):
         with self._recorder.span(INTERNAL, "delete"), on_behalf_of(None):
             await self._bucket.delete(id, timeout=timeout)
 
-    async def _handle_delete(self, call: IncomingCall) -> bytes:
+    async def _handle_forget(self, call: IncomingCall) -> bytes:
         id = _decode_id(call.body)
         self._index.remove(id)
         self._recorder.forget(id)
@@ -446,10 +450,10 @@ class Traces(Handle):
         """Accept a client's own spans, which needs no scope."""
         client = calling_client(self._kernel, call)
         for id, spans in _decode_keep(call.body).items():
-            self._schedule(id, self._attribute(_spans_of(id, spans), client))
+            self._schedule(id, self._attribute_spans(_spans_of(id, spans), client))
         return b""
 
-    def _attribute(self, spans: list[Span], client: GossipMember) -> list[Span]:
+    def _attribute_spans(self, spans: list[Span], client: GossipMember) -> list[Span]:
         """Label spans with the client's real name, and a service that it may run."""
         attributed = []
         for span in spans:
@@ -463,7 +467,7 @@ class Traces(Handle):
     ) -> list[TraceDigest]:
         # A span count would mark the digest as that of a stored trace, which takes precedence.
         return [
-            replace(digest, outline=self._attribute(digest.outline, client), stored=0)
+            replace(digest, outline=self._attribute_spans(digest.outline, client), stored=0)
             for digest in digests
         ]
 
@@ -512,7 +516,7 @@ class Traces(Handle):
         self._is_leaving = True
         await self._outbox.hand_over(self._received)
 
-    def _handle_store(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
+    def _handle_keep(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
         for id, spans in _decode_keep(body).items():
             self._schedule(id, spans)
         return b""
@@ -564,14 +568,15 @@ class Traces(Handle):
         # more have arrived in the meantime, the trace is due again, and the entry is still needed.
         if id not in self._due:
             del self._received[id]
-        if not merged:
-            return  # No node had any spans of this trace.
+        if merged:  # Otherwise, no node had any spans of this trace.
+            self._announce(digest_of(merged, is_stored=True))
+            self._export_new_spans(merged, stored)
 
-        self._announce(digest_of(merged, is_stored=True))
-        # The spans that were stored earlier have already been exported.
-        exported = {(span.node, span.id) for span in stored}
+    def _export_new_spans(self, spans: list[Span], stored_earlier: list[Span]) -> None:
+        """Export spans, except for those that were exported when they were first stored."""
+        exported = {(span.node, span.id) for span in stored_earlier}
         for exporter in self._exporters:
-            exporter.put([span for span in merged if (span.node, span.id) not in exported])
+            exporter.put([span for span in spans if (span.node, span.id) not in exported])
 
     def _schedule_retry(self, id: str, spans: list[Span]) -> None:
         """Schedule another attempt to store a trace, or drop it if `RETRY_WINDOW` has elapsed."""
@@ -590,7 +595,7 @@ class Traces(Handle):
         for node_id in self._owners_of(trace.id):
             self._kernel.calls.post(node_id, LIST, encode(trace), deadline, do_nothing)
 
-    def _handle_index(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
+    def _handle_list(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
         self._index.add(_decode_digest(body), self._clock.wall() - self._ttl)
         return b""
 
@@ -674,6 +679,16 @@ def _merge_spans(existing: Iterable[Span], added: Iterable[Span]) -> list[Span]:
     # Include the node in the key, so that one node can't replace another's span by reusing its ID.
     spans = {(span.node, span.id): span for span in (*added, *existing)}
     return sorted(spans.values(), key=lambda span: span.time)
+
+
+def _doubling_batches(ids: list[str], first_size: int) -> Iterator[list[str]]:
+    """Split IDs into batches, each of which is twice as large as the one before."""
+    begin = 0
+    size = first_size
+    while begin < len(ids):
+        yield ids[begin : begin + size]
+        begin += size
+        size *= 2
 
 
 def _trim_spans(spans: list[Span]) -> list[Span]:

@@ -46,6 +46,7 @@ class _PendingRow(NamedTuple):
     clock_offset: float = 0.0
     """Seconds by which the clock of the span's node is ahead of that of the root span's node."""
     is_superseded: bool = False
+    """Whether a retry or a hedge has made the span's outcome irrelevant."""
 
 
 def span_tree(spans: Sequence[Span]) -> list[SpanRow]:
@@ -59,6 +60,25 @@ def span_tree(spans: Sequence[Span]) -> list[SpanRow]:
         spans: The spans of one trace, in any order, such as `Trace.spans`.
     """
     # Siblings are listed newest first, so that they come off the stack oldest first.
+    roots, children_by_parent = _group_by_parent(spans)
+    trace_start = min((root.time for root in roots), default=0.0)
+
+    rows: list[SpanRow] = []
+    stack = [_PendingRow(root) for root in roots]
+    while stack:
+        pending = stack.pop()
+        span = pending.span
+        start = span.time - pending.clock_offset - trace_start
+        rows.append(SpanRow(span, pending.depth, start, _status(span, pending.is_superseded)))
+        # Removing the entry ensures that the loop ends even if span IDs are repeated.
+        children = children_by_parent.pop(span.id, [])
+        if children:
+            stack += _pending_children(pending, children)
+    return rows
+
+
+def _group_by_parent(spans: Sequence[Span]) -> tuple[list[Span], dict[str, list[Span]]]:
+    """Return the roots, and the other spans by their parent's ID. Each list is newest first."""
     ids = {span.id for span in spans}
     roots: list[Span] = []
     children: dict[str, list[Span]] = {}
@@ -67,27 +87,24 @@ def span_tree(spans: Sequence[Span]) -> list[SpanRow]:
             children.setdefault(span.parent, []).append(span)
         else:  # It has no parent, or its parent is missing.
             roots.append(span)
-    trace_start = min((root.time for root in roots), default=0.0)
+    return roots, children
 
-    rows: list[SpanRow] = []
-    stack = [_PendingRow(root) for root in roots]
-    while stack:
-        span, depth, clock_offset, is_superseded = stack.pop()
-        start = span.time - clock_offset - trace_start
-        rows.append(SpanRow(span, depth, start, _status(span, is_superseded)))
 
-        # Removing the entry ensures that the loop ends even if span IDs are repeated.
-        own_children = children.pop(span.id, [])
-        # A span is superseded if a retry has made its outcome irrelevant, and then so is all that
-        # it caused. Events are the exception, since they are handled whatever becomes of the
-        # attempt that published them.
-        retried_ids = _superseded(span, own_children)
-        supersedes_all = is_superseded and span.kind != "publish"
-        for child in own_children:
-            child_offset = _clock_offset(child, span, clock_offset)
-            is_child_superseded = supersedes_all or child.id in retried_ids
-            stack.append(_PendingRow(child, depth + 1, child_offset, is_child_superseded))
-    return rows
+def _pending_children(parent: _PendingRow, newest_first: Sequence[Span]) -> list[_PendingRow]:
+    """Return a span's children, each with what it inherits."""
+    retried_ids = _superseded(parent.span, newest_first)
+    # All that a superseded span has caused is superseded too. Events are the exception, since they
+    # are handled whatever becomes of the attempt that published them.
+    supersedes_all = parent.is_superseded and parent.span.kind != "publish"
+    return [
+        _PendingRow(
+            span=child,
+            depth=parent.depth + 1,
+            clock_offset=_clock_offset(child, parent.span, parent.clock_offset),
+            is_superseded=supersedes_all or child.id in retried_ids,
+        )
+        for child in newest_first
+    ]
 
 
 def _superseded(parent: Span, newest_first: Sequence[Span]) -> set[str]:

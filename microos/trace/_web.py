@@ -44,6 +44,9 @@ ASGI_NAMES = frozenset(name.encode() for name in TRACE_HEADERS)
 
 METHODS = frozenset(HTTPMethod.__members__)
 
+NO_RESPONSE = 0
+"""The status of a request that has had no response, as when its client abandons it."""
+
 PATH_MAX = 200
 """A span's `path` field is truncated to this many characters."""
 
@@ -100,7 +103,8 @@ class TracedRequest(msgspec.Struct, eq=False):
     _path: str
     _span: Any = None
     _token: Any = None
-    _status: int = 0
+    """Restores `current_request` when the request ends."""
+    _status: int = NO_RESPONSE
 
     def start(self, parent: RemoteParent | None) -> None:
         fields = {"path": safe_str(self._path[:PATH_MAX])}
@@ -143,14 +147,14 @@ class TracedRequest(msgspec.Struct, eq=False):
         span.__exit__(None, error, None)
         current_request.reset(self._token)
 
-        status = self._status  # This is 0 if the client has abandoned the request.
         # A failure counts as a server error even if a successful status has already been sent,
         # unless it merely says that the client has disconnected.
-        if span.is_failure and not span.error.startswith("ClientDisconnect:"):
-            status = max(status, SERVER_ERROR)
-        # A request that got no response at all is not counted.
+        is_our_failure = span.is_failure and not span.error.startswith("ClientDisconnect:")
+        status = max(self._status, SERVER_ERROR) if is_our_failure else self._status
+        if status == NO_RESPONSE:
+            return  # There is nothing to count.
         requests = span.trace.recorder.requests
-        if requests is not None and status != 0 and span.kind == SERVER:
+        if requests is not None and span.kind == SERVER:
             requests.add_response(label, status, span.duration)
 
 

@@ -215,12 +215,14 @@ class Cluster(AccountAccess):
 
         # The rules decide the fate of each packet, and the hub connects the machines' sockets.
         encrypted = self.settings.secret is not None or uses_tokens(self.settings)
-        self._rules = ObservableNetwork(
-            self._sim, fault_profile or FaultProfile(rare=False), encrypted=encrypted
-        )
+        if fault_profile is None:
+            fault_profile = FaultProfile(rare=False)  # No occasional spikes in latency.
+        self._rules = ObservableNetwork(self._sim, fault_profile, encrypted=encrypted)
         self._hub = MemoryNetwork(self._rules)
+
         self._machines = [ClusterMachine(self, number) for number in range(nodes)]
-        self._rules.separate({f"n{number}": zone for number, zone in enumerate(zones)}, DISTANCE)
+        zone_by_machine = {f"n{number}": zone for number, zone in enumerate(zones)}
+        self._rules.separate(zone_by_machine, DISTANCE)
         self._seeds = tuple(f"{machine.ip}:{PORT}" for machine in self._machines[:seeds])
 
         self._departed: dict[str, None] = {}
@@ -228,9 +230,10 @@ class Cluster(AccountAccess):
         self._log: list[LogLine] = []
         self._error: Exception | None = None
         """What the scenario raised, which `_run` raises once the simulation has ended."""
-        self._first = nodes if first is None else first
+        self._initial_size = nodes if first is None else first
         """The number of machines that start with the scenario."""
         self._nursery: trio.Nursery | None = None
+        """Runs the machines' processes and the background tasks, once the scenario has begun."""
 
     # Running scenarios.
 
@@ -260,7 +263,7 @@ class Cluster(AccountAccess):
     async def _main(self, scenario: Callable[[Cluster], Awaitable[None]]) -> None:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            for machine in self._machines[: self._first]:
+            for machine in self._machines[: self._initial_size]:
                 self._boot(machine)
             try:
                 await scenario(self)

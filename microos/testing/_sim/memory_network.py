@@ -147,18 +147,18 @@ class MemoryNetwork:
         Such a host only receives datagrams from hosts to which it has sent one.
         """
         self._udp_flows: set[tuple[str, str]] = set()
-        """The (sender, receiver) pairs for which such a host has sent a datagram."""
+        """The (sender, receiver) pairs of the datagrams that hosts in `inbound_denied` sent."""
         self.bottlenecks: dict[str, Bottleneck] = {}
         """The slow link into each host that has one."""
 
-        # Who is where. Hosts can share an IP address, so a bound address takes precedence.
+        # Hosts are known by name. Several can share an IP address, so `host_at` first looks for the
+        # host that has bound the exact address, and only then for one with that IP address.
         self._hosts: dict[str, MemoryHost] = {}
         self._host_by_ip: dict[str, str] = {}
         self._host_by_address: dict[Address, str] = {}
-        self._udps: dict[Address, MemoryUdp] = {}
+        self._udp_sockets: dict[Address, MemoryUdp] = {}
         self._listeners: dict[Address, MemoryListener] = {}
-        self._port = EPHEMERAL
-        """The ephemeral port that was handed out last."""
+        self._last_ephemeral_port = EPHEMERAL
 
     def host(self, name: str, *, ip: str = "127.0.0.1", gate: Gate | None = None) -> MemoryHost:
         """Return the `Network` for a new process on host `name`, crashing its predecessor.
@@ -224,8 +224,11 @@ class MemoryNetwork:
         return claimed
 
     def next_port(self) -> int:
-        self._port = self._port + 1 if self._port < 65_535 else EPHEMERAL
-        return self._port
+        if self._last_ephemeral_port < 65_535:
+            self._last_ephemeral_port += 1
+        else:
+            self._last_ephemeral_port = EPHEMERAL
+        return self._last_ephemeral_port
 
 
 class MemoryHost:
@@ -247,8 +250,8 @@ class MemoryHost:
     async def udp(self, address: Address) -> MemoryUdp:
         await trio.lowlevel.checkpoint()
         self._require_up()
-        udp = MemoryUdp(self, self.hub._claim(self, address, self.hub._udps))
-        self.hub._udps[udp.address] = udp
+        udp = MemoryUdp(self, self.hub._claim(self, address, self.hub._udp_sockets))
+        self.hub._udp_sockets[udp.address] = udp
         return udp
 
     async def listen(self, address: Address) -> MemoryListener:
@@ -290,7 +293,7 @@ class MemoryHost:
         for listener in list(self.hub._listeners.values()):
             if listener.host is self:
                 listener.close()
-        for udp in list(self.hub._udps.values()):
+        for udp in list(self.hub._udp_sockets.values()):
             if udp.host is self:
                 udp.close()
 
@@ -323,7 +326,7 @@ class MemoryUdp:
 
     def _deliver(self, data: bytes, to: Address) -> None:
         """Deliver a datagram if a socket is bound to the address when it arrives."""
-        receiver = self.host.hub._udps.get(to)
+        receiver = self.host.hub._udp_sockets.get(to)
         if receiver is not None:
             receiver.arrive(data, self)
 
@@ -341,7 +344,7 @@ class MemoryUdp:
         if self._open:
             self._open = False
             self._queue.clear()
-            del self.host.hub._udps[self.address]
+            del self.host.hub._udp_sockets[self.address]
             self._lot.unpark_all()
 
     def arrive(self, data: bytes, sender: MemoryUdp) -> None:
@@ -441,24 +444,28 @@ class _Dial:
             return  # The dialer has given up or crashed while the attempt was on its way.
         hub = self._host.hub
         listener = hub._listeners.get(self._to)
-        name = hub.host_at(self._to)
-        assert name is not None
-        target = listener.host if listener is not None else hub._hosts[name]
+        target_name = hub.host_at(self._to)
+        assert target_name is not None  # `send` has found a host at this address.
+        target = listener.host if listener is not None else hub._hosts[target_name]
 
         if target.silent:  # The machine is down, so nothing responds.
             self._retry(self.send)
         elif listener is None:
             self._reply(target.name, self._refuse)
         else:
-            local = Address(self._host.ip, hub.next_port())
-            ours, theirs = pair(self._host, target, local, self._to)
-            if listener.offer(theirs):
-                self._stream = ours
-                self._reply(target.name, self._connected)
-            else:  # The backlog is full, so the attempt is ignored, as on Linux.
-                ours.end()
-                theirs.end()
-                self._retry(self.send)
+            self._offer_connection(listener)
+
+    def _offer_connection(self, listener: MemoryListener) -> None:
+        """Create both ends of the connection, and add the server's to the listener's backlog."""
+        client_address = Address(self._host.ip, self._host.hub.next_port())
+        client_end, server_end = pair(self._host, listener.host, client_address, self._to)
+        if listener.offer(server_end):
+            self._stream = client_end
+            self._reply(listener.host.name, self._connected)
+        else:  # The backlog is full, so the attempt is ignored, as on Linux.
+            client_end.end()
+            server_end.end()
+            self._retry(self.send)
 
     def _reply(self, target: str, fn: Callable[[], None]) -> None:
         if self._done:
@@ -611,10 +618,14 @@ class _Direction:
         self._to = sink.host.name
         self._sent = 0
         self._expected = 0
+        """The sequence number of the first segment that hasn't arrived yet."""
         self._out_of_order: dict[int, bytes | None] = {}
+        """The segments that have overtaken that one, by sequence number."""
         self._buffer = bytearray()
         self._ended = False
+        """Whether the end of the stream has arrived, and all data before it."""
         self._dead = False
+        """Whether all segments are discarded, including those that are on their way."""
         self._is_dropped = False
         self._is_swallowed = False
         """Whether a proxy acknowledges the dropped segments."""
@@ -691,12 +702,15 @@ class _Direction:
         """
         if self._dead:
             return
-        host = self._sink.host
+
         # A host that crashed silently doesn't respond until a new process has replaced it. That
         # one doesn't know the connection, and resets it below.
-        if host.silent and host.hub._hosts[host.name] is host:
+        host = self._sink.host
+        is_still_down = host.silent and host.hub._hosts[host.name] is host
+        if is_still_down:
             self._resend(number, data, waited, retries)
             return
+
         if self._sink.closed or self._sink.broken:
             # As in TCP, data for a closed socket provokes a reset, but the end of the stream
             # doesn't.

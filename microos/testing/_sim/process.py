@@ -46,17 +46,17 @@ class SimulatedProcess:
         self.network: MemoryHost = hub.host(name, ip=ip, gate=self.gate)
         self._scope = trio.CancelScope()
         """Encloses all of its tasks, and is cancelled by `crash`."""
-        self._streams: dict[str, Random] = {}
+        self._generators: dict[str, Random] = {}
         """Each component's random generator, so that one's draws don't affect another's."""
         self._entropy = self.random("entropy")
 
     def random(self, consumer: str) -> Random:
         """Return the random generator for the named component, creating it on first use."""
-        stream = self._streams.get(consumer)
-        if stream is None:
-            stream = self.sim.random(f"{self.name}/{self.boot}/{consumer}")
-            self._streams[consumer] = stream
-        return stream
+        generator = self._generators.get(consumer)
+        if generator is None:
+            generator = self.sim.random(f"{self.name}/{self.boot}/{consumer}")
+            self._generators[consumer] = generator
+        return generator
 
     def entropy(self, size: int) -> bytes:
         return self._entropy.randbytes(size)

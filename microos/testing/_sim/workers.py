@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from itertools import count
 from pathlib import Path
+from random import Random
 from typing import TypeVar
 
 import trio
@@ -84,10 +85,14 @@ class SimulatedWorker(WorkerRegistry):
         self._path = shared.path / str(registration.pid)
         self._node: Node | None = None
         """This worker's own node, once it is open."""
-        self._takeovers = count(1)
+
+        # When the directory becomes free, this process may take over and run its member too.
+        self._takeover_numbers = count(1)
         self._member_scope = trio.CancelScope()
         """Cancelled by `stop` to end a member that runs beside the worker's own node."""
         self._member_stopped = trio.Event()
+        """Set once that member has shut down, which `stop` waits for."""
+
         # The operating system releases a process's file locks when it dies.
         self._process.gate.on_kill.append(self._release_locks)
 
@@ -99,25 +104,12 @@ class SimulatedWorker(WorkerRegistry):
         make_adapter: AdapterFactory = same_loop_adapter,
     ) -> AsyncIterator[Node]:
         """Run this worker's own node until the block exits, which simulates a crash."""
-        # Register, and then compete for the directory. The winner is its member.
-        self._shared.live[self._path] = None
-        self._write()
-        disk: Disk
-        try:
-            disk = await self.acquire_directory()
-            is_member = True
-        except StorageError:
-            # Another worker holds the lock, so this one is an observer, with a disk of its own.
-            disk = MemoryDisk().attach()
-            is_member = False
+        self._register()
+        disk, is_member = await self._compete_for_directory()
 
         sharing = DirectorySharing(self, settings, self._run_member)
-        runtime = self._machine.runtime(
-            self._process,
-            lambda source, event: self._observe(self._node, source, event),
-            disk,
-        )
-        runtime = replace(runtime, is_shared=is_member, workers=self)
+        machine_runtime = self._machine.runtime(self._process, self._observe_own_node, disk)
+        runtime = replace(machine_runtime, is_shared=is_member, workers=self)
         node_settings = sharing.member_settings if is_member else sharing.observer_settings()
 
         async with open_in_runtime(
@@ -128,6 +120,26 @@ class SimulatedWorker(WorkerRegistry):
                 self.member = node
             await sharing.start(features_of(node).kernel)
             yield node
+
+    def _register(self) -> None:
+        """Write this worker's registration, which stays live until its process dies."""
+        self._shared.live[self._path] = None
+        self._write()
+
+    async def _compete_for_directory(self) -> tuple[Disk, bool]:
+        """Return the disk for this worker's own node, and whether it is the directory's member."""
+        try:
+            return await self.acquire_directory(), True
+        except StorageError:
+            # Another worker holds the lock, so this one is an observer, with a disk of its own.
+            return MemoryDisk().attach(), False
+
+    def _observe_own_node(self, source: str, event: object) -> None:
+        self._observe(self._node, source, event)
+
+    def _observe_member(self, source: str, event: object) -> None:
+        if source not in ("gossip", "ring"):  # The worker's own node reports these.
+            self._observe(self.member, source, event)
 
     async def stop(self) -> None:
         """Stop this worker's nodes gracefully. The caller then ends the process."""
@@ -147,25 +159,26 @@ class SimulatedWorker(WorkerRegistry):
         body: Callable[[Kernel], Awaitable[None]],
     ) -> None:
         """Run the directory's member beside this worker's own node, after a takeover."""
+        takeover = next(self._takeover_numbers)
 
-        def observe(source: str, event: object) -> None:
-            if source not in ("gossip", "ring"):  # The worker's own node reports these.
-                self._observe(self.member, source, event)
+        def member_random(consumer: str) -> Random:
+            # The two nodes of this process must not draw the same random numbers.
+            return self._process.random(f"member {takeover}/{consumer}")
 
-        # The two nodes of this process must not draw the same random numbers.
-        prefix = f"member {next(self._takeovers)}/"
         runtime = replace(
-            self._machine.runtime(self._process, observe, disk),
-            random=lambda consumer: self._process.random(prefix + consumer),
+            self._machine.runtime(self._process, self._observe_member, disk),
+            random=member_random,
             simulates_data_path=False,
             is_shared=True,
             is_exiting=is_exiting,
         )
 
         try:
-            async with open_in_runtime(runtime, settings) as self.member:
-                kernel = features_of(self.member).kernel
-                with trio.CancelScope() as self._member_scope:  # `stop` cancels this.
+            async with open_in_runtime(runtime, settings) as member:
+                self.member = member
+                kernel = features_of(member).kernel
+                self._member_scope = trio.CancelScope()
+                with self._member_scope:  # `stop` cancels this.
                     await body(kernel)
                 await kernel.shutdown.stop()
                 self._member_stopped.set()
