@@ -496,7 +496,7 @@ class Gossip:
         for entry in state.others_at(result.address):
             if entry.boot == boot:
                 # This is the process that we expected, so it has responded over TCP.
-                self._prober.responded(entry, streamed=True)
+                self._prober.responded(entry, over_tcp=True)
             elif entry.node_id == node_id:
                 # The failure evidence is about the member's previous process.
                 self._prober.drop_evidence(entry.node_id)

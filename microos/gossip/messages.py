@@ -352,6 +352,11 @@ class GossipSender(msgspec.Struct, frozen=True):
     """Set only for link messages, where the handshake has identified the node."""
 
     @property
+    def is_link(self) -> bool:
+        """Whether the message came over a TCP link, rather than in a UDP datagram."""
+        return self.node_id is not None
+
+    @property
     def route(self) -> Route:
         """The way back to the sender."""
         return self.node_id or self.address

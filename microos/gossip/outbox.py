@@ -83,31 +83,34 @@ class GossipOutbox:
         Args:
             limit: How many times each queued update is transmitted before it leaves the queue.
         """
-        packets: list[tuple[Route, bytes]] = []
-        for route, parts in self._messages.items():
-            packets += [(route, payload) for payload in self._pack(route, parts, queue, limit)]
-        packets += self._packets
-
-        # A route is either a UDP address, or the ID of a node that is reached over its link.
         datagrams = []
-        for route, payload in packets:
+        link_packets: list[tuple[NodeId, LinkMessage]] = []
+        for route, payload in self._assemble_packets(queue, limit):
+            # A route is either a UDP address, or the ID of a node that is reached over its link.
             if isinstance(route, Address):
                 datagrams.append((route, payload))
             else:
                 # `Raw` makes msgspec embed the messages as they are, since they're already encoded.
                 packet = LinkPacket(msgspec.Raw(payload))  # type: ignore[arg-type]
-                self._streams.append((route, packet))
+                link_packets.append((route, packet))
 
         effects = GossipEffects(
             persist=self.persist,
             datagrams=tuple(datagrams),
-            streams=tuple(self._streams),
+            streams=(*self._streams, *link_packets),
             dials=tuple(self._dials),
             overdue=tuple(self.overdue),
             diagnostics=tuple(self._diagnostics),
         )
         self._clear()
         return effects
+
+    def _assemble_packets(self, queue: BroadcastQueue, limit: int) -> list[tuple[Route, bytes]]:
+        """Pack the buffered messages, and return them followed by the ready-made packets."""
+        packed: list[tuple[Route, bytes]] = []
+        for route, parts in self._messages.items():
+            packed += [(route, payload) for payload in self._pack(route, parts, queue, limit)]
+        return packed + self._packets
 
     def _clear(self) -> None:
         self._messages.clear()

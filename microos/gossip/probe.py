@@ -99,8 +99,13 @@ class PendingProbe(msgspec.Struct):
     """Helpers that responded with a nack."""
     uses_udp: bool = True
     """False between a leaf and another node, where the link isn't just a fallback."""
-    streamed: bool = False
-    """Whether the target responded over TCP."""
+    responded_over_tcp: bool = False
+    """Whether the target responded over TCP. The probe then goes on, to see if UDP works too."""
+
+    @property
+    def silent_helpers(self) -> list[BootId]:
+        """The helpers that haven't sent a nack."""
+        return [boot for boot in self.asked if boot not in self.nacks]
 
 
 class IndirectProbe(msgspec.Struct):

@@ -81,6 +81,7 @@ class Prober:
     """Runs this node's direct and indirect probes, and redials peers that may have crashed."""
 
     handler: FailureHandler
+    """Set by the `UpdateHandler`, which is created later because it needs the prober."""
 
     def __init__(self, state: GossipState, received_at: Callable[[NodeId], float]) -> None:
         self._state = state
@@ -89,9 +90,9 @@ class Prober:
         self.schedule = ProbeSchedule(state.random)
         self.probes: dict[int, PendingProbe] = {}
         """The pending probes, by sequence number."""
-        self.probing: dict[NodeId, int] = {}
-        """The sequence number of each member's pending probe."""
-        self._pinged: dict[int, _SentPing] = {}
+        self._seq_by_target: dict[NodeId, int] = {}
+        """An index into `probes`. Each member has at most one pending probe."""
+        self._sent_pings: dict[int, _SentPing] = {}
         """Maps each ping's sequence number to its target and send time.
 
         Entries are retained after the probe ends, so that late acks still provide RTT samples.
@@ -102,8 +103,8 @@ class Prober:
         """The probes that we run on behalf of other nodes, by our own sequence number."""
         self.investigations: dict[NodeId, FailureEvidence] = {}
         """The refused connections counted so far for each member that may have crashed."""
-        self._has_warned = False
-        """Whether the current UDP outage has been reported."""
+        self._has_reported_outage = False
+        """Whether we have warned that UDP is blocked, and not yet that it works again."""
         self.monitor_links: list[NodeId] = []
         """Monitored members to which a link was opened."""
         self.dead_pings: dict[int, Address] = {}
@@ -125,7 +126,9 @@ class Prober:
 
     def _probe_quietest_anchor(self, now: float) -> None:
         entries = self._state.table.entries
-        idle = [entries[node_id] for node_id in self.monitor_links if node_id not in self.probing]
+        idle = [
+            entries[node_id] for node_id in self.monitor_links if node_id not in self._seq_by_target
+        ]
         if idle:
             quietest = min(idle, key=lambda entry: entry.heard_at)
             self.probe(quietest, ProbePurpose.PERIODIC, now)
@@ -155,7 +158,7 @@ class Prober:
     def _needs_probe(self, node_id: NodeId) -> bool:
         """Return whether a member whose turn has come should really be probed."""
         entry = self._state.table.entries.get(node_id)
-        if entry is None or not entry.is_live or entry.is_leaf or node_id in self.probing:
+        if entry is None or not entry.is_live or entry.is_leaf or node_id in self._seq_by_target:
             return False
         return node_id in self.monitor_links or self._is_in_reach(entry)
 
@@ -178,17 +181,18 @@ class Prober:
 
     def probe(self, entry: MemberEntry, purpose: ProbePurpose, now: float) -> None:
         """Probe a member, or upgrade the purpose of its pending probe."""
-        state = self._state
-        assert entry is not state.me
+        assert entry is not self._state.me
         if not self._may_judge(entry):
             return  # Only a leaf's anchors probe it.
-        pending_seq = self.probing.get(entry.node_id)
-        if pending_seq is not None:
+        pending_seq = self._seq_by_target.get(entry.node_id)
+        if pending_seq is None:
+            self._start_probe(entry, purpose, now)
+        else:
             pending = self.probes[pending_seq]
-            # A higher purpose is a more serious one.
-            pending.purpose = max(pending.purpose, purpose)
-            return
+            pending.purpose = max(pending.purpose, purpose)  # Keep the more serious one.
 
+    def _start_probe(self, entry: MemberEntry, purpose: ProbePurpose, now: float) -> None:
+        state = self._state
         # A probe has two deadlines: we ask helpers at the ack timeout, and give up at the verdict.
         # An unhealthy node waits longer, so that it doesn't blame the member for its own delays.
         slowdown = state.awareness.effective_score(now) + 1  # A healthy node's score is 0.
@@ -199,7 +203,6 @@ class Prober:
         verdict_at = now + verdict_after(base_timeout, state.settings) * slowdown
 
         seq = state.next_seq()
-        uses_udp = not state.involves_leaf(entry)
         self.probes[seq] = PendingProbe(
             seq=seq,
             node_id=entry.node_id,
@@ -207,10 +210,10 @@ class Prober:
             address=entry.address,
             purpose=purpose,
             verdict_at=verdict_at,
-            uses_udp=uses_udp,
+            uses_udp=not state.involves_leaf(entry),
         )
-        self.probing[entry.node_id] = seq
-        put_bounded(self._pinged, seq, _SentPing(entry.boot, now))
+        self._seq_by_target[entry.node_id] = seq
+        put_bounded(self._sent_pings, seq, _SentPing(entry.boot, now))
         self.ping_member(seq, entry, now)
         state.timers.set(("ack_timeout", seq), ack_timeout_at)
         state.timers.set(("verdict", seq), verdict_at)
@@ -257,26 +260,27 @@ class Prober:
 
     def on_ack_timeout(self, seq: int, now: float) -> None:
         """Fall back to indirect probes and a TCP probe."""
-        state = self._state
         probe = self.probes.get(seq)
-        if probe is None or probe.streamed:
-            return  # The probe has ended, or the target has already responded over TCP.
-        target = state.table.entries[probe.node_id]
+        if probe is None or probe.responded_over_tcp:
+            return  # The probe has ended, or we already know that the target is alive.
+        target = self._state.table.entries[probe.node_id]
         time_left = max(0.001, probe.verdict_at - now)  # A late timer may have left none.
+        self._ask_helpers(probe, target, time_left)
+        self._probe_over_tcp(probe, target, time_left, now)
 
-        # Ask other members to ping the target, in case only our own path to it is broken.
+    def _ask_helpers(self, probe: PendingProbe, target: MemberEntry, time_left: float) -> None:
+        """Ask other members to ping the target, in case only our own path to it is broken."""
+        time_left_ms = int(time_left * 1000.0)
         request = PingReq(
-            seq=seq,
+            seq=probe.seq,
             target=probe.boot,
             host=probe.address.host,
             port=probe.address.port,
-            allowed=int(time_left * 1000.0),
+            allowed=time_left_ms,
         )
         for helper in self._choose_helpers(target):
             probe.asked[helper.boot] = None
-            state.send(helper, request)
-
-        self._probe_over_tcp(probe, target, time_left, now)
+            self._state.send(helper, request)
 
     def _probe_over_tcp(
         self, probe: PendingProbe, target: MemberEntry, time_left: float, now: float
@@ -300,32 +304,36 @@ class Prober:
     def _choose_helpers(self, target: MemberEntry) -> list[MemberEntry]:
         """Return the members that we ask to probe `target` on our behalf."""
         state = self._state
+        helpers = state.pick(
+            state.settings.indirect_probes, usable=lambda entry: self._can_help(entry, target)
+        )
+        if not state.involves_leaf(target):
+            return helpers
 
-        def can_help(entry: MemberEntry) -> bool:
-            if entry is target or entry is state.me:
-                return False
-            if entry.state is not MemberState.ALIVE or entry.score >= UNHEALTHY_SCORE:
-                return False
-            # While UDP is widely blocked, asking a member that we have no link to would open yet
-            # another one. We only accept that cost for a leaf.
-            return target.is_leaf or self._is_in_reach(entry)
-
-        helpers = state.pick(state.settings.indirect_probes, can_help)
-        if state.involves_leaf(target):
-            # A leaf may be cut off from all of its anchors. Both ends therefore also ask the next
-            # members in the ring, to which the leaf's request opens the links that they need.
-            leaf = target if target.is_leaf else state.me
-            for node_id in state.table.anchors(leaf.node_id, count=2 * ANCHORS):
-                nearby = state.table.entries[node_id]
-                if can_help(nearby) and nearby not in helpers:
-                    helpers.append(nearby)
+        # A leaf may be cut off from all of its anchors, so also ask the members that follow them in
+        # the ring. Those can only ping the leaf once it has opened a link to them. It does so to
+        # send its own requests, which is why both ends must choose the same members.
+        leaf = target if target.is_leaf else state.me
+        for node_id in state.table.anchors(leaf.node_id, count=2 * ANCHORS):
+            nearby = state.table.entries[node_id]
+            if self._can_help(nearby, target) and nearby not in helpers:
+                helpers.append(nearby)
         return helpers
+
+    def _can_help(self, candidate: MemberEntry, target: MemberEntry) -> bool:
+        if candidate is target or candidate is self._state.me:
+            return False
+        if candidate.state is not MemberState.ALIVE or candidate.score >= UNHEALTHY_SCORE:
+            return False
+        # While UDP is widely blocked, asking a member that we have no link to would open yet
+        # another one. We only accept that cost for a leaf.
+        return target.is_leaf or self._is_in_reach(candidate)
 
     def on_verdict(self, seq: int, now: float) -> None:
         """End a probe that has run out of time, and accuse its target unless it has an excuse."""
         state = self._state
         probe = self.end_probe(seq)
-        if probe.streamed:
+        if probe.responded_over_tcp:
             # The member is alive, but it has only responded over TCP. Its response still improves
             # our own health score, for which lower is better.
             state.awareness.change(-1)
@@ -337,7 +345,14 @@ class Prober:
         if self._is_ack_queued(probe, now) or self._is_leaf_reconnecting(probe, now):
             return
 
-        self._account_for_helpers(probe, now)
+        # The probe has failed. If the helpers were silent too, the fault may be our own.
+        self._worsen_own_score(probe)
+        self._probe_silent_helpers(probe, now)
+        self._blame_target(probe, now)
+
+    def _blame_target(self, probe: PendingProbe, now: float) -> None:
+        """Report a failed probe as an accusation, or as a death if it was to confirm one."""
+        state = self._state
         entry = state.table.entries.get(probe.node_id)
         if entry is None or not entry.is_live or entry.boot != probe.boot:
             return  # The process that we probed is already known to be gone.
@@ -352,7 +367,7 @@ class Prober:
     def _is_ack_queued(self, probe: PendingProbe, now: float) -> bool:
         """Return whether the target is still sending, so that its ack is queued on a slow link."""
         relies_on_link = not probe.uses_udp or probe.node_id in self._state.udp_blocked
-        ping = self._pinged.get(probe.seq)
+        ping = self._sent_pings.get(probe.seq)
         if not relies_on_link or ping is None:
             return False
         halfway = (ping.sent_at + now) / 2
@@ -365,18 +380,17 @@ class Prober:
             return False
         return now - entry.heard_at < 2 * LEAF_SILENCE * self._state.settings.probe_interval
 
-    def _account_for_helpers(self, probe: PendingProbe, now: float) -> None:
-        """Draw conclusions about this node from the helpers that didn't even send a nack."""
-        state = self._state
-        if not probe.asked:
-            state.awareness.change(1)  # Nobody can tell us that the fault isn't ours.
-            return
-        silent = [boot for boot in probe.asked if boot not in probe.nacks]
-        state.awareness.change(len(silent))
-        for boot in silent:
-            # This node may itself be partitioned. Probing the unresponsive helpers quickly reveals
-            # which other members are unreachable.
-            helper = state.table.boots.get(boot)
+    def _worsen_own_score(self, probe: PendingProbe) -> None:
+        """Add a point to this node's health score for each helper that didn't even send a nack."""
+        if probe.asked:
+            self._state.awareness.change(len(probe.silent_helpers))
+        else:
+            self._state.awareness.change(1)  # Nobody can tell us that the fault isn't ours.
+
+    def _probe_silent_helpers(self, probe: PendingProbe, now: float) -> None:
+        """Find out quickly who else is unreachable, in case this node is itself partitioned."""
+        for boot in probe.silent_helpers:
+            helper = self._state.table.boots.get(boot)
             if helper is not None and helper.state is MemberState.ALIVE:
                 self.probe(helper, ProbePurpose.VERIFY, now)
 
@@ -384,8 +398,8 @@ class Prober:
         state = self._state
         # One missed datagram is no reason to blame a firewall: the member may be busy or stopping.
         is_repeated = bool(state.blocked_peers())
-        if is_repeated and not self._has_warned:
-            self._has_warned = True
+        if is_repeated and not self._has_reported_outage:
+            self._has_reported_outage = True
             state.out.emit(diagnostics.UdpBlocked(node_id))
         if node_id not in state.udp_blocked:
             state.try_repair(node_id, now)  # Either side may have missed updates until now.
@@ -396,13 +410,13 @@ class Prober:
         # Losing the affected members doesn't show that UDP works, because they may soon be back.
         patience = 0.0 if node_id in state.udp_blocked else OUTAGE_MEMORY
         state.udp_blocked.pop(node_id, None)
-        if not self._has_warned:
+        if not self._has_reported_outage:
             return
         for blocked_id in state.udp_blocked:
             entry = state.table.entries[blocked_id]
             if entry.is_live or now - entry.since < patience:
                 return  # The outage isn't over.
-        self._has_warned = False
+        self._has_reported_outage = False
         state.out.emit(diagnostics.UdpRestored())
 
     def on_ping(self, ping: Ping, sender: GossipSender, now: float) -> None:
@@ -426,22 +440,13 @@ class Prober:
         if entry is not None:
             self._state.set_score(entry, ack.score)
 
+        # The link is a fallback for UDP, except in a probe that involves a leaf.
         probe = self.probes.get(ack.seq)
-        is_udp = sender.node_id is None  # Only a link tells us its peer's node ID.
-        # An ack over TCP only ends a probe that never used UDP. Any other probe goes on, to find
-        # out whether UDP works too.
-        is_tcp_probe = probe is not None and not probe.uses_udp
-        is_final = is_udp or is_tcp_probe
-
-        # Learn whether UDP works and how long the round trip took. This doesn't depend on `probe`:
-        # late acks count too, so that the timeout adapts to slow members.
-        ping = self._pinged.get(ack.seq)
-        if ping is not None and ping.target == sender.boot:
-            if is_udp and entry is not None:
-                self._mark_unblocked(entry.node_id, now)
-            if is_final:
-                del self._pinged[ack.seq]
-                self._add_round_trip(sender.boot, now - ping.sent_at)
+        is_link_only = probe is not None and not probe.uses_udp
+        via_fallback = sender.is_link and not is_link_only
+        if not via_fallback:
+            # Even an ack that is too late for its probe counts, so that we adapt to slow members.
+            self._learn_about_path(ack.seq, sender, now)
 
         # If we sent the ping as a helper, pass the ack on under the requester's sequence number.
         indirect = self.indirect_probes.get(ack.seq)
@@ -450,7 +455,18 @@ class Prober:
             self._send_ack(indirect.seq, indirect.requester, now)
 
         if probe is not None:
-            self._acknowledge_probe(probe, ack, sender.boot, is_final=is_final)
+            self._acknowledge_probe(probe, ack, sender.boot, via_fallback=via_fallback)
+
+    def _learn_about_path(self, seq: int, sender: GossipSender, now: float) -> None:
+        """Record a ping's round-trip time and, if its ack was a datagram, that UDP works."""
+        ping = self._sent_pings.get(seq)
+        if ping is None or ping.target != sender.boot:
+            return  # This is a duplicate, or it isn't a direct response to one of our own probes.
+        entry = self._state.table.boots.get(sender.boot)
+        if entry is not None and not sender.is_link:
+            self._mark_unblocked(entry.node_id, now)
+        del self._sent_pings[seq]
+        self._add_round_trip(sender.boot, now - ping.sent_at)
 
     def _add_round_trip(self, boot: BootId, seconds: float) -> None:
         if boot not in self.round_trips:
@@ -458,47 +474,54 @@ class Prober:
         self.round_trips[boot].add(seconds)
 
     def _acknowledge_probe(
-        self, probe: PendingProbe, ack: PingAck, sender_boot: BootId, *, is_final: bool
+        self, probe: PendingProbe, ack: PingAck, sender_boot: BootId, *, via_fallback: bool
     ) -> None:
         """Count an ack for one of our own probes, if it comes from the target or from a helper.
 
         Args:
-            is_final: False if the ack came over TCP, although the probe also tests UDP.
+            via_fallback: Whether the ack came over TCP, although the probe also tests UDP.
         """
-        state = self._state
-        is_direct = sender_boot == probe.boot
-        if not is_direct and sender_boot not in probe.asked:
-            return
+        if sender_boot == probe.boot:
+            if not via_fallback:
+                self._state.awareness.change(-1)  # Our own health improves: lower is better.
+            self._end_grace_period_if_caught_up(ack)
+            self._acquit_target(probe, over_tcp=via_fallback)
+        elif sender_boot in probe.asked:
+            self._acquit_target(probe, over_tcp=False)  # We don't know how the helper reached it.
+        else:
+            return  # We haven't asked this sender.
 
-        # An ack from the target itself also says something about this node.
-        if is_direct:
-            if is_final:
-                state.awareness.change(-1)  # A lower health score is better.
-            is_after_stall = ack.seq > state.settle_seq
-            if is_after_stall and ack.digest == state.table.digest.total:
-                state.settle_until = -inf  # We have caught up, so the grace period can end.
-
-        target = state.table.entries.get(probe.node_id)
-        if target is not None and target.boot == probe.boot:
-            if probe.purpose is ProbePurpose.CONFIRM and target.state is MemberState.SUSPECT:
-                # A peer lists the member as dead, and only the member itself can refute that.
-                state.send(target, DeadNotice(target.incarnation, int(MemberState.DEAD)))
-            self.responded(target, streamed=is_direct and not is_final)
-
-        # `responded` sets `probe.streamed` if the target has responded over TCP.
-        awaits_udp_ack = probe.streamed and not is_final
+        # If the target has so far only been reached over TCP, wait to see whether UDP works too.
+        awaits_udp_ack = via_fallback and probe.responded_over_tcp
         if not awaits_udp_ack:
-            self.end_probe(ack.seq)
+            self.end_probe(probe.seq)
 
-    def responded(self, entry: MemberEntry, *, streamed: bool) -> None:
+    def _end_grace_period_if_caught_up(self, ack: PingAck) -> None:
+        """Resume accusations after a stall, once a new ping shows that our table is current."""
+        state = self._state
+        is_after_stall = ack.seq > state.settle_seq
+        if is_after_stall and ack.digest == state.table.digest.total:
+            state.settle_until = -inf
+
+    def _acquit_target(self, probe: PendingProbe, *, over_tcp: bool) -> None:
+        """Act on the news that the process that we are probing is alive."""
+        target = self._state.table.entries.get(probe.node_id)
+        if target is None or target.boot != probe.boot:
+            return
+        if probe.purpose is ProbePurpose.CONFIRM and target.state is MemberState.SUSPECT:
+            # A peer lists the member as dead, and only the member itself can refute that.
+            self._state.send(target, DeadNotice(target.incarnation, int(MemberState.DEAD)))
+        self.responded(target, over_tcp=over_tcp)
+
+    def responded(self, entry: MemberEntry, *, over_tcp: bool) -> None:
         """Discard the evidence against a member, because its current process has responded."""
         self.drop_evidence(entry.node_id)
         suspicion = self._state.suspicions.get(entry.node_id)
         if suspicion is not None:
             suspicion.responded = True
-        seq = self.probing.get(entry.node_id)
-        if streamed and seq is not None:
-            self.probes[seq].streamed = True
+        seq = self._seq_by_target.get(entry.node_id)
+        if over_tcp and seq is not None:
+            self.probes[seq].responded_over_tcp = True
 
     def on_nack(self, nack: PingNack, sender: GossipSender, now: float) -> None:
         """Handle a helper's report that it got no ack, or a reply from the wrong process."""
@@ -507,19 +530,20 @@ class Prober:
             # The helper can't reach the target either, but its nack shows that our network works.
             if probe is not None and sender.boot in probe.asked:
                 probe.nacks[sender.boot] = None
-            return
+        else:
+            # Our ping has reached another process than the one that we expected at its address.
+            dead_address = self.dead_pings.pop(nack.seq, None)
+            if dead_address == sender.address:
+                # That process has taken over a dead member's address, so treat it as a seed.
+                self._state.dial_to_join(sender.address, now)
+            if probe is not None and sender.address == probe.address:
+                self._on_address_taken_over(probe, sender.boot, now)
 
-        # Our ping has reached a different process than the one that we expected at its address.
-        dead_address = self.dead_pings.pop(nack.seq, None)
-        if dead_address == sender.address:
-            # That process has taken over a dead member's address, so treat it as a seed.
-            self._state.dial_to_join(sender.address, now)
-
-        # If another known member now listens at the address of a probe's target, that is as good as
-        # a refused connection.
-        if probe is None or sender.address != probe.address:
-            return
-        occupant = self._state.table.boots.get(sender.boot)
+    def _on_address_taken_over(
+        self, probe: PendingProbe, occupant_boot: BootId, now: float
+    ) -> None:
+        """Count it as a refused connection if another member listens at the target's address."""
+        occupant = self._state.table.boots.get(occupant_boot)
         target = self._state.table.entries.get(probe.node_id)
         if occupant is None or target is None:
             return
@@ -564,7 +588,7 @@ class Prober:
 
     def forget_process(self, node_id: NodeId) -> None:
         """Cancel the probe and the investigation of a member whose process is gone."""
-        seq = self.probing.get(node_id)
+        seq = self._seq_by_target.get(node_id)
         if seq is not None:
             self.end_probe(seq)
         self.drop_evidence(node_id)
@@ -572,7 +596,7 @@ class Prober:
     def end_probe(self, seq: int) -> PendingProbe:
         """Remove a probe and its timers, and return it."""
         probe = self.probes.pop(seq)
-        del self.probing[probe.node_id]
+        del self._seq_by_target[probe.node_id]
         self._state.timers.cancel(("ack_timeout", seq))
         self._state.timers.cancel(("verdict", seq))
         return probe
@@ -605,7 +629,7 @@ class Prober:
         """Assert every invariant."""
         table = self._state.table
         timers = self._state.timers
-        assert self.probing == {probe.node_id: seq for seq, probe in self.probes.items()}
+        assert self._seq_by_target == {probe.node_id: seq for seq, probe in self.probes.items()}
         for seq, probe in self.probes.items():
             entry = table.entries[probe.node_id]
             assert entry.is_live
@@ -691,5 +715,5 @@ class Prober:
         if kind is EvidenceKind.REFUSED:
             if self._state.me.node_id not in self._state.suspicions[entry.node_id].refused:
                 self.investigate(entry, now, needed=1)
-        elif entry.node_id not in self.probing:
+        elif entry.node_id not in self._seq_by_target:
             self.probe(entry, ProbePurpose.VERIFY, now)

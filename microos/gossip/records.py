@@ -193,20 +193,18 @@ class RecordFetcher:
         self._state.out.stream(node_id, response)
 
     def on_record_part(
-        self, part: RecordPart, sender: GossipSender, node_id: NodeId, now: float
+        self, part: RecordPart, sender: GossipSender, sender_id: NodeId, now: float
     ) -> None:
-        """Add a part that `node_id` has sent to its transfer, and request the next one."""
+        """Add a part to its transfer, and request the next one."""
         owner = part.node_id
         pull = self._pulls.get(owner)
         if pull is None or not pull.has_started or pull.hash != part.hash:
             return  # The part belongs to a transfer that has ended or been replaced.
 
-        if part.size == 0:  # The sender doesn't have this record.
+        sender_lacks_record = part.size == 0
+        if sender_lacks_record:
             pull.request = None
-            # If even the owner can't supply the record, the record has been superseded and a newer
-            # update will follow, so there is no hurry.
-            delay = self._state.settings.probe_interval if node_id == owner else PULL_SPREAD
-            self._state.timers.set(("pull", owner), now + delay)
+            self._ask_again_later(owner, sender_id, now)
             return
 
         is_accepted = pull.add(part.offset, part.body)
@@ -216,13 +214,21 @@ class RecordFetcher:
         if pull.request is not None:
             # Other transfers may be queued behind this one on a slow link. Note the delivery, so
             # that `_is_queued` keeps them from repeating requests that haven't been lost.
-            put_bounded(self._delivered, node_id, _PartDelivery(pull.request.sent_at, now))
+            put_bounded(self._delivered, sender_id, _PartDelivery(pull.request.sent_at, now))
             pull.request = None
+
         if pull.is_complete:
             self._complete(owner, pull, now)
         else:
-            pull.source = node_id  # The sender evidently has the record, so ask it again.
+            pull.source = sender_id  # The sender evidently has the record, so ask it again.
             self.on_pull(owner, now)
+
+    def _ask_again_later(self, owner: NodeId, asked_id: NodeId, now: float) -> None:
+        """Schedule another request, because the node that we asked doesn't have the record."""
+        # If even the owner can't supply the record, the record has been superseded and a newer
+        # update will follow, so there is no hurry.
+        delay = self._state.settings.probe_interval if asked_id == owner else PULL_SPREAD
+        self._state.timers.set(("pull", owner), now + delay)
 
     def _complete(self, owner: NodeId, pull: PendingPull, now: float) -> None:
         """Store a fully transferred record, or start over later if its hash is wrong."""

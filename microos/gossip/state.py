@@ -100,6 +100,20 @@ def signed_part(update: AliveUpdate | UserState) -> bytes:
     return encode(bare)
 
 
+def _own_entry(me: LocalMember, incarnation: Incarnation, now: float) -> MemberEntry:
+    return MemberEntry(
+        node_id=me.node_id,
+        boot=me.boot,
+        name=me.name,
+        address=me.address,
+        labels=dict(me.labels),
+        incarnation=incarnation,
+        state=MemberState.ALIVE,
+        since=now,
+        content_incarnation=incarnation,
+    )
+
+
 class GossipState:
     """The state and helper methods shared by all components of the gossip core."""
 
@@ -125,25 +139,17 @@ class GossipState:
         # Our announcements must override those of our previous run. The member file guarantees
         # that, and the wall clock stands in for it on a node that has none.
         incarnation = Incarnation(max(remembered.reserved + 1, wall_ms))
-        self.me = MemberEntry(
-            node_id=me.node_id,
-            boot=me.boot,
-            name=me.name,
-            address=me.address,
-            labels=dict(me.labels),
-            incarnation=incarnation,
-            state=MemberState.ALIVE,
-            since=now,
-            content_incarnation=incarnation,
-        )
+        self.me = _own_entry(me, incarnation, now)
+        """This node's entry in the table."""
         self.reserved: int = remembered.reserved
         """The highest incarnation that this node may use without updating the member file."""
-        self._signed_incarnation = -1
-        """The incarnation for which this node's cached signature was computed."""
+        self._signed_incarnation: int | None = None
+        """The incarnation for which this node's cached signature was computed, if any."""
         self.table = GossipTable()
         self.table.add(self.me)
         self.timers = TimerHeap()
         self.out = GossipOutbox(settings.datagram_size)
+        """The messages and other effects that the driver has yet to perform."""
 
         # Telling clusters apart.
         self.cluster = 0
@@ -155,6 +161,7 @@ class GossipState:
 
         # Spreading updates.
         self.queue = BroadcastQueue()
+        """The updates that are still being gossiped by UDP."""
         self._unflooded: dict[Subject, DatagramMessage] = {}
         """The updates that have yet to be sent over the links that stand in for UDP."""
         self.changes = 0
@@ -171,7 +178,7 @@ class GossipState:
         self.seq = random.randrange(1 << 62)
         """The sequence number of the last ping."""
         self.settle_until = -inf
-        """The end of the grace period after a stall, during which this node accuses nobody."""
+        """The end of the grace period after our event loop stalled, in which we accuse nobody."""
         self.settle_seq = 0
         """The sequence number of the last ping that was sent before the stall."""
 
@@ -198,6 +205,8 @@ class GossipState:
         self.has_saved_others = False
         """Whether the member file lists any other members."""
 
+        # Write the member file before we announce ourselves, or our next run might reuse the
+        # incarnation.
         self.reserve_incarnations()
 
     @property
@@ -377,27 +386,33 @@ class GossipState:
             self.queue.clear()
             return
 
-        # Send enough packets to hold the whole queue, up to a limit. Shortly after a change, the
-        # first one also carries our digest, so that peers notice if they have missed something.
-        packet_count = min(PACKETS_MAX, 1 + self.queue.size // self.out.room)
-        needs_digest = is_periodic and now - self._changed_at < DIGEST_TIME
-        for index in range(packet_count):
-            if not is_periodic and not self.queue.has_fresh:
-                break
-            is_first = index == 0
-            parts = self._fill_packet(copies=len(targets), with_digest=needs_digest and is_first)
-            if not parts:
-                break
-            payload = pack(parts)
-            for target in targets:
-                self.out.packet(target.address, payload)
+        self._send_queued_updates(targets, now, is_periodic=is_periodic)
 
         # An eager round leaves a running timer alone, or a stream of new updates would keep
         # postponing the retransmission of older ones.
+        is_tick_scheduled = self.timers.due_at(("tick", "")) is not None
         if not self.queue:
             self.timers.cancel(("tick", ""))
-        elif is_periodic or self.timers.due_at(("tick", "")) is None:
+        elif is_periodic or not is_tick_scheduled:
             self.timers.set(("tick", ""), now + self.settings.gossip_interval)
+
+    def _send_queued_updates(
+        self, targets: list[MemberEntry], now: float, *, is_periodic: bool
+    ) -> None:
+        """Send the same packets to each target: enough to hold the whole queue, up to a limit."""
+        packet_count = min(PACKETS_MAX, 1 + self.queue.size // self.out.room)
+        # Shortly after a change, we add our digest, so that peers notice if they have missed it.
+        needs_digest = is_periodic and now - self._changed_at < DIGEST_TIME
+        for index in range(packet_count):
+            if not is_periodic and not self.queue.has_fresh:
+                return  # Retransmissions are left to the periodic rounds.
+            is_first = index == 0
+            parts = self._fill_packet(copies=len(targets), with_digest=needs_digest and is_first)
+            if not parts:
+                return
+            payload = pack(parts)
+            for target in targets:
+                self.out.packet(target.address, payload)
 
     def _fill_packet(self, copies: int, *, with_digest: bool) -> list[bytes]:
         """Return the encoded messages of a gossip packet that goes to `copies` members."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from math import inf
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -42,7 +43,7 @@ from microos.gossip.messages import (
 )
 from microos.gossip.prober import Prober
 from microos.gossip.records import RecordFetcher, record_hash
-from microos.gossip.state import GossipState, put_bounded, signed_part
+from microos.gossip.state import AnnouncementSigner, GossipState, put_bounded, signed_part
 from microos.gossip.suspicion import (
     SUSPICION_CEILING_FACTOR,
     Suspicion,
@@ -60,15 +61,26 @@ REMINDERS = 8
 """Maximum number of accusations that are resent to their suspects per probe interval."""
 
 
+class _FormerEntry(NamedTuple):
+    """The parts of a member's entry that an announcement is about to overwrite."""
+
+    state: MemberState
+    boot: BootId
+    address: Address
+
+
 class UpdateHandler:
     """Applies updates, accusations and deaths to the member table."""
 
     def __init__(self, state: GossipState, prober: Prober, pulls: RecordFetcher) -> None:
         self._state = state
         self._prober = prober
-        self._pulls = pulls
+        self._record_fetcher = pulls
         self._outbid_at: dict[BootId, float] = {}
-        """Other processes that claim this node's ID, and when we last outbid each."""
+        """Other processes that claim this node's ID, and when we last outbid each.
+
+        To *outbid* an announcement is to announce ourselves with a higher incarnation.
+        """
         self._accused_at = -inf
         """When an accusation last worsened this node's health score."""
         prober.handler = self
@@ -93,26 +105,29 @@ class UpdateHandler:
         if signer is None:
             return True
 
-        # Find out whose signature the update needs, and whether it would change anything.
         table = self._state.table
         match update:
             case AliveUpdate():
-                node_id = update.node_id
-                entry = table.entries.get(node_id)
-                is_new = entry is None or update.incarnation > entry.content_incarnation
+                entry = table.entries.get(update.node_id)
+                if entry is not None and update.incarnation <= entry.content_incarnation:
+                    return True  # It is stale.
+                return self._verify_signature(signer, update, author=update.node_id)
             case UserState():
                 entry = table.boots.get(update.boot)
-                if entry is None:
-                    return True  # Updates for an unknown boot ID are ignored anyway.
-                node_id = entry.node_id
-                is_new = update.version > entry.state_version(update.kind)
+                if entry is None or update.version <= entry.state_version(update.kind):
+                    return True  # It is stale, or will be ignored because its boot ID is unknown.
+                return self._verify_signature(signer, update, author=entry.node_id)
             case _:
                 return True  # Only announcements are signed.
 
-        if is_new and not signer.is_valid(node_id, signed_part(update), update.signature):
+    def _verify_signature(
+        self, signer: AnnouncementSigner, update: AliveUpdate | UserState, author: NodeId
+    ) -> bool:
+        """Return whether `author` has signed an announcement, and report it if not."""
+        is_valid = signer.is_valid(author, signed_part(update), update.signature)
+        if not is_valid:
             self._state.out.emit(diagnostics.GossipDropped("proof"))
-            return False
-        return True
+        return is_valid
 
     def clamp_leap(self, update: Record, sender: GossipSender, now: float) -> Record:
         """Clamp an update's incarnation or version so that the member can still supersede it.
@@ -157,46 +172,49 @@ class UpdateHandler:
 
     def on_alive(self, update: AliveUpdate, sender: GossipSender | None, now: float) -> None:
         """Apply a member's announcement. `sender` may merely be passing it on."""
-        state = self._state
-        if update.node_id == state.me.node_id:
+        if update.node_id == self._state.me.node_id:
             self.on_alive_self(update, sender, now)
             return
-        if update.boot == state.me.boot:
+        if update.boot == self._state.me.boot:
             # This update is forged, because it assigns our boot ID to another member. No other node
             # can detect the forgery, so declare that member dead to protect our own entry.
-            death = DeadUpdate(
-                update.node_id,
-                update.incarnation,
-                accusers=(),
-                evidence=EvidenceKind.SILENCE,
-                age=0.0,
-            )
-            self.on_dead_or_left(death, sender=None, now=now)
+            self._declare_impostor_dead(update, now)
             return
 
         entry = self._entry_to_update(update, now)
         if entry is None:
             return  # The update is stale or invalid, or the table is full.
-        if not entry.overridden_by(update.incarnation, MemberState.ALIVE):
-            # A suspicion or death notice has overtaken this update, so the member's state stays as
-            # it is. Those carry no labels or record, which we therefore still take from here.
-            self._apply_content(entry, update, sender, now)
-            state.table.changed(entry)
-            if not entry.is_live:
-                # That may have started a fetch of the record, which a tombstone doesn't need.
-                self._pulls.stop(entry.node_id)
-            return
+        if entry.overridden_by(update.incarnation, MemberState.ALIVE):
+            self._mark_alive(entry, update, sender, now)
+            if _is_from_advertised_address(update, sender):
+                self._doubt_others_at_address(entry, now)
+        else:
+            self._apply_overtaken(entry, update, sender, now)
 
-        self._mark_alive(entry, update, sender, now)
-        is_direct = (
-            sender is not None and sender.boot == update.boot and sender.route == update.address
+    def _declare_impostor_dead(self, forged: AliveUpdate, now: float) -> None:
+        death = DeadUpdate(
+            forged.node_id, forged.incarnation, accusers=(), evidence=EvidenceKind.SILENCE, age=0.0
         )
-        if is_direct:
-            # The update came directly from the advertised address, so no other member can still be
-            # listening on that address.
-            for previous in state.others_at(entry.address):
-                if previous is not entry:
-                    self._prober.connection_refused(previous, now)
+        self.on_dead_or_left(death, sender=None, now=now)
+
+    def _doubt_others_at_address(self, occupant: MemberEntry, now: float) -> None:
+        """Count a refused connection against the members that can't be listening there any more."""
+        for previous in self._state.others_at(occupant.address):
+            if previous is not occupant:
+                self._prober.connection_refused(previous, now)
+
+    def _apply_overtaken(
+        self, entry: MemberEntry, update: AliveUpdate, sender: GossipSender | None, now: float
+    ) -> None:
+        """Apply an announcement that a suspicion, death or departure has overtaken.
+
+        The member's state stays as it is, but only an announcement has its labels and record.
+        """
+        self._apply_content(entry, update, sender, now)
+        self._state.table.changed(entry)
+        if not entry.is_live:
+            # That may have started a fetch of the record, which a tombstone doesn't need.
+            self._record_fetcher.stop(entry.node_id)
 
     def _entry_to_update(self, update: AliveUpdate, now: float) -> MemberEntry | None:
         """Return the announced member's entry, which may be new, or None to drop the update."""
@@ -223,39 +241,41 @@ class UpdateHandler:
         """Apply an announcement that overrides the entry, pass it on, and report what changed."""
         state = self._state
         is_new_member = entry.is_placeholder
-        old_state = entry.state
-        old_boot = entry.boot
-        old_address = entry.address
+        former = _FormerEntry(state=entry.state, boot=entry.boot, address=entry.address)
 
         content_changed = self._apply_content(entry, update, sender, now)
         self._end_suspicion(entry)
         state.table.move(entry, update.incarnation, MemberState.ALIVE, now)
-        if old_state in (MemberState.DEAD, MemberState.LEFT):
-            self._revive(entry)  # Probe it again, and cancel the removal of its tombstone.
+        if former.state in (MemberState.DEAD, MemberState.LEFT):  # A new member starts as `LEFT`.
+            self._revive(entry)
         state.broadcast(("member", entry.node_id), update, now)
         state.save_soon(now)
 
         if is_new_member:
             self._report_join(entry)
-            return  # There is no earlier state, address or content to compare with.
+        else:
+            self._report_changes(entry, former, content_changed=content_changed)
+            # A restart loses the member's table, and while it was dead, either side missed updates.
+            may_have_diverged = entry.boot != former.boot or former.state is MemberState.DEAD
+            if may_have_diverged and not state.involves_leaf(entry):
+                state.try_repair(entry.node_id, now)
 
-        # Report at most one change of state, and then any changes of address or content.
-        has_restarted = entry.boot != old_boot
-        if old_state is MemberState.LEFT:
+    def _report_changes(
+        self, entry: MemberEntry, former: _FormerEntry, *, content_changed: bool
+    ) -> None:
+        """Report at most one change of state, and then any changes of address or content."""
+        emit = self._state.out.emit
+        if former.state is MemberState.LEFT:
             self._report_join(entry)
-        elif has_restarted:
-            state.out.emit(diagnostics.MemberRestarted(entry.node_id, old_boot, entry.boot))
-        elif old_state is not MemberState.ALIVE:
-            state.out.emit(diagnostics.MemberRefuted(entry.node_id, old_state))
-        if entry.address != old_address:
-            state.out.emit(diagnostics.MemberMoved(entry.node_id, old_address, entry.address))
-        if content_changed:
-            state.out.emit(diagnostics.MemberUpdated(entry.node_id))
+        elif entry.boot != former.boot:
+            emit(diagnostics.MemberRestarted(entry.node_id, former.boot, entry.boot))
+        elif former.state is not MemberState.ALIVE:
+            emit(diagnostics.MemberRefuted(entry.node_id, former.state))
 
-        # The member may have lost its member table, or either side may have missed updates.
-        may_have_diverged = has_restarted or old_state is MemberState.DEAD
-        if may_have_diverged and not state.involves_leaf(entry):
-            state.try_repair(entry.node_id, now)
+        if entry.address != former.address:
+            emit(diagnostics.MemberMoved(entry.node_id, former.address, entry.address))
+        if content_changed:
+            emit(diagnostics.MemberUpdated(entry.node_id))
 
     def _report_join(self, entry: MemberEntry) -> None:
         self._state.out.emit(diagnostics.MemberJoined(entry.node_id, entry.name, entry.address))
@@ -295,7 +315,7 @@ class UpdateHandler:
             self._prober.round_trips.pop(entry.boot, None)
         self._state.table.set_boot(entry, update.boot)
 
-        changed = entry.labels != update.labels or entry.name != update.name
+        is_relabeled = entry.labels != update.labels or entry.name != update.name
         self._state.table.identify(entry, update.name, update.address)
         entry.labels = update.labels
         entry.signature = update.signature
@@ -303,46 +323,59 @@ class UpdateHandler:
         entry.announced_size = update.record_size
         entry.content_incarnation = update.incarnation
 
+        is_record_replaced = self._obtain_record(entry, update, sender, now)
+        return is_relabeled or is_record_replaced
+
+    def _obtain_record(
+        self, entry: MemberEntry, update: AliveUpdate, sender: GossipSender | None, now: float
+    ) -> bool:
+        """Store or start fetching the announced record. Return whether one was stored just now."""
         if update.record_hash == entry.body_hash:
             # We already have this record, so any transfer in progress is for an obsolete one.
-            self._pulls.stop(entry.node_id)
-        elif update.record_hash == record_hash(update.inline_record, self._state.signer):
+            self._record_fetcher.stop(entry.node_id)
+            return False
+        if update.record_hash == record_hash(update.inline_record, self._state.signer):
             # The record was small enough to come with the announcement.
-            self._pulls.stop(entry.node_id)
+            self._record_fetcher.stop(entry.node_id)
             self._state.table.set_record(entry, update.inline_record, update.record_hash)
-            changed = True
-        else:
-            # The old record stays in use until the new one has been fetched, which reports the
-            # change itself.
-            self._pulls.start(entry, sender, now)
-        return changed
+            return True
+        # The old record stays in use until the fetch is complete, which reports the change itself.
+        self._record_fetcher.start(entry, sender, now)
+        return False
 
     def on_alive_self(self, update: AliveUpdate, sender: GossipSender | None, now: float) -> None:
         """Override an announcement in this node's name, unless it is our own or outdated."""
-        if update.incarnation < self._state.me.incarnation or self._state.has_left:
+        me = self._state.me
+        if update.incarnation < me.incarnation or self._state.has_left:
             return
-        if update.boot == self._state.me.boot:
+
+        if update.boot == me.boot:
             # This is normally an echo. We have never used a higher incarnation, but peers would
             # prefer it to our real announcement, so outbid it.
-            if update.incarnation > self._state.me.incarnation:
+            if update.incarnation > me.incarnation:
                 self._state.raise_incarnation(update.incarnation + 1, now)
-            return
+        elif update.boot not in self._outbid_at:
+            # This is the first claim from that process, which is probably our own previous run.
+            self._outbid(update, sender, now)
+        else:
+            # Only a running process claims the ID a second time. Outbid it at a limited rate, or
+            # the two of us would keep outbidding each other without pause.
+            self._contest_identity(update, now)
+            if now - self._outbid_at[update.boot] >= self._state.settings.probe_interval:
+                self._outbid(update, sender, now)
 
-        # This update comes either from a previous run of this node or from another process that
-        # uses the same node ID. Only a running process will claim the ID a second time.
-        last_outbid_at = self._outbid_at.get(update.boot)
-        if last_outbid_at is not None:
-            self._state.out.emit(diagnostics.IdentityConflict(update.boot, update.address))
-            # The connection handshake determines which of the two processes must exit.
-            wait = self._state.settings.exchange_timeout
-            self._state.dial(update.address, None, wait, "evidence", now)
-            if now - last_outbid_at < self._state.settings.probe_interval:
-                return  # Otherwise, the two processes would outbid each other without pause.
-
-        put_bounded(self._outbid_at, update.boot, now)
-        self._state.raise_incarnation(update.incarnation + 1, now)
+    def _outbid(self, claim: AliveUpdate, sender: GossipSender | None, now: float) -> None:
+        """Override another process's claim to this node's ID, and respond to its sender."""
+        put_bounded(self._outbid_at, claim.boot, now)
+        self._state.raise_incarnation(claim.incarnation + 1, now)
         if sender is not None:
             self._state.out.send(sender.route, self._state.own_announcement())
+
+    def _contest_identity(self, claim: AliveUpdate, now: float) -> None:
+        """Report a process that has our ID, and dial it: the handshake decides who must exit."""
+        self._state.out.emit(diagnostics.IdentityConflict(claim.boot, claim.address))
+        timeout = self._state.settings.exchange_timeout
+        self._state.dial(claim.address, node_id=None, timeout=timeout, purpose="evidence", now=now)
 
     def on_suspect(self, update: SuspectUpdate, sender: GossipSender | None, now: float) -> None:
         if update.node_id == self._state.me.node_id:
@@ -385,36 +418,40 @@ class UpdateHandler:
         self, entry: MemberEntry, incarnation: int, by: NodeId, kind: EvidenceKind, now: float
     ) -> None:
         """Start or confirm a suspicion of a member, and spread the accusation if it is news."""
-        state = self._state
-        is_refused = kind is EvidenceKind.REFUSED
-        if entry.overridden_by(incarnation, MemberState.SUSPECT):
-            # This is the first accusation against this incarnation.
-            suspicion = self._begin_suspicion(entry, incarnation, by, now)
-            if is_refused:
-                suspicion.add_refused(by, now)
-            state.out.emit(
-                diagnostics.MemberSuspected(entry.node_id, entry.incarnation, by, is_refused)
-            )
-        elif entry.state is MemberState.SUSPECT and entry.incarnation == incarnation:
-            # The member is already a suspect, so the accusation may confirm that.
-            suspicion = state.suspicions[entry.node_id]
-            is_news = suspicion.confirm(by)
-            if is_refused:
-                # A refused connection can be news even if its accuser isn't.
-                is_news |= suspicion.add_refused(by, now)
-            if not is_news:
-                return
-        else:
+        is_first_accusation = entry.overridden_by(incarnation, MemberState.SUSPECT)
+        is_confirmation = entry.state is MemberState.SUSPECT and entry.incarnation == incarnation
+        if not (is_first_accusation or is_confirmation):
             return  # The member has refuted this accusation, or it is already dead or gone.
 
         update = SuspectUpdate(entry.node_id, Incarnation(incarnation), by, kind)
+        is_refused = kind is EvidenceKind.REFUSED
+        if is_first_accusation:
+            suspicion = self._begin_suspicion(entry, incarnation, by, now)
+            if is_refused:
+                suspicion.add_refused(by, now)
+            self._state.out.emit(
+                diagnostics.MemberSuspected(entry.node_id, entry.incarnation, by, is_refused)
+            )
+            self._pursue_accusation(entry, update, now)
+        else:
+            suspicion = self._state.suspicions[entry.node_id]
+            is_new_accuser = suspicion.confirm(by)
+            # A refused connection can be news even if its accuser isn't.
+            is_new_evidence = is_refused and suspicion.add_refused(by, now)
+            if is_new_accuser or is_new_evidence:
+                self._pursue_accusation(entry, update, now)
+
+    def _pursue_accusation(self, entry: MemberEntry, update: SuspectUpdate, now: float) -> None:
+        """Spread an accusation that is news, set the suspect's deadline, and follow it up."""
+        state = self._state
         state.broadcast(("member", entry.node_id), update, now)
         # A confirmation shortens the timeout, which may move the deadline into the past.
-        state.timers.set(("suspect", entry.node_id), max(now, suspicion.deadline))
-        if by == state.me.node_id:
+        deadline = state.suspicions[entry.node_id].deadline
+        state.timers.set(("suspect", entry.node_id), max(now, deadline))
+        if update.accuser == state.me.node_id:
             self._send_own_accusation(entry, update, now)
         else:
-            self._prober.verify(entry, kind, now)
+            self._prober.verify(entry, update.evidence, now)
 
     def _send_own_accusation(self, entry: MemberEntry, update: SuspectUpdate, now: float) -> None:
         """Notify the suspect first, and after a refused connection also those who verify it."""
@@ -431,29 +468,22 @@ class UpdateHandler:
         self, entry: MemberEntry, incarnation: int, by: NodeId, now: float
     ) -> Suspicion:
         """Mark a member as suspect, with a timeout that depends on how many could confirm that."""
-        table = self._state.table
-        # Both counts include the suspect. Only the first includes leaves.
-        member_count = table.size
-        ring_size = len(table.ring)
+        state = self._state
+        witnesses = self._count_witnesses(entry)
         if not entry.is_live:
-            # The suspicion is for a newer incarnation than the tombstone, so the member has
-            # rejoined. The table doesn't count it until we move it below.
+            # The suspicion is for a newer incarnation than the tombstone: the member has rejoined.
             self._revive(entry)
-            member_count += 1
-            ring_size += 1
+        state.table.move(entry, incarnation, MemberState.SUSPECT, now)
 
-        # The witnesses are the members that can probe the suspect, including the first accuser.
-        # `expected` is the number of confirmations that shortens the timeout to its minimum.
-        if entry.is_leaf:
-            witnesses = len(table.anchors(entry.node_id))
-            expected = max(0, witnesses - 1)
+        # This is the number of confirmations that shortens the timeout to its minimum.
+        if state.me.is_leaf and by == state.me.node_id:
+            expected = 0  # Nobody takes up a leaf's accusation.
+        elif entry.is_leaf:
+            expected = max(0, witnesses - 1)  # The accuser can't confirm itself.
         else:
-            witnesses = ring_size - 1
-            expected = expected_confirmations(ring_size)
-        if self._state.me.is_leaf and by == self._state.me.node_id:
-            expected = 0  # Nobody will confirm it.
+            expected = expected_confirmations(witnesses + 1)  # Its count includes the suspect.
 
-        base = min_timeout(member_count, self._state.settings)
+        base = min_timeout(state.table.size, state.settings)
         suspicion = Suspicion(
             Incarnation(incarnation),
             since=now,
@@ -463,11 +493,18 @@ class UpdateHandler:
             accusers={by},
             # Refused connections need a second witness, provided that there is one.
             refused_needed=1 if witnesses <= 1 else 2,
-            refused_wait=self._state.settings.refused_wait,
+            refused_wait=state.settings.refused_wait,
         )
-        table.move(entry, incarnation, MemberState.SUSPECT, now)
-        self._state.suspicions[entry.node_id] = suspicion
+        state.suspicions[entry.node_id] = suspicion
         return suspicion
+
+    def _count_witnesses(self, suspect: MemberEntry) -> int:
+        """Count the members that can probe a suspect: a leaf's anchors, or the rest of the ring."""
+        table = self._state.table
+        if suspect.is_leaf:
+            return len(table.anchors(suspect.node_id))
+        is_in_ring = suspect.is_live
+        return len(table.ring) - 1 if is_in_ring else len(table.ring)
 
     def on_remind(self, _: object, now: float) -> None:
         """Resend some accusations, in case the suspects missed them during a partition."""
@@ -558,43 +595,49 @@ class UpdateHandler:
         A node that has removed a tombstone can't tell it from news. One that is about to be removed
         must therefore not be gossiped, or the nodes would keep reintroducing it to each other.
         """
-        ttl = self._state.settings.reconnect_timeout
-        if update.age >= ttl:
-            return False  # The tombstone has expired.
-        entry = self._state.table.entries.get(update.node_id)
-        # A tombstone in the second half of its TTL may be one that we have already removed, so it
-        # doesn't add an unknown member.
-        is_recent = update.age < ttl / 2.0
-        if entry is None and is_recent:
-            entry = self._add_unknown(update.node_id, now)
         new_state = MemberState.DEAD if isinstance(update, DeadUpdate) else MemberState.LEFT
+        entry = self._entry_for_tombstone(update, now)
         if entry is None or not entry.overridden_by(update.incarnation, new_state):
             return False
 
+        old_state = entry.state
         was_live = entry.is_live
-        # A member that we never knew starts out as `LEFT`, so it counts as having left too.
-        had_left = entry.state is MemberState.LEFT
         self._end_suspicion(entry)
         self._prober.forget_process(entry.node_id)
-        self._pulls.stop(entry.node_id)
+        self._record_fetcher.stop(entry.node_id)
         self._store_tombstone(entry, update, new_state, now)
-
         if was_live:
             self._redial_if_seed(entry.address, now)
+        self._report_tombstone(entry, old_state)
 
-        # Don't report a tombstone that merely replaces an equivalent one, or that is about a member
-        # that we never knew.
-        if new_state is MemberState.DEAD and was_live:
+        self._evict_excess_tombstone(now)
+        was_evicted = entry.node_id not in self._state.table.entries  # It may be the oldest.
+        return not was_evicted
+
+    def _entry_for_tombstone(
+        self, update: DeadUpdate | LeftUpdate, now: float
+    ) -> MemberEntry | None:
+        """Return the entry of the update's member, which may be new, or None to drop the update."""
+        ttl = self._state.settings.reconnect_timeout
+        if update.age >= ttl:
+            return None  # The tombstone has expired.
+        entry = self._state.table.entries.get(update.node_id)
+        if entry is not None:
+            return entry
+        if update.age < ttl / 2.0:
+            return self._add_unknown(update.node_id, now)
+        return None  # A tombstone this old may be one that we have already removed.
+
+    def _report_tombstone(self, entry: MemberEntry, old_state: MemberState) -> None:
+        """Report a death or departure, unless the member was already gone in that sense."""
+        # A member that we never knew starts out as `LEFT`, so it isn't reported either.
+        was_live = old_state in (MemberState.ALIVE, MemberState.SUSPECT)
+        if entry.state is MemberState.DEAD and was_live:
             self._state.out.emit(
                 diagnostics.MemberDied(entry.node_id, entry.boot, entry.is_refused)
             )
-        elif new_state is MemberState.LEFT and not had_left:
+        elif entry.state is MemberState.LEFT and old_state is not MemberState.LEFT:
             self._state.out.emit(diagnostics.MemberLeft(entry.node_id))
-
-        self._bound_tombstones(now)
-        # If there were too many tombstones, the oldest has just been evicted. That can be this
-        # very one, in which case it isn't passed on.
-        return entry.node_id in self._state.table.entries
 
     def _store_tombstone(
         self,
@@ -605,7 +648,8 @@ class UpdateHandler:
     ) -> None:
         """Turn an entry into a tombstone, and set the timers that expire and remove it."""
         table = self._state.table
-        if not entry.address.host:
+        is_address_known = bool(entry.address.host)
+        if not is_address_known:
             # We never saw this member's announcement, so the update is all that we know of it.
             table.identify(entry, update.name, Address(update.host, update.port))
             entry.labels = {CLIENT: ""} if update.is_client else {}
@@ -613,20 +657,20 @@ class UpdateHandler:
         entry.is_refused = (
             isinstance(update, DeadUpdate) and update.evidence is EvidenceKind.REFUSED
         )
-
-        # Backdate the tombstone, so that all nodes remove it at about the same time.
-        ttl = self._state.settings.reconnect_timeout
-        entry.since = now - update.age
-        entry.expiring = update.age >= ttl / 2.0
+        self._start_tombstone_ttl(entry, update.age, now)
         table.changed(entry)
+        self._state.save_soon(now)
 
-        # Halfway through its TTL, a tombstone leaves the digest, and at the end, the table.
+    def _start_tombstone_ttl(self, entry: MemberEntry, age: float, now: float) -> None:
+        """Let a tombstone leave the digest halfway through its TTL, and the table at the end."""
+        ttl = self._state.settings.reconnect_timeout
+        entry.since = now - age  # Backdate it, so that all nodes remove it at about the same time.
+        entry.expiring = age >= ttl / 2.0
         if entry.expiring:
-            self._state.timers.cancel(("expiring", entry.node_id))
+            self._state.timers.cancel(("expiring", entry.node_id))  # It is past halfway already.
         else:
             self._state.timers.set(("expiring", entry.node_id), entry.since + ttl / 2.0)
         self._state.timers.set(("forget", entry.node_id), entry.since + ttl)
-        self._state.save_soon(now)
 
     def _redial_if_seed(self, address: Address, now: float) -> None:
         """Start dialing a seed address that has just been vacated, in case a successor appears."""
@@ -636,11 +680,12 @@ class UpdateHandler:
             self._state.timers.set(("seed", address), now + reconnect.FIRST_DELAY)
 
     def _revive(self, entry: MemberEntry) -> None:
+        """Put a member into the probe rotation, and cancel the removal of its tombstone."""
         self._prober.schedule.added(entry.node_id)
         self._state.timers.cancel(("expiring", entry.node_id))
         self._state.timers.cancel(("forget", entry.node_id))
 
-    def _bound_tombstones(self, now: float) -> None:
+    def _evict_excess_tombstone(self, now: float) -> None:
         """Evict the oldest tombstone if there are too many."""
         state = self._state
         tombstone_count = len(state.table.entries) - state.table.size
@@ -705,6 +750,11 @@ class UpdateHandler:
                 self._state.out.emit(diagnostics.SelfAccused(by, self._state.me.incarnation))
         if sender is not None:
             self._state.out.send(sender.route, self._state.own_announcement())
+
+
+def _is_from_advertised_address(update: AliveUpdate, sender: GossipSender | None) -> bool:
+    """Return whether the member itself has sent its announcement, from the address in it."""
+    return sender is not None and sender.boot == update.boot and sender.route == update.address
 
 
 def _clamp_number(

@@ -320,36 +320,29 @@ class OAuthApp:
     def routes(self) -> list[BaseRoute]:
         """Return the routes of the OAuth endpoints."""
         return [
-            Route(path, partial(self._respond, function), methods=methods.split())
-            for path, (methods, function) in self._server.paths.items()
+            Route(path, partial(self._respond, endpoint), methods=methods.split())
+            for path, (methods, endpoint) in self._server.paths.items()
         ]
 
     async def _respond(
-        self, function: Callable[[oauth.OAuthRequest], RawResponse], request: Request
+        self, endpoint: Callable[[oauth.OAuthRequest], RawResponse], request: Request
     ) -> Response:
         """Run one OAuth endpoint in a worker thread, subject to the limit for its client."""
         try:
             # Read the body first, so that slow uploads don't count as pending logins.
             body = await read_body(request, FORM_MAX)
-            request = await self._as_sent_by_client(request)
+            client_request = await self._as_sent_by_client(request)
         except LimitError as error:
             return _failure(error)
         except (MicroosError, RuntimeError) as error:
             # The client isn't authenticated, so it mustn't learn what is wrong with the node.
             return _hidden_failure(error)
 
-        host = peer_of(request.scope)
+        client = client_of(peer_of(client_request.scope))
         try:
-            with self._counting_as_pending(client_of(host)):
-                oauth_request = oauth.OAuthRequest(
-                    method=request.method,
-                    url=str(request.url.replace(query="")),
-                    query=request.url.query,
-                    headers=request.headers,
-                    host=host,
-                    body=body,
-                )
-                return _response(await self._threads.run(partial(function, oauth_request)))
+            with self._counting_as_pending(client):
+                respond = partial(endpoint, _oauth_request(client_request, body))
+                return _response(await self._threads.run(respond))
         except MicroosError as error:
             return _failure(error)
 
@@ -469,8 +462,7 @@ class OperationApp:
         self._binding = binding
         self._endpoint = OperationEndpoint(binding, get_node)
         self._threads = threads
-        self._readers = 0
-        """The number of open streams."""
+        self._open_streams = 0
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope, receive)
@@ -487,28 +479,32 @@ class OperationApp:
 
     async def _stream(self, request: Request, send: Send) -> None:
         """Send the operation's items as server-sent events, until either side ends the stream."""
-        if self._readers >= self._binding.operation.readers:
+        streams_max = self._binding.operation.readers
+        if self._open_streams >= streams_max:
             raise OverloadedError(
-                f"too many concurrent streams for {request.url.path} ({self._readers} open); "
+                f"too many concurrent streams for {request.url.path} ({self._open_streams} open); "
                 "close an existing stream and retry"
             )
 
-        self._readers += 1
-        reader = None
+        self._open_streams += 1
         try:
-            reader = await self._threads.run(
-                partial(self._endpoint.subscribe, _api_request(request))
-            )
-            # Wait for the operation to start before sending the headers, so that an early error can
-            # still set the status code.
-            first_chunk = await _read(reader, READ_TIMEOUT)
-            chunks = _until_stopped(reader, first_chunk, request)
-            response = StreamingResponse(chunks, headers=HEADERS, media_type="text/event-stream")
-            await response(request.scope, request.receive, send)
-        finally:
-            self._readers -= 1
-            if reader is not None:
+            subscribe = partial(self._endpoint.subscribe, _api_request(request))
+            reader = await self._threads.run(subscribe)
+            try:
+                await _send_events(reader, request, send)
+            finally:
                 reader.cancel()  # Otherwise, the operation would go on in the node's thread.
+        finally:
+            self._open_streams -= 1
+
+
+async def _send_events(reader: StreamReader, request: Request, send: Send) -> None:
+    # Wait for the operation to start before sending the headers, so that an early error can still
+    # set the status code.
+    first_chunk = await _read(reader, READ_TIMEOUT)
+    chunks = _until_stopped(reader, first_chunk, request)
+    response = StreamingResponse(chunks, headers=HEADERS, media_type="text/event-stream")
+    await response(request.scope, request.receive, send)
 
 
 async def _until_stopped(
@@ -544,6 +540,17 @@ def _api_request(request: Request, body: bytes = b"") -> ApiRequest:
         headers=request.headers,
         names=request.path_params,
         query=request.query_params,
+        body=body,
+    )
+
+
+def _oauth_request(request: Request, body: bytes) -> oauth.OAuthRequest:
+    return oauth.OAuthRequest(
+        method=request.method,
+        url=str(request.url.replace(query="")),
+        query=request.url.query,
+        headers=request.headers,
+        host=peer_of(request.scope),
         body=body,
     )
 

@@ -122,37 +122,46 @@ def requires(scope: str | NoParentheses = "") -> Callable[..., Any]:
         ...     return {"account": user.name}
     """
     assert isinstance(scope, str)  # `NoParentheses` is only in the signature for FastAPI to see.
-    from fastapi import Depends, HTTPException, Security
+    from fastapi import Depends
     from fastapi.requests import HTTPConnection
-    from fastapi.security import HTTPBearer
-
-    # `Security` makes FastAPI list the requirement in its OpenAPI document.
-    bearer = Security(
-        HTTPBearer(auto_error=False, scheme_name="token"), scopes=[scope] if scope else []
-    )
 
     # This takes two dependencies. Verifying blocks, so it is a `def`, which FastAPI runs in its
     # thread pool. The identity must be set in the request's own task, which takes an `async def`.
-    def verify(sent: Any = bearer) -> Any:
-        authorization = f"Bearer {sent.credentials}" if sent else ""
+    from_verified_token = Depends(_token_verifier(scope))
+
+    async def set_identity(request: Any, identity: Any = from_verified_token) -> AsyncIterator[Any]:
+        # A boundary keeps the identity from leaking into the connection's next request. In a
+        # mounted app, the router is the outer app's, so both need one.
+        _RequestBoundary.install(request.scope["app"])
+        _RequestBoundary.install(request.scope["router"])
+        with _RouteIdentity(identity):
+            yield identity
+
+    # Written as an annotation, this would be a string that names a local import, which FastAPI
+    # can't resolve.
+    set_identity.__annotations__["request"] = HTTPConnection
+    return set_identity
+
+
+def _token_verifier(scope: str) -> Callable[..., Any]:
+    """Return a blocking FastAPI dependency that provides the `Identity` of a request's token."""
+    from fastapi import HTTPException, Security
+    from fastapi.security import HTTPBearer
+
+    # `Security` makes FastAPI list the requirement in its OpenAPI document.
+    from_header = Security(
+        HTTPBearer(auto_error=False, scheme_name="token"), scopes=[scope] if scope else []
+    )
+
+    def verify(bearer: Any = from_header) -> Any:
+        authorization = f"Bearer {bearer.credentials}" if bearer else ""
         try:
             return authenticate_bearer(authorization, scope)
         except (UnauthorizedError, UnavailableError) as error:
             status, header = challenge(error, scope)
             raise HTTPException(status, str(error), {"WWW-Authenticate": header}) from error
 
-    verified = Depends(verify)
-
-    async def identity(request: Any, account: Any = verified) -> AsyncIterator[Any]:
-        # A boundary keeps the identity from leaking into the connection's next request. Install
-        # one on both `app` and `router`, because in a mounted app, the router is the outer app's.
-        for name in ("app", "router"):
-            _RequestBoundary.install(request.scope[name])
-        with _RouteIdentity(account):
-            yield account
-
-    identity.__annotations__["request"] = HTTPConnection  # FastAPI can't resolve a local import.
-    return identity
+    return verify
 
 
 class _RequestBoundary:
@@ -262,10 +271,7 @@ class WsgiAuthMiddleware:
             header = environment.get("HTTP_AUTHORIZATION", "")
             identity = authenticate_bearer(header, self._scope, self._node)
         except (UnauthorizedError, UnavailableError) as error:
-            status, value = challenge(error, self._scope)
-            headers = [("WWW-Authenticate", value), ("Content-Type", JSON.decode())]
-            start_response(f"{status} {HTTPStatus(status).phrase}", headers)
-            return [_body(error)]
+            return self._deny(start_response, error)
 
         # Run the request in a copied context, so that its identity doesn't leak into later requests
         # on the same thread.
@@ -275,12 +281,18 @@ class WsgiAuthMiddleware:
         context.run(acting.__enter__)
         context.run(current_request.set, environment)
         try:
-            parts = context.run(self._app, environment, start_response)
+            body = context.run(self._app, environment, start_response)
         except BaseException:
             end_acting(acting)
             raise
         # The request isn't over until the server closes the body, which then ends the identity.
-        return _WsgiResponseBody(parts, context, acting)
+        return _WsgiResponseBody(body, context, acting)
+
+    def _deny(self, start_response: Callable[..., Any], error: MicroosError) -> list[bytes]:
+        status, www_authenticate = challenge(error, self._scope)
+        headers = [("WWW-Authenticate", www_authenticate), ("Content-Type", JSON.decode())]
+        start_response(f"{status} {HTTPStatus(status).phrase}", headers)
+        return [_body(error)]
 
 
 class _WsgiResponseBody:

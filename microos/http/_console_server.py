@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl
 
 import trio
@@ -58,6 +58,12 @@ def start_console_server(node: Node) -> str:
     return f"127.0.0.1:{server.server_address[1]}"
 
 
+class _ApiRoute(NamedTuple):
+    pattern: re.Pattern[str]
+    binding: HttpBinding
+    endpoint: OperationEndpoint
+
+
 class _ConsoleServer(ThreadingTCPServer):
     daemon_threads = True
     request_queue_size = CONNECTIONS_MAX
@@ -69,7 +75,7 @@ class _ConsoleServer(ThreadingTCPServer):
         self.node = front_ends_of(node).node_for_threads
         self.console = Console()
         self.routes = [
-            (_pattern(each.path), each, OperationEndpoint(each, lambda: node))
+            _ApiRoute(_pattern(each.path), each, OperationEndpoint(each, lambda: node))
             for each in bindings()
         ]
         self.is_closed = False
@@ -136,30 +142,30 @@ class _RequestHandler(BaseHTTPRequestHandler):
         server = self.server
 
         # The login and the console's own files need no token.
-        if (self.command, path) == ("POST", "/console/login"):
+        if self.command == "POST" and path == "/console/login":
             return log_in_owner(self._scope(), lambda: server.node)
-        if self.command == "GET":
-            if path == "/":
-                return server.console.page()
-            if file_match := re.fullmatch("/console/([^/]+)/(.+)", path):
-                digest, name = file_match.groups()
-                return server.console.file(digest, name)
+        if self.command == "GET" and path == "/":
+            return server.console.page()
+        file_match = re.fullmatch("/console/(?P<digest>[^/]+)/(?P<name>.+)", path)
+        if self.command == "GET" and file_match:
+            return server.console.file(file_match["digest"], file_match["name"])
 
-        # Everything else is an API request, which `_api_request` authenticates.
-        for pattern, binding, endpoint in server.routes:
-            if binding.method != self.command:
-                continue
-            match = pattern.fullmatch(path)
-            if match is None:
-                continue
-            request = self._api_request(binding, path, match.groupdict(), query)
-            if binding.is_event_stream:
-                self._stream(endpoint, request)
-                return None
-            return endpoint.respond(request)
+        # Everything else is an API request.
+        route, path_parameters = self._find_api_route(path)
+        request = self._authenticated_request(route.binding, path, path_parameters, query)
+        if route.binding.is_event_stream:
+            self._stream(route.endpoint, request)
+            return None
+        return route.endpoint.respond(request)
+
+    def _find_api_route(self, path: str) -> tuple[_ApiRoute, dict[str, str]]:
+        """Return the request's route and the parameters in its path, or raise `RejectedError`."""
+        for route in self.server.routes:
+            if route.binding.method == self.command and (match := route.pattern.fullmatch(path)):
+                return route, match.groupdict()
         raise RejectedError(f"{self.command} {path}: no such endpoint", reason="unknown_endpoint")
 
-    def _api_request(
+    def _authenticated_request(
         self, binding: HttpBinding, path: str, names: dict[str, str], query: str
     ) -> ApiRequest:
         """Authenticate the request, and only then read its body."""

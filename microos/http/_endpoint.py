@@ -251,23 +251,28 @@ class OperationEndpoint:
         result, meta = caller.wait_for(self._invoke(caller, arguments))
 
         # CloudEvents have a format of their own, without our envelope.
-        if operation.cloudevents:
-            if not is_read:
-                return RawResponse(204, HEADERS)  # Publishing returns nothing.
+        if operation.cloudevents and is_read:
             events = [cloudevents.to_json(event, caller.node.cluster) for event in result]
             return json_response(events, media_type=cloudevents.BATCH)
+        if operation.cloudevents:
+            return RawResponse(204, HEADERS)  # Publishing returns nothing.
+
         if is_read and operation.is_absent(result):
             raise RejectedError(f"{unquote(caller.path)} does not exist", reason="unknown_endpoint")
 
         content = {"meta": meta, "data": result} if operation.has_envelope else result
         response = json_response(content)
 
-        # On a path that supports conditional requests, the resource's version is its ETag.
-        if self._version_reader and hasattr(result, "version"):
-            tag = f'"{result.version}"'
-            response.headers["ETag"] = tag
-            if is_read and tag in request.headers.get("if-none-match", ""):
-                return RawResponse(304, {**HEADERS, "ETag": tag})
+        supports_conditions = self._version_reader is not None
+        if not (supports_conditions and hasattr(result, "version")):
+            return response
+
+        # The resource's version is its ETag.
+        tag = f'"{result.version}"'
+        client_is_current = is_read and tag in request.headers.get("if-none-match", "")
+        if client_is_current:
+            return RawResponse(304, {**HEADERS, "ETag": tag})
+        response.headers["ETag"] = tag
         return response
 
     async def _invoke(self, caller: HttpCaller, arguments: dict[str, Any]) -> tuple[Any, Any]:
@@ -291,57 +296,52 @@ class OperationEndpoint:
         return result, meta
 
     def _add_coverage(
-        self, meta: ResponseMeta, node: Node, missing: tuple[str, ...] | None
+        self, meta: ResponseMeta, node: Node, unresponsive: tuple[str, ...] | None
     ) -> None:
         """Record in `meta` how much of the cluster a read has covered.
 
         Args:
-            missing: The nodes that didn't respond, or None if the operation didn't query them all.
+            unresponsive: The nodes that didn't respond, or None unless the operation queried all.
         """
         states = {member.name: member.state.name.lower() for member in current_members(node)}
         meta.nodes = len(states)
 
-        # A local operation has asked no other node, so what matters is how current this one is.
         if self._operation.local:
+            # It has asked no other node, so what matters is how current this one is.
             status = node.statistics()
             lag = status.raft_commit_index - status.raft_applied_index
             meta.replica = ReplicaPosition(status.raft_applied_index, lag)
             meta.responded = 1
             meta.missing = []
-            return
-
-        if missing is None:  # Gossip is then the only evidence of which nodes are missing.
-            missing = tuple(name for name, state in states.items() if state != "alive")
-        meta.missing = []
-        for name, state in states.items():
-            if name in missing:
-                # If gossip has no explanation, the node was simply too slow.
-                reason = "timeout" if state == "alive" else state
-                meta.missing.append(MissingNode(name, reason))
-        meta.responded = len(states) - len(meta.missing)
+        else:
+            missing = _missing_nodes(states, unresponsive)
+            meta.responded = len(states) - len(missing)
+            meta.missing = missing
 
     async def _precondition(self, caller: HttpCaller, arguments: Arguments) -> dict[str, Any]:
         """Translate conditional headers into the argument `if_version`."""
-        match caller.headers.get("if-match"), caller.headers.get("if-none-match"):
-            case None, None:
-                return {}
-            case None, "*":
-                version = ABSENT_VERSION
-            case str(tag), None if re.fullmatch(ETAG, tag):
-                version = tag.strip('"')
-            case "*", None:
-                # The client accepts any version, but `if_version` can only name a specific one, so
-                # require the one that the resource has now.
-                version = await self._current_version(caller, arguments)
-                if version == ABSENT_VERSION:
-                    raise ConflictError(
-                        "precondition failed: the resource does not exist", reason="absent"
-                    )
-            case _:
-                raise RejectedError(
-                    "invalid precondition: `If-Match` must be * or the `ETag` of an earlier "
-                    "response, and `If-None-Match` must be *; send only one of them"
+        if_match = caller.headers.get("if-match")
+        if_none_match = caller.headers.get("if-none-match")
+        if if_match is None and if_none_match is None:
+            return {}
+
+        if if_none_match == "*" and if_match is None:
+            version = ABSENT_VERSION
+        elif if_match == "*" and if_none_match is None:
+            # The client accepts any version, but `if_version` can only name a specific one, so
+            # require the one that the resource has now.
+            version = await self._current_version(caller, arguments)
+            if version == ABSENT_VERSION:
+                raise ConflictError(
+                    "precondition failed: the resource does not exist", reason="absent"
                 )
+        elif if_match and re.fullmatch(ETAG, if_match) and if_none_match is None:
+            version = if_match.strip('"')
+        else:
+            raise RejectedError(
+                "invalid precondition: `If-Match` must be * or the `ETag` of an earlier "
+                "response, and `If-None-Match` must be *; send only one of them"
+            )
 
         version_type = self._operation.parameters["if_version"].type
         return {"if_version": _parse_query(version, version_type)}
@@ -359,6 +359,22 @@ class OperationEndpoint:
         path_arguments = {name: arguments[name] for name in self._binding.path_names}
         current = await reader.invoke(caller, path_arguments)
         return str(getattr(current, "version", ABSENT_VERSION))
+
+
+def _missing_nodes(
+    states: Mapping[str, str], unresponsive: tuple[str, ...] | None
+) -> list[MissingNode]:
+    """Return the nodes that a read hasn't covered, given each node's gossip state by name."""
+    if unresponsive is None:  # Nobody has tried them all, so gossip is the only evidence.
+        return [MissingNode(name, state) for name, state in states.items() if state != "alive"]
+
+    missing = []
+    for name, state in states.items():
+        if name in unresponsive:
+            # If gossip has no explanation, the node was simply too slow.
+            reason = "timeout" if state == "alive" else state
+            missing.append(MissingNode(name, reason))
+    return missing
 
 
 def _parse_events(request: ApiRequest) -> list[Any]:

@@ -35,28 +35,36 @@ _NOT_ALLOWED_IN_NAMES = re.compile("[^a-z0-9]")
 
 def to_json(event: Event[Any], cluster: str) -> dict[str, Any]:
     """Return an event in the CloudEvents JSON format."""
-    # The order sets the precedence: metadata overrides the defaults, but not the event's identity.
-    attributes = _default_attributes(event, cluster) | _metadata_attributes(event)
-    attributes |= {
+    # Metadata overrides the defaults, but neither the event's identity nor its data.
+    description = _default_attributes(event, cluster) | _metadata_attributes(event)
+    identity = {
         "specversion": "1.0",
-        # An event that was received as a CloudEvent has its source in front of its original ID.
-        "id": event.id.removeprefix(f"{attributes['source']} ") or event.id,
+        "id": _original_id(event, description["source"]),
         "type": event.topic,
         "sequence": str(event.position),
     }
+    return description | identity | _data_attributes(event)
 
+
+def _original_id(event: Event[Any], source: str) -> str:
+    """Return an event's ID, without the source that we prepend when we receive a CloudEvent."""
+    return event.id.removeprefix(f"{source} ") or event.id  # The ID must not become empty.
+
+
+def _data_attributes(event: Event[Any]) -> dict[str, Any]:
     # Serialize the data ourselves, because the SDK's writer would emit NaN, and would use Python's
     # `repr` for content types such as `image/svg+json`. A value that was published from Python has
     # no content type, and so gets a default.
     if isinstance(event.value, bytes):
-        attributes["datacontenttype"] = event.content_type or "application/octet-stream"
-        attributes["data_base64"] = event.value  # The JSON encoder writes bytes as base64.
-    elif event.value is not None:
-        attributes["datacontenttype"] = event.content_type or JSON
-        attributes["data"] = to_jsonable(event.value)
-    elif event.content_type:
-        attributes["datacontenttype"] = event.content_type
-    return attributes
+        return {
+            "datacontenttype": event.content_type or "application/octet-stream",
+            "data_base64": event.value,  # The JSON encoder writes bytes as base64.
+        }
+    if event.value is not None:
+        return {"datacontenttype": event.content_type or JSON, "data": to_jsonable(event.value)}
+    if event.content_type:
+        return {"datacontenttype": event.content_type}
+    return {}
 
 
 def _default_attributes(event: Event[Any], cluster: str) -> dict[str, Any]:

@@ -87,38 +87,25 @@ def _parse_structured(fields: dict[str, Any]) -> BaseCloudEvent:
             b64decode(fields["data_base64"], validate=True)  # The SDK skips invalid characters.
         except (TypeError, ValueError) as error:
             raise ValueError(f"data_base64: expected base64: {error}") from error
-    raw = {name: fields.pop(name, None) for name in ("time", "specversion")}
+    withheld = {name: fields.pop(name, None) for name in ("time", "specversion")}
     try:
-        return _FORMAT.read(partial(_validated, **raw), msgspec.json.encode(fields))
+        return _FORMAT.read(partial(_validated, **withheld), msgspec.json.encode(fields))
     except RecursionError as error:
         raise ValueError("data: the value is nested too deeply") from error
 
 
-def _validated(attributes: dict[str, Any], data: Any, **raw: object) -> CloudEvent:
+def _validated(attributes: dict[str, Any], data: Any, **withheld: object) -> CloudEvent:
     """Validate a received event, and return it with all attributes converted to strings.
 
-    Args:
-        raw: Attributes that bypass the SDK's parser, which would truncate the nanoseconds in `time`
-            and accept CloudEvents 0.3.
-    """
-    strings = {
-        name: _string(name, value)
-        for name, value in (attributes | raw).items()
-        if value is not None
-    }
+    The SDK's parser calls this function with the attributes and the data that it has read.
 
-    # If the ID were missing, the SDK would generate one, which would defeat deduplication.
-    for name in REQUIRED_ATTRIBUTES:
-        if not strings.get(name):
-            raise ValueError(f"{name}: missing required CloudEvents attribute")
-    if " " in strings["source"]:  # A space separates the source from the ID in the event's ID.
-        raise ValueError(f"source: expected a URI reference, got {strings['source']!r}")
-    if "time" in strings:
-        time = strings["time"]
-        try:
-            datetime.fromisoformat(time)  # This only validates. The original string is kept.
-        except ValueError as error:
-            raise ValueError(f"time: expected 2026-12-31T18:00:00Z, got {time!r}") from error
+    Args:
+        withheld: Attributes that we have kept from that parser, which would truncate the
+            nanoseconds in `time` and accept CloudEvents 0.3.
+    """
+    received = attributes | withheld
+    strings = {name: _string(name, value) for name, value in received.items() if value is not None}
+    _check_attributes(strings)
 
     # The SDK checks the rest. Report its first complaint in the same form as ours.
     try:
@@ -126,6 +113,25 @@ def _validated(attributes: dict[str, Any], data: Any, **raw: object) -> CloudEve
     except CloudEventValidationError as error:
         name, problems = next(iter(error.errors.items()))
         raise ValueError(f"{name}: {problems[0]}") from error
+
+
+def _check_attributes(attributes: dict[str, str]) -> None:
+    """Raise `ValueError` for the problems that the SDK would overlook."""
+    # If the ID were missing, the SDK would generate one, which would defeat deduplication.
+    for name in REQUIRED_ATTRIBUTES:
+        if not attributes.get(name):
+            raise ValueError(f"{name}: missing required CloudEvents attribute")
+
+    source = attributes["source"]
+    if " " in source:  # A space separates the source from the ID in the event's ID.
+        raise ValueError(f"source: expected a URI reference, got {source!r}")
+
+    time = attributes.get("time")
+    if time is not None:
+        try:
+            datetime.fromisoformat(time)
+        except ValueError as error:
+            raise ValueError(f"time: expected 2026-12-31T18:00:00Z, got {time!r}") from error
 
 
 def _create(attributes: dict[str, str], data: Any) -> CloudEvent:

@@ -62,31 +62,41 @@ def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> str:
         UnauthorizedError: If the request has no valid token, or comes from a source that isn't
             allowed.
     """
-    kind, token = _credentials_of(scope)
-    if kind == "bearer" and b"." in token:  # Only an account's access token has dots.
-        _check_origin(scope)
+    scheme, token = _credentials_of(scope)
+    is_access_token = scheme == "bearer" and b"." in token  # No other kind of token has dots.
+    if is_access_token:
+        _reject_cross_site_write(scope)
         access_token = token.decode("latin-1")
         get_node().auth.verify(access_token)  # This raises unless the token is valid.
         return access_token
 
     # The two other kinds of token are only valid on this machine.
-    _check_source(scope)
+    _require_local_client(scope)
     node = get_node()
-    if kind == "bearer" and token.startswith(SESSION_PREFIX.encode()):
-        _check_origin(scope)  # Unlike the node's token, a session can make changes.
-        logins = features_of(handle_of_node(node)).kernel.console_logins
-        if logins.is_session(token.decode("latin-1")):
-            return OWNER
+    is_session_token = scheme == "bearer" and token.startswith(SESSION_PREFIX.encode())
+    if is_session_token:
+        _reject_cross_site_write(scope)  # Unlike the node's token, a session can make changes.
 
-    # Only the node token is left, so an unknown or expired session is rejected here too. If the
-    # node has no token, an empty one must not match.
-    if not node.http_token or not compare_digest(token, node.http_token.encode()):
-        raise UnauthorizedError(
-            "the API requires the node's token or an access token; open the URL printed by "
-            "`microos console`, or send an access token as `Authorization: Bearer TOKEN`",
-            reason="unauthenticated",
-        )
-    return NO_ACCOUNT
+    if is_session_token and _is_open_session(node, token):
+        return OWNER
+    if _is_node_token(node, token):
+        return NO_ACCOUNT
+    raise UnauthorizedError(
+        "the API requires the node's token or an access token; open the URL printed by "
+        "`microos console`, or send an access token as `Authorization: Bearer TOKEN`",
+        reason="unauthenticated",
+    )
+
+
+def _is_open_session(node: Any, token: bytes) -> bool:
+    logins = features_of(handle_of_node(node)).kernel.console_logins
+    return logins.is_session(token.decode("latin-1"))
+
+
+def _is_node_token(node: Any, token: bytes) -> bool:
+    if not node.http_token:
+        return False  # Otherwise, a request without a token would match.
+    return compare_digest(token, node.http_token.encode())
 
 
 def log_in_owner(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> RawResponse:
@@ -95,8 +105,8 @@ def log_in_owner(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> RawRe
     Raises:
         UnauthorizedError: If the code isn't valid, or comes from a source that isn't allowed.
     """
-    _check_source(scope)
-    _check_origin(scope)
+    _require_local_client(scope)
+    _reject_cross_site_write(scope)
     _, code = _credentials_of(scope)
     kernel = features_of(handle_of_node(get_node())).kernel
     token = kernel.console_logins.redeem(code.decode("latin-1"))
@@ -129,7 +139,7 @@ def check_scope(account_token: str, scope: str) -> None:
         )
 
 
-def _check_origin(scope: Mapping[str, Any]) -> None:
+def _reject_cross_site_write(scope: Mapping[str, Any]) -> None:
     """Raise `UnauthorizedError` if a mutating request may have been forged by a website (CSRF).
 
     Browsers identify the requesting site in the `Origin` header. A cross-origin request can't
@@ -148,7 +158,7 @@ def _check_origin(scope: Mapping[str, Any]) -> None:
         )
 
 
-def _check_source(scope: Mapping[str, Any]) -> None:
+def _require_local_client(scope: Mapping[str, Any]) -> None:
     """Raise `UnauthorizedError` unless a request comes directly from this machine."""
     for address in (scope.get("client"), scope.get("server")):
         # Each is a pair of a host and a port, or None if the server doesn't know it.

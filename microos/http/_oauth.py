@@ -60,6 +60,8 @@ from microos.http._responses import RawResponse
 PARAMETERS_MAX = 50
 """The maximum number of parameters in a query string or form."""
 
+GRANT_TYPES = ("authorization_code", "client_credentials", "refresh_token")
+
 INTROSPECT = "microos:token:read"
 """The scope with which a resource server can introspect any token."""
 
@@ -67,6 +69,9 @@ COOKIE = "microos_login"
 """The cookie that prevents CSRF, and identifies a returning browser to `auth/_guesses.py`."""
 
 COOKIE_TTL = 365 * 86_400
+
+CSRF_FIELD = "form"
+"""The hidden field in which the login form repeats the cookie's value."""
 
 ENDPOINT = re.compile(r"/(oauth|\.well-known)/[^/]+$")
 """Matches the part of a request URL that follows the server's base URL."""
@@ -120,9 +125,9 @@ PAGE = """<!doctype html>
 
 FORM = """{problem}<p><b>{client}</b> wants to use your account{scopes}
 <form method="post">
-<input type="hidden" name="form" value="{value}">
+<input type="hidden" name="{csrf_field}" value="{csrf_token}">
 <label>Name
-<input name="username" value="{name}" autocomplete="username" required autofocus></label>
+<input name="username" value="{username}" autocomplete="username" required autofocus></label>
 <label>Password
 <input name="password" type="password" autocomplete="current-password" required></label>
 <button name="answer" value="allow">Log in and allow</button>
@@ -210,16 +215,17 @@ class AuthorizationServer:
     def _token(self, request: OAuthRequest, form: Mapping[str, str]) -> Any:
         """Exchange a grant for tokens, and return the fields of the response (RFC 6749, §5.1)."""
         auth = self._get_node().auth
-        kind = _required(form, "grant_type")
+        grant_type = _required(form, "grant_type")
         scopes = form["scope"].split() if "scope" in form else None
         options = {"address": request.host, "issuer": self._issuer(request)}
+        if grant_type not in GRANT_TYPES:
+            raise _oauth_error("unsupported_grant_type", f"unsupported grant type {grant_type!r}")
+        client, secret = _credentials(request, form)
 
-        if kind == "client_credentials":
-            client, secret = _credentials(request, form)
+        if grant_type == "client_credentials":
             # The client acts for itself. A user's name and password aren't accepted here.
             token = auth.issue(client, secret, scopes=scopes, user=False, **options)
-        elif kind == "authorization_code":
-            client, secret = _credentials(request, form)
+        elif grant_type == "authorization_code":
             # A user has logged in, and the client redeems the code from the redirect.
             token = auth.logins.exchange(
                 client,
@@ -229,13 +235,11 @@ class AuthorizationServer:
                 verifier=_required(form, "code_verifier"),
                 **options,
             )
-        elif kind == "refresh_token":
-            client, secret = _credentials(request, form)
+        else:
+            # The client extends a user's earlier login.
             token = auth.logins.refresh(
                 client, _required(form, "refresh_token"), secret=secret, scopes=scopes, **options
             )
-        else:
-            raise _oauth_error("unsupported_grant_type", f"unsupported grant type {kind!r}")
 
         fields = {
             "access_token": token.access_token,
@@ -284,7 +288,7 @@ class AuthorizationServer:
             "revocation_endpoint": f"{base}/oauth/revoke",
             "jwks_uri": f"{base}/oauth/jwks",
             "response_types_supported": ["code"],
-            "grant_types_supported": ["authorization_code", "client_credentials", "refresh_token"],
+            "grant_types_supported": list(GRANT_TYPES),
             "code_challenge_methods_supported": ["S256"],
             "token_endpoint_auth_methods_supported": [*auth_methods, "none"],
             "introspection_endpoint_auth_methods_supported": auth_methods,
@@ -328,25 +332,20 @@ class AuthorizationServer:
             return self._login_page(attempt)
         if form.get("answer") == "deny":
             return self._redirect_back(attempt, error="access_denied")
+        if not _is_from_our_page(attempt):
+            return self._login_page(attempt, "This page has expired, or cookies are disabled.", 403)
         return self._check_password(attempt)
 
     def _check_password(self, attempt: _LoginAttempt) -> RawResponse:
         """Redirect to the client with a code, or show the login page again with the problem."""
         form = attempt.form
-        cookie = _login_cookie(attempt.request)
-        # Our login page copies the cookie into a hidden field named "form". Another website could
-        # make the browser submit a login, but it can't read the cookie to fill in that field.
-        csrf_token = form.get("form", "")
-        if not cookie or not compare_digest(csrf_token.encode(), cookie.encode()):
-            return self._login_page(attempt, "This page has expired, or cookies are disabled.", 403)
-
         try:
             code = self._get_node().auth.logins.authorize(
                 attempt.client,
                 form.get("username", ""),
                 password=form.get("password", ""),
                 address=attempt.request.host,
-                device=cookie,
+                device=_login_cookie(attempt.request),
                 scopes=attempt.scopes,
                 redirect=attempt.redirect,
                 challenge=attempt.query["code_challenge"],
@@ -369,8 +368,8 @@ class AuthorizationServer:
         self, attempt: _LoginAttempt, problem: str = "", status: int = 200
     ) -> RawResponse:
         """Render the login form, with `problem` as an alert above it if there is one."""
-        # The form repeats the cookie's value, which `_check_password` compares. An existing cookie
-        # is kept, because it also identifies a returning browser.
+        # The form repeats the cookie's value, for `_is_from_our_page`. An existing cookie is
+        # kept, because it also identifies a returning browser.
         csrf_token = _login_cookie(attempt.request) or token_urlsafe()
 
         # The scopes finish a sentence that the template begins.
@@ -381,17 +380,20 @@ class AuthorizationServer:
             problem=alert,
             client=escape(attempt.client),
             scopes=scope_list,
-            value=escape(csrf_token),
-            name=escape(attempt.form.get("username", "")),
+            csrf_field=CSRF_FIELD,
+            csrf_token=escape(csrf_token),
+            username=escape(attempt.form.get("username", "")),
         )
+        return _page("Log in", content, status, self._cookie_header(attempt.request, csrf_token))
 
+    def _cookie_header(self, request: OAuthRequest, csrf_token: str) -> str:
+        """Return the `Set-Cookie` header of the login page."""
         # `Lax` makes the browser send the cookie even when another website links to this page.
         cookie = f"{COOKIE}={csrf_token}; HttpOnly; Max-Age={COOKIE_TTL}; Path=/; SameSite=Lax"
         auth = self._get_node().auth
         # Behind a proxy that terminates TLS, only the issuer may show that the browser uses HTTPS.
-        if attempt.request.url.startswith("https:") or auth.issuer().startswith("https:"):
-            cookie += "; Secure"
-        return _page("Log in", content, status, cookie)
+        is_https = request.url.startswith("https:") or auth.issuer().startswith("https:")
+        return f"{cookie}; Secure" if is_https else cookie
 
 
 def _check_login(query: Mapping[str, str]) -> None:
@@ -404,6 +406,16 @@ def _check_login(query: Mapping[str, str]) -> None:
             "invalid_request",
             "PKCE is required: send code_challenge and code_challenge_method=S256",
         )
+
+
+def _is_from_our_page(attempt: _LoginAttempt) -> bool:
+    """Return whether a submitted form repeats the value of our cookie, as the login page does.
+
+    Another website could make the browser submit a login (CSRF), but it can't read the cookie.
+    """
+    cookie = _login_cookie(attempt.request)
+    csrf_token = attempt.form.get(CSRF_FIELD, "")
+    return bool(cookie) and compare_digest(csrf_token.encode(), cookie.encode())
 
 
 def _login_cookie(request: OAuthRequest) -> str:

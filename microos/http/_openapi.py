@@ -74,33 +74,26 @@ def document(
         endpoints: The schemas of the running service endpoints, from `endpoint_schemas`.
     """
     # msgspec returns a reference for each type, in order, and the named schemas that they point to.
-    # The helpers below add further ones to `schemas`.
+    # Describing the operations and the endpoints adds further ones to `schemas`.
     types = [RequestFailure, ResponseMeta, *(each.operation.result for each in bindings)]
     references, schemas = msgspec.json.schema_components(types, ref_template=REF)
-    error, meta, *results = references
+    error_ref, meta_ref, *result_refs = references
     _add_field_descriptions(types, schemas)
 
     # Each admin operation is one method of a path.
     paths: dict[str, Schema] = {}
-    for binding, result in zip(bindings, results, strict=True):
-        operation = binding.operation
+    for binding, result_ref in zip(bindings, result_refs, strict=True):
         path = re.sub(r":\w+}", "}", binding.path)  # Starlette's `{key:path}` becomes `{key}`.
         methods = paths.setdefault(path, {})
-        methods[binding.method.lower()] = {
-            "operationId": operation.name.replace(".", "_"),
-            "summary": operation.description.partition("\n")[0],
-            "security": [{"token": [operation.scope]}],
-            **_request(binding, schemas),
-            "responses": _success(binding, result, meta) | ERROR_RESPONSES,
-        }
+        methods[binding.method.lower()] = _admin_operation(binding, result_ref, meta_ref, schemas)
 
     # Each endpoint's path is a copy of the generic one for calls, with more specific types.
-    for name, schema in endpoints.items():
-        call = _call(name, schema, schemas, meta)
+    for name, endpoint in endpoints.items():
         generic_call = paths["/calls/{endpoint}"]["post"]
-        paths[f"/calls/{quote(name)}"] = {"post": generic_call | call}
+        overrides = _call(name, endpoint, meta_ref, schemas)
+        paths[f"/calls/{quote(name)}"] = {"post": generic_call | overrides}
 
-    failure = _response("The request failed.", JSON, _object(error=error))
+    failure = _response("The request failed.", JSON, _object(error=error_ref))
     return {
         "openapi": "3.1.0",
         "info": {"title": f"microos: {cluster}", "version": microos_version()},
@@ -123,49 +116,64 @@ def _add_field_descriptions(types: Sequence[Any], schemas: Schema) -> None:
                 properties[name]["description"] = description
 
 
-def _extract_parameters(binding: HttpBinding, body: Schema) -> list[Schema]:
-    """Return the parameters in the path and the query, and remove the former from `body`.
-
-    Args:
-        body: The schema of all of the operation's arguments. Their descriptions are added to it.
-    """
-    parameters = []
-    for parameter in binding.operation.parameters.values():
-        name = parameter.name
-        schema = body["properties"][name]
-        if parameter.help:
-            schema["description"] = parameter.help
-        if name in binding.path_names:
-            parameters.append({"name": name, "in": "path", "required": True, "schema": schema})
-            del body["properties"][name]
-            body["required"] = [other for other in body["required"] if other != name]
-        elif not binding.has_body:
-            is_required = name in body["required"]
-            parameters.append(_query_parameter(parameter, schema, is_required=is_required))
-    return parameters
+def _admin_operation(binding: HttpBinding, result: Schema, meta: Schema, schemas: Schema) -> Schema:
+    """Describe an admin operation, and add the types of its arguments to `schemas`."""
+    operation = binding.operation
+    return {
+        "operationId": operation.name.replace(".", "_"),
+        "summary": operation.description.partition("\n")[0],
+        "security": [{"token": [operation.scope]}],
+        **_request(binding, schemas),
+        "responses": _success(binding, result, meta) | ERROR_RESPONSES,
+    }
 
 
 def _request(binding: HttpBinding, schemas: Schema) -> Schema:
     """Describe the parameters and the body of a request, and add their types to `schemas`."""
+    # All of the operation's arguments form one struct, which refers to their types.
     operation = binding.operation
-    body_name = operation.arguments.__name__
-    _, components = msgspec.json.schema_components([operation.arguments], ref_template=REF)
-    body = components.pop(body_name)
-
-    parameters = _extract_parameters(binding, body) + _header_parameters(binding)
+    struct_name = operation.arguments.__name__
+    _, argument_types = msgspec.json.schema_components([operation.arguments], ref_template=REF)
+    arguments = argument_types.pop(struct_name)
+    for parameter in operation.parameters.values():
+        if parameter.help:
+            arguments["properties"][parameter.name]["description"] = parameter.help
+    parameters = _url_parameters(binding, arguments) + _header_parameters(binding)
 
     if binding.has_body and operation.cloudevents:
         # The body consists of CloudEvents instead of the arguments, so their types aren't needed.
         content = {EVENT: {"schema": CLOUD_EVENT}, BATCH: {"schema": _array(CLOUD_EVENT)}}
         return {"parameters": parameters, "requestBody": {"required": True, "content": content}}
 
-    for name, component in components.items():
-        schemas.setdefault(name, component)  # An existing one may already have descriptions.
+    for name, argument_type in argument_types.items():
+        schemas.setdefault(name, argument_type)  # An existing one may already have descriptions.
     if not binding.has_body:
         return {"parameters": parameters}
-    schemas[body_name] = body
-    content = {JSON: {"schema": {"$ref": REF.format(name=body_name)}}}
+
+    # The body holds the arguments that aren't in the path.
+    schemas[struct_name] = _without_properties(arguments, binding.path_names)
+    content = {JSON: {"schema": {"$ref": REF.format(name=struct_name)}}}
     return {"parameters": parameters, "requestBody": {"required": True, "content": content}}
+
+
+def _url_parameters(binding: HttpBinding, arguments: Schema) -> list[Schema]:
+    """Return the parameters in the path and the query, given the schema of all the arguments."""
+    parameters = []
+    for parameter in binding.operation.parameters.values():
+        name = parameter.name
+        schema = arguments["properties"][name]
+        if name in binding.path_names:
+            parameters.append({"name": name, "in": "path", "required": True, "schema": schema})
+        elif not binding.has_body:
+            is_required = name in arguments["required"]
+            parameters.append(_query_parameter(parameter, schema, is_required=is_required))
+    return parameters
+
+
+def _without_properties(schema: Schema, names: Sequence[str]) -> Schema:
+    properties = {name: each for name, each in schema["properties"].items() if name not in names}
+    required = [name for name in schema["required"] if name not in names]
+    return schema | {"properties": properties, "required": required}
 
 
 def _query_parameter(parameter: OperationParameter, schema: Schema, *, is_required: bool) -> Schema:
@@ -230,44 +238,46 @@ def _field_descriptions(struct: type) -> list[tuple[str, str]]:
     return list(field_docstrings(struct))
 
 
-def _call(name: str, schema: Schema, schemas: Schema, meta: Schema) -> Schema:
+def _call(name: str, endpoint: Schema, meta: Schema, schemas: Schema) -> Schema:
     """Describe a call of one service endpoint, and add the endpoint's types to `schemas`.
 
     Args:
-        schema: The endpoint's own schema.
-        schemas: The document's named schemas.
+        endpoint: The endpoint's own schema.
         meta: The schema of a response's `meta` field.
+        schemas: The document's named schemas.
     """
     # Endpoints may define different types of the same name, so each gets a prefix, in which the
     # characters that OpenAPI forbids in a component's name are escaped.
     prefix = re.sub(r"[^\w.-]", lambda match: f"-{ord(match[0]):x}", name, flags=re.ASCII)
-    for inner, definition in schema.get("$defs", {}).items():
-        schemas[f"{prefix}.{inner}"] = _rewrite_refs(definition, prefix)
+    for type_name, definition in endpoint.get("$defs", {}).items():
+        schemas[f"{prefix}.{type_name}"] = _rewrite_refs(definition, prefix)
 
     # The definitions are components now, so keep `signature_of` from repeating them.
-    arguments, result = signature_of({**schema, "$defs": {}})
-    arguments = _rewrite_refs(arguments, prefix)
-    result = _rewrite_refs(result, prefix)
-
-    # Narrow the generic call's body. It may omit the arguments if none of them is required.
-    arguments["additionalProperties"] = False
-    required = ["arguments"] if arguments["required"] else []
-    body = _narrow(schemas["CallCollectArguments"], arguments=arguments)
-    content = {JSON: {"schema": body | {"required": required}}}
-
-    # Narrow its response in the same way. A stream's items are collected in an array.
-    if "yields" in schema:
-        result = _array(result)
-    data = _narrow(schemas["CallOutcome"], result=result)
-    success = _response("The result.", JSON, _object(meta=meta, data=data))
-
+    arguments, result = signature_of({**endpoint, "$defs": {}})
+    is_stream = "yields" in endpoint
+    body = _call_body(_rewrite_refs(arguments, prefix), schemas)
+    outcome = _call_outcome(_rewrite_refs(result, prefix), schemas, is_stream=is_stream)
+    success = _response("The result.", JSON, _object(meta=meta, data=outcome))
     return {
         "operationId": f"call.{prefix}",
         "summary": f"Call {name}.",
         "parameters": [],
-        "requestBody": {"required": True, "content": content},
+        "requestBody": {"required": True, "content": {JSON: {"schema": body}}},
         "responses": {"200": success} | ERROR_RESPONSES,
     }
+
+
+def _call_body(arguments: Schema, schemas: Schema) -> Schema:
+    """Return the generic call's request body, narrowed to exactly these arguments."""
+    only_these = arguments | {"additionalProperties": False}
+    body = _narrow(schemas["CallCollectArguments"], arguments=only_these)
+    # The body may omit the arguments if none of them is required.
+    return body | {"required": ["arguments"] if arguments["required"] else []}
+
+
+def _call_outcome(result: Schema, schemas: Schema, *, is_stream: bool) -> Schema:
+    """Return the generic call's outcome, narrowed to this result, or to an array for a stream."""
+    return _narrow(schemas["CallOutcome"], result=_array(result) if is_stream else result)
 
 
 def _narrow(schema: Schema, **properties: Schema) -> Schema:

@@ -59,20 +59,19 @@ class RequestsAdapter(BaseAdapter):
 
         # A body that is a file or an iterator can only be sent once.
         may_retry = request.method in IDEMPOTENT and isinstance(request.body, bytes | str | None)
-        # There is another attempt only if the previous one has failed and can be retried. Its
-        # `with` block then swallows any exception, so the caller gets the outcome of the last one.
-        response = None
+        path = url._replace(scheme="", netloc="").geturl()
         for attempt in attempts(self._node, host, may_retry=may_retry):
-            if response is not None:
-                response.close()  # Release the connection of the failed attempt.
-                response = None
-            with attempt as instance:
+            response = None
+            with attempt as instance:  # This swallows an exception only if a retry will follow.
                 sent = request.copy()
-                path = url._replace(scheme="", netloc="").geturl()
                 sent.url = instance.url.rstrip("/") + path
                 sent.headers.update(headers())
                 response = self._inner.send(sent, **options)
                 attempt.record_status(response.status_code)
+
+            will_retry = attempt.next is not None
+            if will_retry and response is not None:
+                response.close()  # Nobody will read it, so release its connection.
         return response
 
     def close(self) -> None:

@@ -40,38 +40,42 @@ def scrape_cluster(
     scope: Mapping[str, Any], headers: Mapping[str, str], get_node: Callable[[], Any], node: Node
 ) -> RawResponse:
     """Collect the cluster's metrics in the node's thread, and render them in the calling one."""
-    access = features_of(node).kernel.access
     timeout = _timeout_per_process(headers)
     # This path is outside the API, but it borrows the API's caller to authorize the scrape and to
-    # reach the node's thread. The token is filled in below, if one is needed.
+    # reach the node's thread. It only gets a token if one is needed.
     request = ApiRequest(method="GET", path="", token="", headers=headers, names={}, query={})
     caller = HttpCaller.from_request(node, request)
 
     # Only an enforced policy requires a token. A node that has just started may not know yet
     # whether there is one, and has to find out before it serves anything.
-    if not access.is_known:
-
-        async def load_policy() -> None:
-            await access.authority.load_policy(timeout)
-
-        caller.wait_for(load_policy())
-    if access.mode == "enforce":
-        if "authorization" not in headers:
-            raise UnauthorizedError(
-                "the policy is enforced, so this path requires the token of an account with the "
-                "scope 'microos:metrics:read'; add `oauth2` to the scrape configuration",
-                reason="unauthenticated",
-            )
+    if not caller.access.is_known:
+        caller.wait_for(_load_policy(caller, timeout))
+    if caller.access.mode == "enforce":
+        _require_authorization_header(headers)
         caller.token = authenticate(scope, get_node)
         caller.wait_for(caller.authorize(operations()["metrics.cluster"], {}))
 
-    # Only Prometheus and compatible agents send this header.
-    purpose: MetricPurpose = "prometheus" if TIMEOUT_HEADER in headers else "scrape"
+    is_from_prometheus = TIMEOUT_HEADER in headers
+    purpose: MetricPurpose = "prometheus" if is_from_prometheus else "scrape"
     reporter = features_of(node).metric_reporter
     report: ClusterReport = caller.wait_for(reporter.scrape(MetricRequest(purpose), timeout))
     return RawResponse(
         status=200, body=render_cluster(report).encode(), headers={"Content-Type": PLAIN}
     )
+
+
+async def _load_policy(caller: HttpCaller, timeout: float) -> None:
+    await caller.access.authority.load_policy(timeout)
+
+
+def _require_authorization_header(headers: Mapping[str, str]) -> None:
+    """Tell a scraper that sends no credentials how to configure them."""
+    if "authorization" not in headers:
+        raise UnauthorizedError(
+            "the policy is enforced, so this path requires the token of an account with the "
+            "scope 'microos:metrics:read'; add `oauth2` to the scrape configuration",
+            reason="unauthenticated",
+        )
 
 
 def _timeout_per_process(headers: Mapping[str, str]) -> float:

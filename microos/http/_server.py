@@ -82,34 +82,43 @@ class ConnectionTable:
         # exceed the limit, and needs a bound of its own.
         if self._count >= 2 * limit:
             return False
-        is_busiest = busiest[0].source == client
-        if not self._displace_one(busiest, for_same_client=is_busiest):
-            return False
+        if busiest[0].source == client:
+            is_replaced = self._replace_own(busiest)
+            if not is_replaced:
+                return False
+        else:
+            self._displace_one(busiest)
         self.evictions += 1
         return True
 
     @staticmethod
-    def _displace_one(connections: list[HttpConnection], *, for_same_client: bool) -> bool:
-        """Abort one of a client's connections, or return False if none may give up its place."""
+    def _replace_own(connections: list[HttpConnection]) -> bool:
+        """Abort a connection for a new one of the same client, or return False if none may go."""
         # A client replaces only one of its own connections at a time, so a flood is cheap to shed.
-        # Its newest one is in the state "accepted" until the event loop has set it up.
-        if for_same_client and connections[-1].state == "accepted":
+        is_newest_being_set_up = connections[-1].state == "accepted"
+        if is_newest_being_set_up:
             return False
 
-        # Prefer the oldest connection on which the server is only waiting for the client.
+        # A request in progress is only interrupted for the sake of another client.
+        waiting = [each for each in connections if each.state != "closed" and each.is_waiting]
+        if not waiting:
+            return False
+        waiting[0].abort()
+        return True
+
+    @staticmethod
+    def _displace_one(connections: list[HttpConnection]) -> None:
+        """Abort one of a client's connections for another client, unless all are closed already.
+
+        The places of closed connections are freed when their requests finish.
+        """
         live = [each for each in connections if each.state != "closed"]
+        # Prefer the oldest connection on which the server is only waiting for the client.
         waiting = [each for each in live if each.is_waiting]
         if waiting:
             waiting[0].abort()
-            return True
-
-        # A request in progress is only interrupted for the sake of another client.
-        if for_same_client:
-            return False
-        # If all are closed already, their places are freed when their requests finish.
-        if live:
+        elif live:
             live[0].abort()
-        return True
 
     def add(self, connection: HttpConnection) -> None:
         self._clients.setdefault(connection.source, []).append(connection)

@@ -54,6 +54,7 @@ async def push_to_websocket(
         if websocket.application_state is WebSocketState.CONNECTING:
             await websocket.accept()
 
+        lone_error: Exception | None = None
         try:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(_send_all, websocket, messages)
@@ -63,14 +64,11 @@ async def push_to_websocket(
         except ExceptionGroup as group:
             if len(group.exceptions) > 1:
                 raise
-            [error] = group.exceptions
-        else:
-            return
+            # Unwrap it, because handlers, as for `WebSocketException`, don't look into groups.
+            lone_error = group.exceptions[0]
 
-        # The task group has wrapped a single error. Raise it bare, because exception handlers, as
-        # for `WebSocketException`, don't look into groups. Doing so inside the `except` clause
-        # would make the group its context.
-        raise error
+        if lone_error is not None:
+            raise lone_error  # Inside the `except` clause, the group would become its context.
 
 
 async def _send_all(websocket: WebSocket, messages: MessageReader[Any]) -> None:

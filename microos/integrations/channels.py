@@ -89,25 +89,23 @@ class MicroosChannelLayer(BaseChannelLayer):  # type: ignore[misc]
                 f"whose options are {_OPTIONS}; the MICROOS setting says where the cluster is"
             )
 
-        is_name = isinstance(prefix, str) and re.fullmatch(r"[\w.-]{1,40}", prefix, re.ASCII)
-        _require(is_name, "prefix", prefix, "up to 40 letters, digits, '.', '_' or '-'")
-
+        _require(_is_prefix(prefix), "prefix", prefix, "up to 40 letters, digits, '.', '_' or '-'")
         durations = {"expiry": expiry, "group_expiry": group_expiry, "timeout": timeout}
         for name, seconds in durations.items():
             _require(_is_positive(seconds), name, seconds, "a positive number of seconds")
-
         _require(_is_positive(capacity), "capacity", capacity, "a positive number")
-        capacities = channel_capacity or {}
-        are_capacities = isinstance(capacities, Mapping) and all(
-            isinstance(pattern, str | re.Pattern) and _is_positive(value)
-            for pattern, value in capacities.items()
+        by_pattern = channel_capacity or {}
+        _require(
+            _is_capacity_map(by_pattern),
+            "channel_capacity",
+            by_pattern,
+            "a dict such as {'chat.*': 500}",
         )
-        _require(are_capacities, "channel_capacity", capacities, "a dict such as {'chat.*': 500}")
 
         super().__init__(expiry=expiry, capacity=capacity)
         self.channel_capacity: list[tuple[re.Pattern[str], int]]
         """The compiled patterns of the `channel_capacity` option, each with its capacity."""
-        self.channel_capacity = self.compile_capacities(capacities)
+        self.channel_capacity = self.compile_capacities(by_pattern)
         self.group_expiry: float = group_expiry
         """Seconds after `group_add` at which a membership ends."""
         self._options = MailboxOptions(
@@ -239,11 +237,22 @@ def _encode(message: dict[str, Any], failure: str) -> bytes:
     return data
 
 
+def _is_prefix(value: object) -> bool:
+    return isinstance(value, str) and re.fullmatch(r"[\w.-]{1,40}", value, re.ASCII) is not None
+
+
+def _is_capacity_map(value: object) -> bool:
+    return isinstance(value, Mapping) and all(
+        isinstance(pattern, str | re.Pattern) and _is_positive(capacity)
+        for pattern, capacity in value.items()
+    )
+
+
 def _is_positive(value: object) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool) and value > 0
 
 
-def _require(is_valid: object, option: str, value: object, expected: str) -> None:
+def _require(is_valid: bool, option: str, value: object, expected: str) -> None:
     if not is_valid:
         raise exceptions.InvalidChannelLayerError(
             f"set {option!r} in the CONFIG of MicroosChannelLayer to {expected}, not {value!r}"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from microos import blocking
@@ -27,6 +27,8 @@ except ImportError as error:
 
 __all__ = ["Microos", "create_cache"]
 __dir__ = dir_of_exports(globals())
+
+_WsgiApp = Callable[..., Iterable[bytes]]
 
 register_limits_storage()
 
@@ -87,18 +89,20 @@ class Microos:
             app.register_error_handler(MicroosError, _handle_error)
         app.extensions["microos"] = self
 
-        # A request passes the health endpoints first, then `wsgi_app` below, and then tracing.
-        traced: Any = app.wsgi_app
-        if not isinstance(traced, WsgiTracingMiddleware):
-            traced = WsgiTracingMiddleware(traced)
+        # Wrap from the inside out, so a request reaches the health endpoints first.
+        traced = _with_tracing(app.wsgi_app)
+        hosted = self._with_node(traced)
+        app.wsgi_app = WsgiHealthMiddleware(hosted, self.node)  # type: ignore[method-assign, assignment]
+
+    def _with_node(self, inner: _WsgiApp) -> _WsgiApp:
+        """Wrap a WSGI application, so that this node is open and current during its requests."""
 
         def wsgi_app(environment: Any, start_response: Any) -> Iterable[bytes]:
             self._open_once_per_process()
             with using_node(self._running_node()):
-                body: Iterable[bytes] = traced(environment, start_response)
-                return body
+                return inner(environment, start_response)
 
-        app.wsgi_app = WsgiHealthMiddleware(wsgi_app, self.node)  # type: ignore[method-assign, assignment]
+        return wsgi_app
 
     def _open_once_per_process(self) -> None:
         """Try to open the node, unless this process has tried before.
@@ -148,6 +152,12 @@ def create_cache(
         defaults["bucket"] = "flask.cache"
     arguments: dict[str, Any] = {**defaults, **options}
     return BucketCache(*args, **arguments)
+
+
+def _with_tracing(app: _WsgiApp) -> _WsgiApp:
+    if isinstance(app, WsgiTracingMiddleware):
+        return app  # The application has added tracing itself.
+    return WsgiTracingMiddleware(app)
 
 
 def _handle_error(error: MicroosError) -> Response:

@@ -176,23 +176,25 @@ class _NodeMiddleware:
 
         # Watch the response, to learn whether it has started and whether it is an event stream.
         # Only the streams of GET requests are ended on shutdown, because browsers resume those.
-        streams = self._streams if scope["method"] == "GET" else None
-        response = WatchedResponse(send, streams)
+        is_resumable = scope["method"] == "GET"
+        watcher = WatchedResponse(send, self._streams if is_resumable else None)
+
+        # This does the same as `with using_node(node)`, which costs too much for every request.
         node = self._installation.node
-        token = None if node is None else hosting_node.set(node)  # Cheaper than `using_node`.
+        node_reset_token = None if node is None else hosting_node.set(node)
         try:
-            await self._app(scope, receive, response.send)
+            await self._app(scope, receive, watcher.send)
         except Exception as error:
-            if response.has_started:  # It is too late to send another status.
+            if watcher.has_started:  # It is too late to send another status.
                 raise
             has_responded = await _respond_to_error(error, scope, receive, send)
             if not has_responded:  # It isn't a microos error.
                 raise
         finally:
-            if token is not None:
-                hosting_node.reset(token)
-            if response.stream is not None:
-                self._streams.discard(response.stream)
+            if node_reset_token is not None:
+                hosting_node.reset(node_reset_token)
+            if watcher.stream is not None:
+                self._streams.discard(watcher.stream)
 
     async def _serve_health(self, path: str, scope: Scope, receive: Receive, send: Send) -> None:
         with internal_work():  # A health request is neither listed among the traces nor counted.

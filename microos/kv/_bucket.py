@@ -656,19 +656,22 @@ class Bucket(Handle, Generic[T]):
 
         def apply_change(entry: bytes | None) -> bytes:
             """Return the entry that replaces the stored one. This runs once for each attempt."""
+            remaining_ms: int | None
             if entry is None or is_tombstone(entry):
                 old_value = deepcopy(initial)  # `change` may mutate its argument and be retried.
-                remaining_ms = 0
+                remaining_ms = None
             else:
                 old_value = self._decode_value(key, value_of(entry))
-                remaining_ms = expiry_of(entry)
+                remaining_ms = expiry_of(entry) or None  # An entry without a TTL has 0.
             new_value = change(old_value)
             attempted_values.append(new_value)
 
-            # An explicit TTL comes first, then what remains of the old one (0 if there is none),
-            # and then the bucket's.
-            keeps_expiry = new_ttl is None and remaining_ms != 0
-            ttl_ms = remaining_ms if keeps_expiry else ttl_to_ms(new_ttl or self._ttl)
+            if new_ttl is not None:
+                ttl_ms = ttl_to_ms(new_ttl)
+            elif remaining_ms is not None:
+                ttl_ms = remaining_ms  # The value keeps its expiry.
+            else:
+                ttl_ms = ttl_to_ms(self._ttl)  # The bucket's default applies.
             data = self._encode_value(key, new_value)
             return pack_entry(NO_VERSION, expiry=ttl_ms, flags=0, value=data)
 

@@ -51,6 +51,9 @@ VALUE = b"="
 CLAIM = b"!"
 FAILED = b"?"
 
+_ABSENT = Version(0)
+"""As the condition of a write, this version requires that the key doesn't exist."""
+
 RELEASE_RETRY_DELAY = 0.1
 """Seconds to wait before retrying a failed attempt to release a claim."""
 
@@ -103,32 +106,37 @@ class ResultCache(msgspec.Struct, eq=False):
 
     async def clear(self, prefix: bytes) -> None:
         """Invalidate every key that starts with `prefix`."""
-        permits = trio.Semaphore(CLEAR_CONCURRENCY)
-        # Raise an error only after the nursery, which would wrap it in an exception group.
-        failure: MicroosError | None = None
+        failures = await self._scan_and_invalidate(prefix)
+        # The near cache may hold keys that the scan didn't list, because another process had just
+        # removed them or because the scan failed.
+        self.claims._invalidate_prefix(prefix)
+        if failures:
+            raise failures[-1]
 
-        async def invalidate(key: bytes) -> None:
-            nonlocal failure
+    async def _scan_and_invalidate(self, prefix: bytes) -> list[MicroosError]:
+        """Invalidate the stored keys with this prefix concurrently, until something fails.
+
+        The errors are returned, because the nursery would wrap them in an exception group.
+        """
+        failures: list[MicroosError] = []
+        permits = trio.Semaphore(CLEAR_CONCURRENCY)
+
+        async def invalidate_one(key: bytes, whole_scan: trio.CancelScope) -> None:
             try:
                 await self.invalidate(key)
             except MicroosError as error:
-                failure = error
-                nursery.cancel_scope.cancel()
+                failures.append(error)
+                whole_scan.cancel()
             permits.release()
 
         async with trio.open_nursery() as nursery:
             try:
                 async for key, _ in self.claims.scan(prefix):
                     await permits.acquire()
-                    nursery.start_soon(invalidate, key)
+                    nursery.start_soon(invalidate_one, key, nursery.cancel_scope)
             except MicroosError as error:
-                failure = error
-
-        # The near cache may hold keys that the scan didn't list, because another process had just
-        # removed them or because the scan failed.
-        self.claims._invalidate_prefix(prefix)
-        if failure is not None:
-            raise failure
+                failures.append(error)
+        return failures
 
 
 class CacheLookup:
@@ -166,37 +174,49 @@ class CacheLookup:
         method returns None without acquiring a claim.
         """
         self.is_settled = False
-        with suppress(MicroosError):
-            # Each pass acts on the key's current state. There is another pass if a different caller
-            # claims the key first, or once the claim that we waited for has ended.
+        try:
             while True:
                 # Use a quorum read, because a single replica may have missed an invalidation.
                 item = await self._cache.values.read(self._key)
-                has_waited = self._deadline is not None
-                if item is None:
-                    # Version 0 makes the claim conditional on the key still being absent.
-                    has_claimed = await in_node(self._try_claim(Version(0)))
-                    if has_claimed:
-                        return None
-                elif item.value.startswith(CLAIM):
-                    has_claim_ended = await in_node(self._wait_for_loader(item))
-                    if not has_claim_ended:
-                        return None  # The wait has timed out, so load without a claim.
-                elif item.value == FAILED and has_waited:
-                    # The load that we waited for has failed. All of its waiters now load together,
-                    # rather than each waiting its turn while the others fail.
-                    self._marker = item.version
-                    return None
-                elif item.value == FAILED or item.version == self._returned:
-                    # Replace an earlier failure, or the value that the caller couldn't decode.
-                    has_claimed = await in_node(self._try_claim(item.version))
-                    if has_claimed:
-                        return None
-                else:
+                if item is not None and self._is_hit(item):
                     self._returned = item.version
                     self.is_settled = True
                     return item.value[len(VALUE) :]
-        return None  # The store has failed.
+
+                must_load = await in_node(self._handle_miss(item))
+                if must_load:
+                    return None
+        except MicroosError:
+            return None  # The store has failed, so load without a claim.
+
+    def _is_hit(self, item: Item[bytes]) -> bool:
+        """Return whether an item is a value, other than one that the caller couldn't decode."""
+        is_value = not item.value.startswith(CLAIM) and item.value != FAILED
+        return is_value and item.version != self._returned
+
+    @in_caller
+    async def _handle_miss(self, item: Item[bytes] | None) -> bool:
+        """Claim the key or wait for its loader, and return whether this caller must load the value.
+
+        If not, the key has changed, so read it again: another caller has claimed it first, or the
+        claim that we waited for has ended.
+        """
+        if item is None:
+            return await in_node(self._try_claim(_ABSENT))
+
+        if item.value.startswith(CLAIM):
+            has_claim_ended = await in_node(self._wait_for_loader(item))
+            return not has_claim_ended  # If the wait has timed out, load without a claim.
+
+        has_waited = self._deadline is not None
+        if item.value == FAILED and has_waited:
+            # The load that we waited for has failed. All of its waiters now load together, rather
+            # than each waiting its turn while the others fail.
+            self._marker = item.version
+            return True
+
+        # Replace an earlier failure, or the value that the caller couldn't decode.
+        return await in_node(self._try_claim(item.version))
 
     async def store(self, data: bytes) -> None:
         """Replace the claim with a value, unless the claim has expired or been invalidated."""

@@ -39,6 +39,9 @@ MEMOIZED_KEYS = 1024
 MEMOIZED_LENGTH = 128
 """The maximum length of a string or bytes argument whose key is memoized."""
 
+SHARED_NAMESPACE = bytes(16)
+"""Starts the keys of every function with an explicit name, so that namesakes share results."""
+
 
 class _CachingNode(Protocol):
     """What a cached function uses of a `Node`, which is defined in a higher layer."""
@@ -182,88 +185,92 @@ def cached(
 
     def decorate(function: Callable[..., Any], /) -> Any:
         results = _CachedResults(function, name, ttl, timeout, near_cache)
-        wrap = _wrap_async if inspect.iscoroutinefunction(function) else _wrap_blocking
-        call, run_on_cache = wrap(function, results)
-
-        # For an `async def` function, `run_on_cache` is async too, so these return coroutines.
-        def invalidate(*args: Any, **kwargs: Any) -> Any:
-            return run_on_cache(lambda cache: results.invalidate(cache, args, kwargs))
-
-        def clear() -> Any:
-            return run_on_cache(lambda cache: cache.clear(results.prefix))
-
-        wrapper: Any = wraps(function)(call)
-        wrapper.invalidate = invalidate
-        wrapper.clear = clear
-        return wrapper
+        if inspect.iscoroutinefunction(function):
+            return _wrap_async(function, results)
+        return _wrap_blocking(function, results)
 
     return decorate
 
 
 _MISS = object()
 
-_Operation = Callable[[ResultCache], Coroutine[Any, Any, None]]
 
-
-def _wrap_async(function: Callable[..., Any], results: _CachedResults) -> tuple[Any, Any]:
-    """Return the caching wrapper, and a function that runs an operation on its cache."""
+def _wrap_async(function: Callable[..., Any], results: _CachedResults) -> Any:
+    """Return the `CachedFunction` for an `async def` function."""
 
     async def call(*args: Any, **kwargs: Any) -> Any:
         key, node = results.locate(args, kwargs)
-        result = results.find_near(node, key)
-        if result is not _MISS:
-            return result
+        near_hit = results.find_near(node, key)
+        if near_hit is not _MISS:
+            return near_hit
 
         with results.lookup(node, key) as lookup:
-            while (data := await _in_node(node, lookup.find())) is not None:
-                # The entry may have been written by another version of the application. If it can't
-                # be decoded, the next `find` treats it as a miss.
-                with suppress(Exception):
-                    return results.codec.decode(data)
+            while (stored := await _in_node(node, lookup.find())) is not None:
+                try:
+                    return results.codec.decode(stored)
+                except Exception:
+                    # Another version of the application may have written this entry. The next
+                    # `find` treats it as a miss.
+                    continue
 
             # There is no usable result in the cache, so it is this caller's job to compute one.
-            data = results.codec.encode(await function(*args, **kwargs), results.name)
-            await _in_node(node, lookup.store(data))
+            computed = results.codec.encode(await function(*args, **kwargs), results.name)
+            await _in_node(node, lookup.store(computed))
             # Return a decoded copy, so that a miss gives the caller just what a hit would.
-            return results.codec.decode(data)
+            return results.codec.decode(computed)
 
-    async def run(operation: _Operation) -> None:
+    async def invalidate(*args: Any, **kwargs: Any) -> None:
         node = handle_of(current_node())
-        await _in_node(node, operation(results.cache_of(node)))
+        await _in_node(node, results.invalidate(node, args, kwargs))
 
-    return call, run
+    async def clear() -> None:
+        node = handle_of(current_node())
+        await _in_node(node, results.clear(node))
+
+    wrapper: Any = wraps(function)(call)
+    wrapper.invalidate = invalidate
+    wrapper.clear = clear
+    return wrapper
 
 
-def _wrap_blocking(function: Callable[..., Any], results: _CachedResults) -> tuple[Any, Any]:
-    """Like `_wrap_async`, for a `def` function."""
+def _wrap_blocking(function: Callable[..., Any], results: _CachedResults) -> Any:
+    """Return the `CachedFunction` for a `def` function."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
         key, node = results.locate(args, kwargs)
-        result = results.find_near(node, key)
-        if result is not _MISS:
-            return result
+        near_hit = results.find_near(node, key)
+        if near_hit is not _MISS:
+            return near_hit
 
         with results.lookup(node, key) as lookup:
-            in_node = front_ends_of(node).threads.run
-            while (data := in_node(lookup.find())) is not None:
-                # If the entry can't be decoded, the next `find` treats it as a miss.
-                with suppress(Exception):
-                    return results.codec.decode(data)
+            run_in_node = front_ends_of(node).threads.run
+            while (stored := run_in_node(lookup.find())) is not None:
+                try:
+                    return results.codec.decode(stored)
+                except Exception:
+                    continue  # The next `find` treats this undecodable entry as a miss.
 
             # A thread is cancelled with an ordinary error, which `find` takes for a store failure
             # and reports as a miss. A cancelled caller must not go on to run the function.
             if is_thread_abandoned():
                 raise interruption_error(CANCELLED)
-            data = results.codec.encode(function(*args, **kwargs), results.name)
-            in_node(lookup.store(data))
+            computed = results.codec.encode(function(*args, **kwargs), results.name)
+            run_in_node(lookup.store(computed))
             # Return a decoded copy, so that a miss gives the caller just what a hit would.
-            return results.codec.decode(data)
+            return results.codec.decode(computed)
 
-    def run(operation: _Operation) -> None:
+    def invalidate(*args: Any, **kwargs: Any) -> None:
         node = handle_of(current_node())
-        front_ends_of(node).threads.run(operation(results.cache_of(node)))
+        front_ends_of(node).threads.run(results.invalidate(node, args, kwargs))
 
-    return call, run
+    def clear() -> None:
+        node = handle_of(current_node())
+        front_ends_of(node).threads.run(results.clear(node))
+
+    wrapper: Any = wraps(function)(call)
+    wrapper.invalidate = invalidate
+    wrapper.clear = clear
+    return wrapper
 
 
 async def _in_node(node: _CachingNode, coroutine: Coroutine[Any, Any, R]) -> R:
@@ -298,8 +305,8 @@ class _CachedResults:
 
         # A key is the prefix, a hash of the arguments, and the suffix. The suffix is empty unless
         # the results can't be shared with other workers.
-        if name:  # All functions with this name share their results, so they need the same keys.
-            namespace = bytes(16)
+        if name:
+            namespace = SHARED_NAMESPACE
             self._suffix = b""
         else:
             namespace, self._suffix = _namespace_of(function)
@@ -314,13 +321,13 @@ class _CachedResults:
 
         # A near-cache hit is so cheap that hashing the arguments would dominate it, so memoize the
         # keys. Defaults are part of a key, so a mutable one could make a memoized key go stale.
-        defaults = [each.default for each in self._signature.parameters.values()]
-        self._memoizes_keys = near_cache and all(
-            default is inspect._empty or _is_scalar(default) for default in defaults
-        )
-        self._memoized_key = lru_cache(MEMOIZED_KEYS, typed=True)(
-            lambda *args, **kwargs: self.key_of(args, kwargs)
-        )
+        self._may_memoize = near_cache and _has_scalar_defaults(self._signature)
+
+        @lru_cache(MEMOIZED_KEYS, typed=True)
+        def memoized_key_of(*args: Any, **kwargs: Any) -> bytes:
+            return self.key_of(args, kwargs)
+
+        self._memoized_key_of = memoized_key_of
 
         self._caches: WeakKeyDictionary[_CachingNode, ResultCache] = WeakKeyDictionary()
         # Reject an unsupported return type now, unless it names a class that is defined later.
@@ -349,12 +356,18 @@ class _CachedResults:
         return cache
 
     def invalidate(
-        self, cache: ResultCache, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, node: _CachingNode, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Coroutine[Any, Any, None]:
+        """Return a coroutine, to run in the node's thread, that removes one call's result."""
+        cache = self.cache_of(node)
         key = self.key_of(args, kwargs)
         if self._suffix:  # Each worker has stored its own result, under its own suffix.
             return cache.clear(key)
         return cache.invalidate(key)
+
+    def clear(self, node: _CachingNode) -> Coroutine[Any, Any, None]:
+        """Return a coroutine, to run in the node's thread, that removes all results."""
+        return self.cache_of(node).clear(self.prefix)
 
     def key_of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         """Return a call's cache key, without the suffix.
@@ -375,8 +388,8 @@ class _CachedResults:
         # Resolve the codec now, so that an unsupported return type isn't mistaken for a corrupt
         # cache entry later.
         _ = self.codec
-        if self._memoizes_keys and all(map(_is_scalar, (*args, *kwargs.values()))):
-            key = self._memoized_key(*args, **kwargs)
+        if self._may_memoize and all(map(_is_scalar, (*args, *kwargs.values()))):
+            key = self._memoized_key_of(*args, **kwargs)
         else:
             key = self.key_of(args, kwargs)
         return key + self._suffix, handle_of(current_node())
@@ -415,6 +428,11 @@ def _is_scalar(value: Any) -> bool:
     return value is None or type(value) in (int, bool)
 
 
+def _has_scalar_defaults(signature: inspect.Signature) -> bool:
+    defaults = [parameter.default for parameter in signature.parameters.values()]
+    return all(default is inspect._empty or _is_scalar(default) for default in defaults)
+
+
 def _namespace_of(function: Callable[..., Any]) -> tuple[bytes, bytes]:
     """Return the cache key prefix and suffix for a function that was cached without `name=`.
 
@@ -438,29 +456,34 @@ def _captured_by(function: Callable[..., Any]) -> tuple[object, ...] | None:
     state: list[object] = []
     # Walk from the outermost decorator to the function itself, which has no `__wrapped__`.
     layer: Any = function
-    while layer is not None:
+    while True:
         if inspect.ismethod(layer):
             state.append(layer.__self__)
             layer = layer.__func__
         # All lambdas of a scope have the same name, and other callables have no closure to read.
         if not inspect.isfunction(layer) or layer.__name__ == "<lambda>":
             return None
-
-        captured = _free_variables(layer)
-        # A variable that isn't bound yet could get any value later. The exception is the name of a
-        # recursive function, which is only bound once its decorators have returned.
-        unbound = [name for name in layer.__code__.co_freevars if name not in captured]
-        if any(name != layer.__name__ for name in unbound):
+        variables = _free_variables(layer)
+        if _may_capture_more(layer, variables):
             return None
 
         wrapped = getattr(layer, "__wrapped__", None)
-        if wrapped is not None:
-            # The next iteration describes the wrapped function.
-            captured = {name: value for name, value in captured.items() if value is not wrapped}
-            state.append(_describe_wrapper(layer))
-        state.append(tuple(captured.items()))
+        if wrapped is None:  # This is the function itself.
+            state.append(tuple(variables.items()))
+            return tuple(state)
+
+        # This is a decorator. Leave out the function that it wraps, which is described next.
+        others = {name: value for name, value in variables.items() if value is not wrapped}
+        state.append(_describe_wrapper(layer))
+        state.append(tuple(others.items()))
         layer = wrapped
-    return tuple(state)
+
+
+def _may_capture_more(function: Callable[..., Any], bound: dict[str, Any]) -> bool:
+    """Return whether a closure variable is still unbound, and so could get any value later."""
+    unbound = [name for name in function.__code__.co_freevars if name not in bound]
+    # A recursive function's own name doesn't count: it is bound once its decorators have returned.
+    return any(name != function.__name__ for name in unbound)
 
 
 def _describe_wrapper(wrapper: Any) -> tuple[object, ...]:

@@ -41,11 +41,11 @@ def _with_connections(function: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(function)
     def run(*arguments: Any) -> Any:
-        _begin()
+        _prepare_connections()
         try:
             return function(*arguments)
         finally:
-            _end()
+            _release_connections()
 
     @wraps(function)
     async def run_async(*arguments: Any) -> Any:
@@ -54,25 +54,28 @@ def _with_connections(function: Callable[..., Any]) -> Callable[..., Any]:
             # A new thread has no stale connections, so it only needs preparing if it has to borrow
             # those of a running `TestCase`.
             if _testing.has_transaction():
-                await sync_to_async(_begin)()
+                await sync_to_async(_prepare_connections)()
             try:
                 return await function(*arguments)
             finally:
-                # The context's thread, if it has started one, ends with the context. Even a
-                # persistent connection must therefore be closed.
-                if context in SyncToAsync.context_to_thread_executor:
+                # The context only starts a thread on demand, and that thread ends with the context.
+                # Even a persistent connection must therefore be closed.
+                has_started_thread = context in SyncToAsync.context_to_thread_executor
+                if has_started_thread:
                     await sync_to_async(_close_all)()
 
     return run_async if iscoroutinefunction(function) else run
 
 
-def _begin() -> None:
+def _prepare_connections() -> None:
+    """Do for this thread what Django does at the start of a request."""
     reset_queries()
     close_old_connections()
     _testing.borrow_connections()
 
 
-def _end() -> None:
+def _release_connections() -> None:
+    """Close this thread's connections: the persistent ones when it exits, and the others now."""
     _testing.return_connections()
     close_old_connections()
     if not hasattr(_thread, "persistent"):

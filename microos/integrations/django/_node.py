@@ -63,7 +63,7 @@ class ProjectNode(_LazyNode):  # type: ignore[misc]
         self._has_project_services = False
         self._opened_for_test = False
         self._task_backends: list[str] | None = None
-        """The entries of `TASKS` that the node of a test run serves."""
+        """The entries of `TASKS` that a test's node serves, or None if it opened during setup."""
 
     def _note_command(self) -> None:
         """Record the management command. Call this while Django is being set up."""
@@ -114,31 +114,34 @@ class ProjectNode(_LazyNode):  # type: ignore[misc]
             raise ImproperlyConfigured(f'add "{_project.APP}" to INSTALLED_APPS to use its node')
 
         # Choose the settings and services by role; see the table in the module's docstring.
-        settings = _project.project_options().settings
+        configured = _project.project_options().settings
         self._opened_for_test = self._is_test()
         if self._opened_for_test:
-            settings = _testing.private_settings(settings)
+            settings = _testing.private_settings(configured)
             # An app may use the cache on import, before the services are known. `_opened` then
             # replaces this node once Django is ready.
             services = all_services() if apps.ready else []
             self._task_backends = _project.task_backend_aliases() if apps.ready else None
-        elif not self._is_serving:
-            # This is a command or a script.
-            settings = self._as_visitor(settings)
-            services = []
-        elif self._has_project_services:
-            services = all_services()
+        elif self._is_serving:
+            settings = configured
+            services = self._services_to_serve()
         else:
-            # This web server leaves the project's services to the workers. An empty service still
-            # names its node.
-            services = [Service(_project.service_name())]
+            settings = self._settings_for_command(configured)
+            services = []
 
         # `LazyNode` recognizes our lifespan hooks by their services. They would otherwise wait for
         # the node to open, while the node waits for them.
         self._services = services
         return _block(settings, services, is_test=self._opened_for_test)
 
-    def _as_visitor(self, settings: Settings) -> Settings:
+    def _services_to_serve(self) -> list[Service]:
+        """Return the services of a web server or a worker."""
+        if self._has_project_services:
+            return all_services()
+        # This web server leaves them to the workers. An empty service still names its node.
+        return [Service(_project.service_name())]
+
+    def _settings_for_command(self, settings: Settings) -> Settings:
         """Return the settings for a command or a script.
 
         With only a data directory, `find_cluster` makes the process a client of the server in it.

@@ -153,19 +153,22 @@ class MicroosTaskBackend(BaseTaskBackend):  # type: ignore[misc]
             run_after=task.run_after,
             enqueued_at=timezone.now(),
         )
+        task_id = self._store(call, is_async=iscoroutinefunction(task.func))
 
-        # Find the microos task that serves the queue. Without `QUEUES`, any name is allowed, so
-        # workers can't know them in advance, and all of them share the default queue's task.
-        queue = task.queue_name if self.queues else base.DEFAULT_TASK_QUEUE_NAME
-        name = _function_name(self.alias, queue, is_async=iscoroutinefunction(task.func))
-        due = None if call.run_after is None else call.run_after.timestamp()
-        tasks = process_node().tasks.with_options(priority=call.priority, at=due)
-        queue_task = remote(f"{_project.service_name()}.{name}", returns=Any)
-        handle = tasks.enqueue(queue_task, call)
-
-        result = call.result(task, handle.id)
+        result = call.result(task, task_id)
         signals.task_enqueued.send(type(self), task_result=result)
         return result
+
+    def _store(self, call: QueuedCall, *, is_async: bool) -> Any:
+        """Enqueue a call as the argument of its queue's microos task, and return the task ID."""
+        # Without `QUEUES`, any queue name is allowed. Workers can't know those in advance, so all
+        # of them share the default queue's task.
+        queue_name = call.queue_name if self.queues else base.DEFAULT_TASK_QUEUE_NAME
+        function_name = _function_name(self.alias, queue_name, is_async=is_async)
+        due = None if call.run_after is None else call.run_after.timestamp()
+        tasks = process_node().tasks.with_options(priority=call.priority, at=due)
+        function = remote(f"{_project.service_name()}.{function_name}", returns=Any)
+        return tasks.enqueue(function, call).id
 
     def get_result(self, result_id: str) -> Any:
         """Return a task's current `TaskResult`, or raise `TaskResultDoesNotExist`."""
