@@ -99,6 +99,9 @@ TICK = 0.01
 CHUNK = limits.RPC_CHUNK
 """The maximum number of body bytes in one frame."""
 
+NOT_CHUNKED = 0
+"""The `size` field of a frame that carries its whole body."""
+
 TRANSFER_IDLE = 10.0
 """Seconds that a call to one of the `TRANSFERS` waits for the next part of its response."""
 
@@ -135,8 +138,11 @@ class RpcConnection:
         *,
         same_clock: bool = False,
     ) -> None:
+        if arriving is None:
+            arriving = ReassemblyTotal()
         self._ids = ids
         self._lanes = CallLanes()
+        """The permits that limit how many calls are in flight, in both directions."""
 
         # Outgoing calls.
         self._pending: dict[int, float] = {}
@@ -163,15 +169,14 @@ class RpcConnection:
         """The lane of each call in `_running`."""
         self._queued_responses: dict[int, OutgoingMessage] = {}
         """Responses to finished calls that are waiting for the link, keyed by call ID."""
-        self._partial_calls: BodyReassembler[CallFrame] = BodyReassembler(
-            arriving or ReassemblyTotal()
-        )
+        self._partial_calls: BodyReassembler[CallFrame] = BodyReassembler(arriving)
         """Partially received calls. Each one is in `_running`, but its handler hasn't started."""
         self._received_tokens: dict[str, str] = {}
         """Access tokens received from the peer, keyed by the ID of the call that first sent
         them.
         """
         self._peer_clock = PeerClock(same_clock)
+        """Estimates the peer's clock, to detect calls that were delayed in transit."""
         self._held: OrderedDict[int, HeldCall] = OrderedDict()
         """Incoming calls that are on hold pending deadline verification, in arrival order."""
         self._requested_ms = 0
@@ -188,8 +193,11 @@ class RpcConnection:
         self._window = limits.RPC_WINDOW
         """The remaining send window: the bytes that may be sent before the link must drain."""
         self._send_queue = SendQueue()
+        """The queued calls that have a permit and the queued responses, which `resume` sends."""
         self._frames: list[bytes] = []
+        """The encoded frames for the driver to send."""
         self._events: list[Event] = []
+        """The arrivals, outcomes and cancellations of calls, for the driver to act on."""
 
     # Outgoing calls.
 
@@ -241,7 +249,7 @@ class RpcConnection:
             )
         if len(body) > limits.RPC_BODY_MAX:
             raise call_errors.too_large(f"arguments of {endpoint}", len(body))
-        pairs = _validate_metadata(metadata) if metadata else None
+        valid_metadata = _validate_metadata(metadata) if metadata else None
 
         id = next(self._ids)
         lane = self._lanes.select(endpoint, flags)
@@ -252,25 +260,32 @@ class RpcConnection:
         can_send_now = lane.used < lane.permits and len(body) <= CHUNK and not self.is_blocked
         if can_send_now:
             lane.used += 1
-            if token:
-                token = self._abbreviate(token, id)
-            self._untaken[id] = None
+            sent_token = self._abbreviate(token, id) if token else ""
             sent_ms = int(now * 1000.0)
-            size = 0  # Only a chunked body announces its size.
-            self._emit(
-                CallFrame(
-                    id, endpoint, budget_ms, attempt, pairs, size, body, flags, span, token, sent_ms
-                )
+            frame = CallFrame(
+                id,
+                endpoint,
+                budget_ms,
+                attempt,
+                valid_metadata,
+                NOT_CHUNKED,
+                body,
+                flags,
+                span,
+                sent_token,
+                sent_ms,
             )
+            self._untaken[id] = None
+            self._emit(frame)
         else:
-            # The time budget and the token are only final once the call leaves the queue, so
-            # `_first_call_frame` fills them in.
+            # `_first_call_frame` fills in the time budget, the size and the body, and abbreviates
+            # the token, when the call leaves the queue.
             header = CallFrame(
                 id,
                 endpoint,
                 budget_ms=0,
                 attempt=attempt,
-                metadata=pairs,
+                metadata=valid_metadata,
                 size=0,
                 body=b"",
                 flags=flags,
@@ -348,7 +363,7 @@ class RpcConnection:
         large or the metadata is invalid, the call fails with `RemoteError`.
         """
         try:
-            pairs = _validate_metadata(metadata) if metadata else None
+            valid_metadata = _validate_metadata(metadata) if metadata else None
         except RejectedError as error:
             # Passing on a rejection would wrongly tell the caller that the handler never ran.
             self.fail(id, RemoteError(f"the handler was executed, but {error}"), load)
@@ -361,13 +376,13 @@ class RpcConnection:
         if lane is None:
             return  # Nobody is waiting for this response anymore.
 
-        # A response that needs several frames, or finds the link busy, has to wait its turn.
-        if len(body) > CHUNK or self.is_blocked:
-            header = ResponseFrame(id, load, size=0, body=b"", metadata=pairs)
-            self._queue_response(OutgoingMessage(header, body, lane))
+        can_send_now = len(body) <= CHUNK and not self.is_blocked
+        if can_send_now:
+            self._emit(ResponseFrame(id, load, NOT_CHUNKED, body, valid_metadata))
         else:
-            size = 0  # Only a chunked body announces its size.
-            self._emit(ResponseFrame(id, load, size, body, pairs))
+            # `_send_response_frame` fills in the size and the body when the response's turn comes.
+            header = ResponseFrame(id, load, size=0, body=b"", metadata=valid_metadata)
+            self._queue_response(OutgoingMessage(header, body, lane))
 
     def fail(self, id: int, error: MicroosError, load: LoadReport | None) -> None:
         """Fail an incoming call, unless it is unknown, was cancelled or has expired."""
@@ -379,10 +394,17 @@ class RpcConnection:
 
     def resume(self, now: float) -> None:
         """Send the next window of queued frames. Call this when the link has drained."""
+
+        def send_next_frame(message: OutgoingMessage) -> int:
+            header = message.header
+            if isinstance(header, CallFrame):
+                return self._send_call_frame(message, header, now)
+            return self._send_response_frame(message, header)
+
         self._window = limits.RPC_WINDOW
         queue = self._send_queue
         while queue.queues and self._window > 0:
-            queue.take_turn(lambda message: self._send_next_frame(message, now))
+            queue.take_turn(send_next_frame)
         self.is_blocked = self._window <= 0
 
     def _emit(self, frame: Frame) -> int:
@@ -423,37 +445,49 @@ class RpcConnection:
         response.lane.backlog -= len(response.body)
         self._send_queue.remove(response)
 
-    def _send_next_frame(self, message: OutgoingMessage, now: float) -> int:
-        """Send the next frame of a queued message, and return the number of bytes sent."""
-        header = message.header
+    def _send_response_frame(
+        self, message: OutgoingMessage, header: ResponseFrame | FailureFrame
+    ) -> int:
+        """Send the next frame of a queued response, and return the number of bytes sent."""
         offset = message.offset
         chunk = message.body[offset : offset + CHUNK]
-
-        # The first chunk travels in the message's header, and each later one in a `ChunkFrame`.
-        frame: Frame | None
-        if offset > 0:
-            of_call = isinstance(header, CallFrame)
-            frame = ChunkFrame(header.id, of_call, offset, chunk)
-        elif isinstance(header, CallFrame):
-            frame = self._first_call_frame(header, message.announced_size, chunk, now)
-            if frame is None:  # The call has spent all of its time in the queue.
-                self._events.append(
-                    CallFailed(header.id, call_errors.overloaded(message), was_queued=True)
-                )
-                self._remove_pending(header.id)
-                return 0
-        elif isinstance(header, ResponseFrame):
+        frame: Frame
+        if isinstance(header, FailureFrame):
+            frame = header  # A failure has no body.
+        elif offset == 0:
             frame = replace(header, size=message.announced_size, body=chunk)
         else:
-            frame = header  # A failure has no body.
+            frame = ChunkFrame(header.id, of_call=False, offset=offset, data=chunk)
 
-        # The message leaves the queue with its last frame.
         message.offset += len(chunk)
-        if message.offset >= len(message.body):
-            if isinstance(header, CallFrame):
-                self._unqueue_sent_call(header)
-            else:
-                self._unqueue_response(header.id)
+        is_last_frame = message.offset >= len(message.body)
+        if is_last_frame:
+            self._unqueue_response(header.id)
+        return self._emit(frame)
+
+    def _send_call_frame(self, message: OutgoingMessage, header: CallFrame, now: float) -> int:
+        """Send the next frame of a queued call, and return the number of bytes sent.
+
+        A call that has spent all of its time in the queue fails instead.
+        """
+        offset = message.offset
+        chunk = message.body[offset : offset + CHUNK]
+        frame: CallFrame | ChunkFrame | None
+        if offset == 0:
+            frame = self._first_call_frame(header, message.announced_size, chunk, now)
+        else:
+            frame = ChunkFrame(header.id, of_call=True, offset=offset, data=chunk)
+
+        if frame is None:  # There is no time left to send the first frame.
+            error = call_errors.overloaded(message)
+            self._events.append(CallFailed(header.id, error, was_queued=True))
+            self._remove_pending(header.id)
+            return 0
+
+        message.offset += len(chunk)
+        is_last_frame = message.offset >= len(message.body)
+        if is_last_frame:
+            self._unqueue_sent_call(header)
         return self._emit(frame)
 
     def _first_call_frame(
@@ -466,7 +500,7 @@ class RpcConnection:
             return None
         token = header.token
         # The callee neither caches nor resolves the token of a chunked call (see `_on_call`).
-        if token and not size:
+        if token and size == NOT_CHUNKED:
             token = self._abbreviate(token, header.id)
         sent_ms = int(now * 1000.0)
         return replace(
@@ -564,33 +598,44 @@ class RpcConnection:
 
         # If the driver hasn't taken a call's last frame yet, we report that the call wasn't sent.
         # Discard that frame, or the call could still be executed afterward.
-        untaken = {id for id in overdue if id in self._untaken}
-        if untaken:
-            self._withdraw(untaken)
+        withdrawn = {id for id in overdue if id in self._untaken}
+        if withdrawn:
+            self._withdraw(withdrawn)
 
         for id in overdue:
-            queued = self._queued_calls.get(id)
-            if queued is not None:
-                # The call never left the queue in full, so it can't have run. It is cancelled all
-                # the same, because the callee may be buffering its first chunks.
-                self.cancel(id, CancelReason.DEADLINE)
-                error: MicroosError = call_errors.overloaded(queued)
-            elif id in untaken:
-                self._remove_pending(id)
-                error = UnavailableError(
-                    "the deadline expired before the call was sent; retry with a longer timeout",
-                    reason="deadline",
-                )
+            if id in self._queued_calls:
+                self._expire_queued_call(id)
+            elif id in withdrawn:
+                self._expire_withdrawn_call(id)
             else:
-                self.cancel(id, CancelReason.DEADLINE)
-                # The router adds the endpoint, node ID and timeout to the error message, since they
-                # aren't available at this layer.
-                error = UncertainError(
-                    "no response arrived before the deadline; the call may have been executed, "
-                    "so retry it only if it is idempotent",
-                    reason="deadline",
-                )
-            self._events.append(CallFailed(id, error, was_queued=queued is not None))
+                self._expire_sent_call(id)
+
+    def _expire_queued_call(self, id: int) -> None:
+        """Fail a call that never left the queue in full, and so can't have run."""
+        message = self._queued_calls[id]
+        self.cancel(id, CancelReason.DEADLINE)  # The callee may be buffering its first chunks.
+        self._events.append(CallFailed(id, call_errors.overloaded(message), was_queued=True))
+
+    def _expire_withdrawn_call(self, id: int) -> None:
+        """Fail a call whose last frame has been discarded, and which so can't have run."""
+        self._remove_pending(id)
+        error = UnavailableError(
+            "the deadline expired before the call was sent; retry with a longer timeout",
+            reason="deadline",
+        )
+        self._events.append(CallFailed(id, error, was_queued=False))
+
+    def _expire_sent_call(self, id: int) -> None:
+        """Fail a call whose handler may have run, and tell the callee to stop it."""
+        self.cancel(id, CancelReason.DEADLINE)
+        # The router adds the endpoint, node ID and timeout to the error message, since they aren't
+        # available at this layer.
+        error = UncertainError(
+            "no response arrived before the deadline; the call may have been executed, "
+            "so retry it only if it is idempotent",
+            reason="deadline",
+        )
+        self._events.append(CallFailed(id, error, was_queued=False))
 
     def take(self) -> RpcEffects:
         """Return the effects that have accumulated since the last `take`."""
@@ -642,13 +687,11 @@ class RpcConnection:
         if progress is ReassemblyStatus.MORE:
             return
 
-        reassembled = self._partial_responses.pop(chunk.id)
-        assert reassembled is not None
-        first, body = reassembled  # The first frame has the response's other fields.
+        first, body = self._partial_responses.finish(chunk.id)
         self._remove_pending(first.id)
         if progress is ReassemblyStatus.COMPLETE:
-            # A size of 0 makes it look as if the whole body had arrived in that frame.
-            self._events.append(replace(first, size=0, body=body))
+            # The driver gets the first frame, as if the whole body had arrived in it.
+            self._events.append(replace(first, size=NOT_CHUNKED, body=body))
         else:
             error = UncertainError(
                 f"the call was executed, but its {first.size}-byte response was lost: "
@@ -685,7 +728,7 @@ class RpcConnection:
         # A caller sends an access token in full only once, and later refers to it by the ID of that
         # first call. It does so even if we reject that call, so cache the token before we might.
         token = frame.token
-        is_chunked = frame.size > 0
+        is_chunked = frame.size != NOT_CHUNKED
         if token and not is_chunked:  # A chunked call always carries its token in full.
             is_reference = token.isdecimal()
             if not is_reference:
@@ -696,28 +739,34 @@ class RpcConnection:
                 self._reject(id, lane, call_errors.unknown_token(frame.endpoint))
                 return
 
-        # Reject the call if it has no time left, exceeds its lane's limit, or is too large.
-        if frame.budget_ms == 0 or lane.running >= lane.permits:
-            self._reject(id, lane, self._rejection_error(frame, lane))
+        if frame.budget_ms == 0:
+            self._reject(id, lane, call_errors.expired(frame))
+            return
+        if lane.running >= lane.permits:
+            self._reject(id, lane, _too_many_calls(frame, lane))
             return
         if frame.size > limits.RPC_BODY_MAX:
             error = call_errors.too_large(f"arguments of {frame.endpoint}", frame.size)
             self._reject(id, lane, error)
             return
 
-        if is_chunked:
-            # This raises if the frame is malformed, so it comes before we count the call.
-            self._partial_calls.begin(frame)
         # The local deadline is later than the caller's by roughly the one-way network latency.
         deadline = now + frame.budget_ms / 1000.0 if frame.budget_ms < FOREVER_MS else inf
-        self._running_lanes[id] = lane
-        lane.running += 1
         if is_chunked:
-            # Until the body is complete, a shorter deadline frees the buffer if the chunks stop.
-            self._partial_calls.deadlines[id] = deadline
-            self._set_running(id, min(deadline, now + limits.RPC_REASSEMBLY_TIMEOUT))
+            self._begin_chunked_call(frame, deadline, now)
         else:
             self._start_or_hold(frame, frame.body, token, deadline, now)
+        # Count the call last, so that it isn't counted if a malformed first chunk raises above.
+        self._running_lanes[id] = lane
+        lane.running += 1
+
+    def _begin_chunked_call(self, first: CallFrame, caller_deadline: float, now: float) -> None:
+        """Start buffering a call's body, or raise `RemoteProtocolError` if it is malformed."""
+        self._partial_calls.begin(first)
+        self._partial_calls.deadlines[first.id] = caller_deadline
+        # Until the body is complete, a shorter deadline frees the buffer if the chunks stop.
+        stalls_at = now + limits.RPC_REASSEMBLY_TIMEOUT
+        self._set_running(first.id, min(caller_deadline, stalls_at))
 
     def _start_or_hold(
         self, call: CallFrame, body: bytes, token: str, deadline: float, now: float
@@ -739,18 +788,25 @@ class RpcConnection:
         if not self._peer_clock.is_prompt(call, deadline):
             # The call may have been delayed for so long that its caller has given up. Ask for the
             # caller's clock, and hold the call until the response tells us how much time is left.
-            now_ms = int(now * 1000.0)
-            # Calls that arrive in the same millisecond share a single `ClockRequest`.
-            if not self._held or now_ms != self._requested_ms:
-                self._requested_ms = now_ms
-                self._emit(ClockRequest(now_ms))
-            self._held[call.id] = HeldCall(call, arrived, requested_ms=now_ms)
+            requested_ms = self._request_peer_clock(now)
+            self._held[call.id] = HeldCall(call, arrived, requested_ms)
         elif self._held:
             # Preserve arrival order, because a request for stream items must not overtake the call
             # that opens the stream.
             self._held[call.id] = HeldCall(call, arrived, requested_ms=None)
         else:
             self._events.append(arrived)
+
+    def _request_peer_clock(self, now: float) -> int:
+        """Make sure that a `ClockRequest` is under way, and return its timestamp."""
+        now_ms = int(now * 1000.0)
+        # Calls that arrive in the same millisecond share a request. If no call is held anymore,
+        # however, its response may have arrived already, and wouldn't release this one.
+        can_share_request = bool(self._held) and now_ms == self._requested_ms
+        if not can_share_request:
+            self._requested_ms = now_ms
+            self._emit(ClockRequest(now_ms))
+        return now_ms
 
     def _release_held(self, confirmed_ms: int, now: float) -> None:
         """Start or reject held calls in order, until one still needs a `ClockResponse`.
@@ -773,15 +829,6 @@ class RpcConnection:
                 self._set_running(id, deadline)
                 self._events.append(replace(held.event, deadline=deadline))
 
-    def _rejection_error(self, frame: CallFrame, lane: CallLane) -> MicroosError:
-        if frame.budget_ms == 0:
-            return call_errors.expired(frame)
-        return OverloadedError(
-            f"cannot start {frame.endpoint}: the caller has reached its limit of {lane.running} "
-            "concurrent calls; reduce concurrency",
-            reason="queue_full",
-        )
-
     def _on_call_chunk(self, chunk: ChunkFrame, now: float) -> None:
         """Add a chunk to a call's body, and start or fail the call once it is complete or lost."""
         if chunk.id not in self._partial_calls.bodies:
@@ -801,15 +848,13 @@ class RpcConnection:
                 self._set_running(chunk.id, min(caller_deadline, stalls_at))
             return
 
-        reassembled = self._partial_calls.pop(chunk.id)
-        assert reassembled is not None
-        first, body = reassembled  # The first frame has the call's other fields.
+        first, body = self._partial_calls.finish(chunk.id)
         if progress is not ReassemblyStatus.COMPLETE:
             self.fail(first.id, call_errors.request_lost(first, progress), load=None)
-        elif now < transfer_deadline:
-            self._start_or_hold(first, body, first.token, caller_deadline, now)
-        else:  # The last chunk was too late, although `wake` hasn't noticed yet.
+        elif now >= transfer_deadline:  # The last chunk was too late, but `wake` hasn't run yet.
             self.fail(first.id, call_errors.incomplete(first), load=None)
+        else:
+            self._start_or_hold(first, body, first.token, caller_deadline, now)
 
     def _set_running(self, id: int, deadline: float) -> None:
         """Register an incoming call, or update its deadline."""
@@ -931,6 +976,14 @@ class RpcConnection:
 def _overdue_ids(calls: Mapping[int, float], now: float) -> list[int]:
     """Return the IDs of the calls whose deadlines have passed, oldest first."""
     return [id for id, deadline in calls.items() if deadline <= now]
+
+
+def _too_many_calls(call: CallFrame, lane: CallLane) -> OverloadedError:
+    return OverloadedError(
+        f"cannot start {call.endpoint}: the caller has reached its limit of {lane.running} "
+        "concurrent calls; reduce concurrency",
+        reason="queue_full",
+    )
 
 
 def _cache_token(table: dict[str, str], key: str, value: str) -> None:

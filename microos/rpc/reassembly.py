@@ -80,7 +80,7 @@ class BodyReassembler(Generic[FirstFrame]):
         self._count(body.write(first.body))
 
     def add(self, chunk: ChunkFrame) -> ReassemblyStatus:
-        """Append a chunk to its body. Unless this returns `MORE`, the caller must pop the body.
+        """Append a chunk to its body. Unless this returns `MORE`, the caller must `finish` it.
 
         Raises:
             RemoteProtocolError: If the chunk is a duplicate or exceeds the announced size.
@@ -104,11 +104,12 @@ class BodyReassembler(Generic[FirstFrame]):
         return ReassemblyStatus.COMPLETE if end == first.size else ReassemblyStatus.MORE
 
     def pop(self, id: int) -> tuple[FirstFrame, bytes] | None:
-        """Remove a body and return its first frame and data, or None if the ID is unknown."""
-        entry = self.bodies.pop(id, None)
-        if entry is None:
-            return None
-        first, body = entry
+        """Like `finish`, but return None if the ID is unknown."""
+        return self.finish(id) if id in self.bodies else None
+
+    def finish(self, id: int) -> tuple[FirstFrame, bytes]:
+        """Stop buffering a body, and return its first frame and the data received so far."""
+        first, body = self.bodies.pop(id)
         self.deadlines.pop(id, None)
         self._count(-body.tell())
         return first, body.getvalue()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from functools import partial
 from types import CodeType
 from typing import Any
 
@@ -18,6 +17,7 @@ from microos._execution.batches import BatchRunnerFactory
 from microos._execution.portal.front_ends import FrontEnds
 from microos._execution.portal.proxy import SameLoopAdapter, adapt_middleware
 from microos._telemetry.durations import SpanDurations
+from microos._telemetry.span_recorder import RecordedSpan
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._discovery import Discovery
 from microos.errors import RejectedError
@@ -29,7 +29,14 @@ from microos.router._middleware import filter_middleware
 from microos.rpc.messages import HandlerResponse
 from microos.service._lifespans import Lifespans
 from microos.service._service import Service, service_records
-from microos.service._serving import HandlerRunner, bind_checks, bind_leader_tasks, serve_endpoints
+from microos.service._serving import (
+    EndpointFilter,
+    HandlerRunner,
+    bind_checks,
+    bind_leader_tasks,
+    every_endpoint,
+    serve_endpoints,
+)
 from microos.sync._leader_task import LeaderTasks
 from microos.task._cron import CronSchedule
 from microos.task._function import BoundTask, ProcessTasks, TaskEndpoint
@@ -57,6 +64,7 @@ class ServiceHost:
         self.services = tuple(services)
         self._kernel = kernel
         self._discovery = discovery
+        self._catalog = catalog
         self._checks = checks
         self._leader_tasks = leader_tasks
 
@@ -64,7 +72,8 @@ class ServiceHost:
         application = HandlerRunner(front_ends.application, front_ends.node_for_application)
         threads = HandlerRunner(front_ends.threads, front_ends.node_for_threads)
         self._application = application
-        self._in_loop = _open_loop_path(kernel, front_ends)
+        self._threads = threads
+        self._loop_runner = _open_loop_path(kernel, front_ends)
         """The runner for calls that the application's event loop receives itself, if it can."""
 
         self._lifespans: Lifespans | None = None
@@ -77,6 +86,7 @@ class ServiceHost:
         self._loop_handlers: dict[str, Handler] = {}
         """The handlers that may be called from the application's event loop instead."""
         self._loop_batch_runner = _loop_batch_runner(front_ends)
+        """Runs batches of durable events through those handlers, if the loop is asyncio's."""
         self._durations = SpanDurations(
             kernel.telemetry.metrics,
             "microos_handler_duration_seconds",
@@ -84,15 +94,8 @@ class ServiceHost:
             "endpoint",
         )
         self._middleware = filter_middleware("handler", middleware)
-        self._serve_endpoints = partial(
-            serve_endpoints,
-            threads=threads,
-            observe=kernel.tasks.portal.marshal(kernel.runtime.observe),
-            entropy=kernel.runtime.entropy,
-            settings=kernel.settings.rpc,
-            access=kernel.access,
-            instances=catalog.count_recent,
-        )
+        self._observe = kernel.tasks.portal.marshal(kernel.runtime.observe)
+        """Passes a log event from a handler's thread to the node's."""
 
         self._serve(services)
         self._schedule(services, application, threads)
@@ -148,24 +151,38 @@ class ServiceHost:
         """Accept calls to the endpoints of `services`."""
         self._handlers |= self._serve_on(self._kernel.calls, self._application, services)
         loop = self._kernel.paths.loop
-        if loop is not None and self._in_loop is not None:
+        if loop is not None and self._loop_runner is not None:
             self._loop_handlers |= self._serve_on(
-                loop.calls, self._in_loop, services, only=_can_bypass_node
+                loop.calls, self._loop_runner, services, is_served=_can_bypass_node
             )
 
     def _serve_on(
-        self, calls: CallDriver, runner: HandlerRunner, services: Sequence[Service], **options: Any
+        self,
+        calls: CallDriver,
+        runner: HandlerRunner,
+        services: Sequence[Service],
+        is_served: EndpointFilter = every_endpoint,
     ) -> dict[str, Handler]:
         """Build the handlers for one thread's call driver, and return them by endpoint name."""
         middleware = [adapt_middleware(each, runner.adapter) for each in self._middleware]
-        handlers = self._serve_endpoints(
-            services, application=runner, clock=calls.scheduler, middleware=middleware, **options
+        handlers = serve_endpoints(
+            services,
+            application=runner,
+            threads=self._threads,
+            clock=calls.scheduler,
+            observe=self._observe,
+            entropy=self._kernel.runtime.entropy,
+            middleware=middleware,
+            settings=self._kernel.settings.rpc,
+            access=self._kernel.access,
+            count_instances=self._catalog.count_recent,
+            is_served=is_served,
         )
 
         for service in services:
             for endpoint in service._endpoints.values():
                 if endpoint.name not in handlers:
-                    continue  # `options` has a filter, `only`, that left it out.
+                    continue  # `is_served` has left it out.
                 handler = self._guarded_and_traced(service, endpoint, handlers[endpoint.name])
                 handlers[endpoint.name] = handler
                 # Subscribers and tasks aren't registered, so that no call can reach them.
@@ -300,25 +317,34 @@ class ServiceHost:
                 try:
                     return await handler(call)
                 except RejectedError as error:
-                    # No caller will hear of this rejection, so keep its trace as the evidence.
-                    span.keep()
-                    # `set_error` doesn't count a rejection as a failure. An invalid payload is one,
-                    # because the handler never got to see the message.
-                    is_invalid_payload = origin_of(error) == "request"
-                    if is_invalid_payload:
-                        span.set_error(error)
-                        span.fail(span.error)
+                    _record_rejection(span, error)
                     raise
-                except BaseException as error:
-                    # A timeout arrives as a cancellation, which the span wouldn't count as a
-                    # failure. Record an error instead, with the traceback of where it was waiting.
-                    is_cancelled = not isinstance(error, Exception)
-                    if is_cancelled and clock.now() >= call.deadline:
-                        timeout = TimeoutError(f"{name} timed out")
-                        span.set_error(timeout.with_traceback(error.__traceback__))
+                except Exception:
+                    raise  # The span records other errors by itself.
+                except BaseException as cancellation:
+                    if clock.now() >= call.deadline:
+                        _record_timeout(span, name, cancellation)
                     raise
 
         return run
+
+
+def _record_rejection(span: RecordedSpan, error: RejectedError) -> None:
+    """Keep the trace of a rejected message, because no caller will hear of the rejection."""
+    span.keep()
+    is_invalid_payload = origin_of(error) == "request"
+    if is_invalid_payload:
+        # The handler never got to see the message, which is a failure. For a rejection, `set_error`
+        # only stores the description in `span.error`, so the span has to be failed explicitly.
+        span.set_error(error)
+        span.fail(span.error)
+
+
+def _record_timeout(span: RecordedSpan, name: str, cancellation: BaseException) -> None:
+    """Fail the span of a handler that timed out, which its cancellation alone wouldn't do."""
+    timeout = TimeoutError(f"{name} timed out")
+    # The cancellation's traceback shows where the handler was waiting.
+    span.set_error(timeout.with_traceback(cancellation.__traceback__))
 
 
 def _data_path_loop(front_ends: FrontEnds) -> Any:

@@ -67,6 +67,9 @@ TASK_CONCURRENCY = 64
 TASK_CRASHES = 3
 TASK_INTERRUPTIONS = 5
 
+_NODE_ADDRESS = Address("", 0)
+"""Announced in place of a host and a port by a service that is reached through its own node."""
+
 M = TypeVar("M", bound=Callable[..., Coroutine[Any, Any, None] | None])
 """A message handler."""
 
@@ -156,15 +159,16 @@ class Service:
         """The RPC endpoints, subscribers and tasks, which share one set of function names."""
         self._subscriptions: dict[str, Subscription] = {}
         """The subscriptions to transient messages, keyed by function name."""
-        self._durable: dict[str, DurableSubscription] = {}
+        self._durable_subscriptions: dict[str, DurableSubscription] = {}
         """The durable subscriptions, keyed by function name."""
         self._schedules: list[tuple[Endpoint, CronSchedule]] = []
+        """The tasks that were declared with `cron`, each with its schedule."""
         self._checks: dict[str, HealthCheck] = {}
         self._leader_tasks: dict[str, LeaderTask] = {}
         self._resources: list[Resource[Any]] = []
         """The lifespan hooks, in the order in which they start."""
-        self._address = Address("", 0)
-        """The address of an external service. If empty, the node's own address is announced."""
+        self._address = _NODE_ADDRESS
+        """Where callers reach the service. Only `external` sets another address."""
 
     @classmethod
     def external(
@@ -302,14 +306,15 @@ class Service:
             5
         """
 
-        def declare(handler: Callable[..., Any]) -> Callable[..., Any]:
+        def declare(decorated: H) -> H:
             if scope is not None and public:
                 raise TypeError(f"{self.name}: an endpoint with a scope cannot be public")
-            check_scope_name(scope or "")
+            if scope:
+                check_scope_name(scope)
             limit = self._rate_limit(rate, burst=burst, shared=shared, wait=wait, key=rate_key)
             endpoint = Endpoint(
                 self.name,
-                handler,
+                decorated,
                 idempotent=idempotent,
                 timeout=timeout,
                 internal=internal,
@@ -317,7 +322,8 @@ class Service:
                 scope=scope,
                 public=public,
             )
-            return self._declare(endpoint)
+            self._add_endpoint(endpoint)
+            return decorated
 
         return declare if handler is None else declare(handler)
 
@@ -416,19 +422,15 @@ class Service:
                 "must be unique to this handler and stable across releases"
             )
 
-        def declare(handler: Callable[..., Any]) -> Any:
+        def declare(handler: M) -> M:
             endpoint = SubscriberEndpoint(self.name, handler, timeout)
-            if len(group) > limits.SERVICE_NAME_LENGTH:
-                raise ValueError(
-                    f"{endpoint.name}: the group name must be at most "
-                    f"{limits.SERVICE_NAME_LENGTH} characters long, got {len(group)}"
-                )
+            _check_group_length(endpoint, group)
             endpoint.check_signature(is_durable=durable)
 
             # The endpoint runs the handler, and the subscription says what is delivered to it.
-            self._declare(endpoint)
+            self._add_endpoint(endpoint)
             if durable:
-                self._durable[endpoint.function] = DurableSubscription(
+                self._durable_subscriptions[endpoint.function] = DurableSubscription(
                     name=endpoint.name,
                     patterns=patterns,
                     group=group,
@@ -538,8 +540,9 @@ class Service:
             executor=executor,
         )
 
-        def declare(function: Callable[..., Any]) -> Callable[..., Any]:
-            return self._declare(TaskEndpoint(self.name, function, options))
+        def declare(decorated: H) -> H:
+            self._add_endpoint(TaskEndpoint(self.name, decorated, options))
+            return decorated
 
         return declare if function is None else declare(function)
 
@@ -611,16 +614,8 @@ class Service:
 
         def declare(function: H) -> H:
             endpoint = TaskEndpoint(self.name, function, options)
-            # The tick is the only argument that a schedule can supply.
-            unsupplied = endpoint.parameters[1:] if takes_tick(endpoint) else endpoint.parameters
-            required = [parameter.name for parameter in unsupplied if parameter.required]
-            if required:
-                raise TypeError(
-                    f"{endpoint.name}: a schedule has no value for the parameter {required[0]!r}; "
-                    "give it a default, or, to receive the tick, make it the first positional "
-                    "parameter and annotate it as datetime"
-                )
-            self._declare(endpoint)
+            _check_schedulable(endpoint)
+            self._add_endpoint(endpoint)
             self._schedules.append((endpoint, schedule))
             return function
 
@@ -642,7 +637,9 @@ class Service:
     @property
     def _durable_subscribers(self) -> tuple[tuple[Endpoint, DurableSubscription], ...]:
         """The durable event handlers declared so far."""
-        return tuple((self._endpoints[name], each) for name, each in self._durable.items())
+        return tuple(
+            (self._endpoints[name], each) for name, each in self._durable_subscriptions.items()
+        )
 
     @property
     def _tasks(self) -> tuple[TaskEndpoint, ...]:
@@ -847,7 +844,8 @@ class Service:
         self._resources.append(resource)
         return resource
 
-    def _declare(self, endpoint: Endpoint) -> Callable[..., Any]:
+    def _add_endpoint(self, endpoint: Endpoint) -> None:
+        """Add an endpoint to the service, and attach it to its handler for callers to find."""
         handler = endpoint.handler
         if endpoint.function in self._endpoints:
             raise ValueError(
@@ -862,10 +860,29 @@ class Service:
             )
         setattr(handler, DECLARATION, endpoint)
         self._endpoints[endpoint.function] = endpoint
-        return handler
 
     def __repr__(self) -> str:
         return f"<Service {self.name} {self.version}: {', '.join(self._endpoints)}>"
+
+
+def _check_group_length(subscriber: Endpoint, group: str) -> None:
+    if len(group) > limits.SERVICE_NAME_LENGTH:
+        raise ValueError(
+            f"{subscriber.name}: the group name must be at most {limits.SERVICE_NAME_LENGTH} "
+            f"characters long, got {len(group)}"
+        )
+
+
+def _check_schedulable(task: TaskEndpoint) -> None:
+    """Raise `TypeError` if a task needs any argument but the tick, which is all that it gets."""
+    other_parameters = task.parameters[1:] if takes_tick(task) else task.parameters
+    for parameter in other_parameters:
+        if parameter.required:
+            raise TypeError(
+                f"{task.name}: a schedule has no value for the parameter {parameter.name!r}; "
+                "give it a default, or, to receive the tick, make it the first positional "
+                "parameter and annotate it as datetime"
+            )
 
 
 def unannounced_service(

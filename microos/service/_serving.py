@@ -40,7 +40,7 @@ from microos._base.callbacks import do_nothing, in_context
 from microos._base.clock import Clock
 from microos._base.codec import encode
 from microos._base.exceptions import mark_as_request_error, origin_of, unwrap_group
-from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
+from microos._cluster.calls.incoming import NO_METADATA, Handler, HandlerStreams, IncomingCall
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.protection import BY_SERVICE, ConcurrencyLimiter, RateLimiter
@@ -94,9 +94,14 @@ class HandlerRunner(NamedTuple):
     to_failure: Callable[[BaseException], Exception | SystemExit] = _exit_as_failure
     """Converts a handler's `BaseException` into the failure to report, or re-raises it."""
 
+    @property
+    def is_builtin(self) -> bool:
+        """Whether this runs microos's own services, which have no `current_node()`."""
+        return self.node is None
+
     def decorated(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Apply the `handler_decorators`, unless the function belongs to a built-in service."""
-        if self.node is not None:
+        if not self.is_builtin:
             for decorate in handler_decorators:
                 function = decorate(function)
         return function
@@ -154,6 +159,13 @@ Middleware = Callable[[HandlerCall, Proceed], Awaitable[Any]]
 ID_BYTES = 6
 """The length in bytes of the random ID that correlates a `RemoteError` with its log record."""
 
+EndpointFilter = Callable[[Service, Endpoint], bool]
+
+
+def every_endpoint(service: Service, endpoint: Endpoint) -> bool:
+    """The `EndpointFilter` that leaves nothing out."""
+    return True
+
 
 def serve_endpoints(
     services: Iterable[Service],
@@ -166,8 +178,8 @@ def serve_endpoints(
     middleware: Sequence[Middleware] = (),
     settings: RpcSettings,
     access: Authorizer,
-    instances: Callable[[str], int] = lambda service: 1,
-    only: Callable[[Service, Endpoint], bool] = lambda service, endpoint: True,
+    count_instances: Callable[[str], int] = lambda service: 1,
+    is_served: EndpointFilter = every_endpoint,
 ) -> dict[str, Handler]:
     """Return a request handler for every endpoint of these services, keyed by endpoint name.
 
@@ -179,8 +191,8 @@ def serve_endpoints(
         middleware: The `handler` middleware, outermost first.
         access: Authorizes incoming calls.
         settings: Supplies the idle timeout of streams, and whether errors include tracebacks.
-        instances: Returns how many instances of a service share its rate limits.
-        only: Selects the endpoints.
+        count_instances: Returns how many instances of a service share its rate limits.
+        is_served: Returns whether an endpoint gets a handler.
 
     Raises:
         ValueError: If two services have the same name.
@@ -202,19 +214,14 @@ def serve_endpoints(
             passes_errors_through=service._passes_errors_through,
         )
         # The concurrency limit covers the whole service, whereas each endpoint has its own rate.
-        concurrency_limiter = None
-        if service.adaptive_limit:
-            concurrency_limiter = ConcurrencyLimiter(service.name, clock)
+        concurrency_limiter = (
+            ConcurrencyLimiter(service.name, clock) if service.adaptive_limit else None
+        )
 
         for endpoint in service._endpoints.values():
-            if not only(service, endpoint):
+            if not is_served(service, endpoint):
                 continue
-            rate_limiter = None
-            if endpoint.limit is not None:
-                count_instances = partial(instances, service.name)
-                rate_limiter = RateLimiter(
-                    endpoint.name, endpoint.limit, count_instances, clock, observe
-                )
+            rate_limiter = _rate_limiter_for(service, endpoint, count_instances, clock, observe)
             server = _EndpointServer(
                 endpoint,
                 _runner_for(service, endpoint, application, threads),
@@ -231,6 +238,19 @@ def serve_endpoints(
     return handlers
 
 
+def _rate_limiter_for(
+    service: Service,
+    endpoint: Endpoint,
+    count_instances: Callable[[str], int],
+    clock: Scheduler,
+    observe: Callable[[str, object], None],
+) -> RateLimiter | None:
+    if endpoint.limit is None:
+        return None
+    count_own_instances = partial(count_instances, service.name)
+    return RateLimiter(endpoint.name, endpoint.limit, count_own_instances, clock, observe)
+
+
 def _runner_for(
     service: Service, endpoint: Endpoint, application: HandlerRunner, threads: HandlerRunner
 ) -> HandlerRunner:
@@ -245,8 +265,8 @@ class _EndpointServer:
     Args:
         node: The object that `current_node()` returns inside middleware.
         idle: Seconds for which a stream may wait for its next item.
-        limiter: The endpoint's rate limiter, if it has one.
-        load: The service's concurrency limiter, if it has one.
+        rate_limiter: The endpoint's rate limiter, if it has one.
+        concurrency_limiter: The service's concurrency limiter, if it has one.
     """
 
     def __init__(
@@ -278,16 +298,23 @@ class _EndpointServer:
         self._needs_steps = bool(middleware) or self._has_keyed_limit
         """Whether something happens between decoding the arguments and running the handler."""
         self._has_streams = endpoint.has_streams
-        self._chain = compose(middleware, self._innermost) if middleware else None
-        self._outer_node = node if middleware else runner.node
-        """What `current_node()` returns when a call begins. Middleware may need another kind of
-        node than the handler does, so `_innermost` switches to the handler's.
-        """
+
+        self._chain: Proceed | None
+        """The middleware, composed around `_innermost`."""
+        self._initial_node: Any
+        """What `current_node()` returns when a call begins."""
+        if middleware:
+            # Middleware may need another kind of node than the handler does, so `_innermost`
+            # switches to the handler's.
+            self._chain = compose(middleware, self._innermost)
+            self._initial_node = node
+        else:
+            self._chain = None
+            self._initial_node = runner.node
 
         # Each of the application's calls gets its own Sentry scope. A task's attempt opens one
         # itself, and microos's own services need none.
-        is_builtin = runner.node is None
-        is_isolated = not (endpoint.is_task or is_builtin)
+        is_isolated = not (endpoint.is_task or runner.is_builtin)
         self._sentry_scope = partial(sentry.isolated, endpoint.name) if is_isolated else nullcontext
         self._adapt_steps(endpoint, runner)
 
@@ -322,18 +349,18 @@ class _EndpointServer:
         """Authorize a call, run its handler, and return the encoded result."""
         # Full authorization (`_admit`) is too slow for every call, so first see if we can skip it.
         access = self._access
-        identity = None
         if token := incoming.token:
             # We can if this caller has been admitted to this endpoint before, and its token still
             # stands for the same identity.
             identity = access.admitted.get((self._name, incoming.caller, incoming.source, token))
-            must_check = identity is None or access.authority.cached_identity(token) is not identity
+            can_skip = identity is not None and access.authority.cached_identity(token) is identity
         else:
-            # An anonymous call needs no check if we know that nothing could deny it.
-            needs_scope = self._endpoint.scope is not None
-            must_check = needs_scope or access.mode != "off" or not access.is_known
+            # We can for an anonymous call if neither a scope nor the policy could deny it. Until
+            # this node has loaded the policy, the mode is "off" only by default.
+            identity = None
+            can_skip = self._endpoint.scope is None and access.mode == "off" and access.is_known
         # A handler that this node has started itself has no caller to authorize.
-        if must_check and not incoming.is_own:
+        if not (can_skip or incoming.is_own):
             identity = await self._admit(incoming)
         # The check above grants a call the rights of the service that has sent it. An admin command
         # must not benefit from those, so it is checked again without them.
@@ -356,7 +383,7 @@ class _EndpointServer:
         )
 
         # Run the handler in the cheapest way that this endpoint allows.
-        with call_context(self._outer_node, call), self._sentry_scope():
+        with call_context(self._initial_node, call), self._sentry_scope():
             try:
                 if self._has_streams or incoming.flags & STREAMS:
                     self._endpoint.check_streams(incoming.flags)
@@ -365,10 +392,12 @@ class _EndpointServer:
                     body = await self._run_in_steps(call, incoming)
                 else:
                     body = await self._serve(incoming)
+            except Exception as error:
+                raise await self._report(error)  # noqa: B904 - it has its cause
             except BaseException as error:
                 # `to_failure` re-raises the call's cancellation, which is no failure to report.
-                cause = error if isinstance(error, Exception) else self._runner.to_failure(error)
-                raise await self._report(cause)  # noqa: B904 - it has its cause
+                failure = self._runner.to_failure(error)
+                raise await self._report(failure)  # noqa: B904 - it has its cause
         return HandlerResponse(body, reply_metadata) if reply_metadata else body
 
     async def _report(self, cause: Exception | SystemExit) -> MicroosError:
@@ -410,43 +439,37 @@ class _EndpointServer:
         """Authorize an admin operation's call without a calling service (see `Actor.sources`)."""
         self._check("", identity)
 
+    def _check_again(self, call: Call, incoming: IncomingCall) -> None:
+        """Raise `UnauthorizedError` if the current rules deny a call that was admitted earlier."""
+        self._check(call.caller, call.identity)
+        if incoming.flags & COMMAND and incoming.source:
+            self._check_command(call.identity)
+
     async def _run_while_allowed(self, call: Call, incoming: IncomingCall) -> bytes:
         """Serve a streaming call until its token expires or is revoked, or a rule denies it."""
-        access = self._access
         scheduler = self._scheduler
         identity = call.identity
-        # This is the error to raise if the stream is cut off, unless `reauthorize` finds another.
-        message = f"{self._name}: the token has expired or was revoked; retry with a new token"
-        denial = UnauthorizedError(message, reason="unauthenticated")
-
-        # The scope is cancelled by its deadline when the token expires, or else by `abort`.
         valid_for = inf if identity is None else identity.expires + LEEWAY - scheduler.wall()
+
+        # The scope is cancelled by its deadline when the token expires, or else by the permission.
         with scheduler.timeout_at(scheduler.now() + valid_for) as scope:
-            # This is called in the node's thread, which may not be this one.
-            abort = partial(scheduler.call_threadsafe, scope.cancel)
-
-            def reauthorize() -> None:
-                nonlocal denial
-                try:
-                    self._check(call.caller, identity)
-                    if incoming.flags & COMMAND and incoming.source:
-                        self._check_command(identity)
-                except UnauthorizedError as error:
-                    denial = error
-                    abort()
-
-            access.stream_checks[reauthorize] = None  # Called whenever the rules change.
-            if identity is not None:
-                access.streams[abort] = identity.token  # Called if the token is revoked.
-            try:
-                # The token may have been revoked before we registered, so check it once more.
+            permission = _StreamPermission(
+                self._access,
+                identity,
+                check_rules=partial(self._check_again, call, incoming),
+                # This is called in the node's thread, which may not be this one.
+                abort=partial(scheduler.call_threadsafe, scope.cancel),
+            )
+            with permission:
+                # The token may have been revoked just before this block, so check it once more.
                 if identity is None or await self._is_valid(identity.token, incoming):
                     return await self._run_in_steps(call, incoming)
-            finally:
-                del access.stream_checks[reauthorize]
-                access.streams.pop(abort, None)
-        # We only get here if the scope was cancelled or the token was no longer valid.
-        raise mark_as_request_error(denial)
+
+        # The call was cut off, either by a rule or because of its token.
+        if permission.denial is not None:
+            raise mark_as_request_error(permission.denial)
+        message = f"{self._name}: the token has expired or was revoked; retry with a new token"
+        raise mark_as_request_error(UnauthorizedError(message, reason="unauthenticated"))
 
     async def _is_valid(self, token: str, incoming: IncomingCall) -> bool:
         if self._access.authority.cached_identity(token):
@@ -500,28 +523,21 @@ class _EndpointServer:
         adapter = self._runner.adapter
         is_json = bool(incoming.flags & JSON)
         streams = incoming.streams
-        # A generator is wrapped in a function that sends each item as it is yielded.
-        function = self._handler
+        handler: Function
         if streams is not None and endpoint.yields:
-            function = _stream_results(endpoint, function, adapter, streams.results, is_json)
-
-        index = endpoint.stream_index  # The position of the parameter that receives a stream.
-        if streams is None or index is None:
-            value = await self._run(call, arguments, function)
+            handler = _ResultStream(endpoint, self._handler, adapter, streams.results, is_json).run
         else:
-            receiver = ItemReceiver[Any](
-                self._name,
-                endpoint.takes,
-                scheduler=self._scheduler,
-                idle=self._idle,
-                at_caller=False,
-                decode=endpoint.decode_item,
-            )
-            streams.connect(receiver)
+            handler = self._handler
+
+        stream_index = endpoint.stream_index  # The position of a parameter that receives a stream.
+        if streams is None or stream_index is None:
+            value = await self._call_handler(handler, call, arguments)
+        else:
             # The stream isn't part of the request body, so it has to be put in its place.
-            arguments = (*arguments[:index], receiver, *arguments[index:])
+            receiver = self._connect_receiver(streams)
+            with_receiver = (*arguments[:stream_index], receiver, *arguments[stream_index:])
             try:
-                value = await self._run(call, arguments, function)
+                value = await self._call_handler(handler, call, with_receiver)
             finally:
                 receiver.end()
 
@@ -531,30 +547,47 @@ class _EndpointServer:
         body: bytes = await adapter.run_function(partial(endpoint.result, value, is_json=is_json))
         return body
 
-    def _run(self, call: Call, arguments: tuple[Any, ...], function: Function) -> Awaitable[Any]:
-        """Run a function through the middleware chain, if there is one."""
-        if self._chain is None:
-            return function(*arguments)
+    def _connect_receiver(self, streams: HandlerStreams) -> ItemReceiver[Any]:
+        """Return the iterator through which the handler reads the items that its caller sends."""
+        receiver = ItemReceiver[Any](
+            self._name,
+            self._endpoint.takes,
+            scheduler=self._scheduler,
+            idle=self._idle,
+            at_caller=False,
+            decode=self._endpoint.decode_item,
+        )
+        streams.connect(receiver)
+        return receiver
 
-        keywords = {}
+    def _call_handler(
+        self, handler: Function, call: Call, arguments: tuple[Any, ...]
+    ) -> Awaitable[Any]:
+        """Call the handler, through the middleware chain if there is one."""
+        if self._chain is None:
+            return handler(*arguments)
+
         if keyword_only := self._endpoint.keyword_only:
             # Their values are the last arguments, but middleware sees them by name. `_innermost`
             # puts them back.
             positional_count = len(arguments) - len(keyword_only)
+            positional = arguments[:positional_count]
             keywords = dict(zip(keyword_only, arguments[positional_count:], strict=True))
-            arguments = arguments[:positional_count]
+        else:
+            positional = arguments
+            keywords = {}
 
         # Middleware may modify this, so it gets a copy of the metadata. The fields are passed by
         # position, because this runs for every call.
         handler_call = HandlerCall(
             self._name,
-            arguments,
+            positional,
             Metadata(call.metadata),
             call.caller,
             call.deadline,
             call.attempt,
             call.reply_metadata,
-            function,  # `_innermost` calls this as `_run`.
+            handler,  # `_innermost` calls this as `_run`.
             call.identity,
             call.node,
             keywords,
@@ -575,20 +608,65 @@ class _EndpointServer:
             call.node,
         )
 
-        keyword_only = self._endpoint.keyword_only
-        values = call.arguments
-        if keyword_only or call.keywords:
-            if call.keywords.keys() != set(keyword_only):
-                raise TypeError(
-                    f"middleware may only replace the values in call.keywords; expected the names "
-                    f"{list(keyword_only)}, got {list(call.keywords)}"
-                )
-            # `Endpoint.invoke` takes these values last, in the order of their parameters.
-            for name in keyword_only:
-                values = (*values, call.keywords[name])
+        if self._endpoint.keyword_only or call.keywords:
+            # `Endpoint.invoke` takes the values of keyword-only parameters last.
+            arguments = (*call.arguments, *self._keyword_values(call))
+        else:
+            arguments = call.arguments
 
         with call_context(self._runner.node, current):
-            return await call._run(*values)
+            return await call._run(*arguments)
+
+    def _keyword_values(self, call: HandlerCall) -> list[Any]:
+        """Return the values in `call.keywords`, in the order of the handler's parameters."""
+        names = self._endpoint.keyword_only
+        if call.keywords.keys() != set(names):
+            raise TypeError(
+                f"middleware may only replace the values in call.keywords; expected the names "
+                f"{list(names)}, got {list(call.keywords)}"
+            )
+        return [call.keywords[name] for name in names]
+
+
+class _StreamPermission:
+    """A context manager that aborts a streaming call if it loses its permission during the block.
+
+    Args:
+        identity: The caller, whose token may be revoked, or None for an anonymous call.
+        check_rules: Raises `UnauthorizedError` if the current rules deny the call.
+        abort: Cancels the call.
+    """
+
+    def __init__(
+        self,
+        access: Authorizer,
+        identity: Identity | None,
+        *,
+        check_rules: Callable[[], None],
+        abort: Callable[[], None],
+    ) -> None:
+        self._access = access
+        self._identity = identity
+        self._check_rules = check_rules
+        self._abort = abort
+        self.denial: UnauthorizedError | None = None
+        """The error with which a change of the rules has denied the call, if one has."""
+
+    def __enter__(self) -> None:
+        self._access.stream_checks[self._on_rules_changed] = None
+        if self._identity is not None:
+            self._access.streams[self._abort] = self._identity.token  # Called if it is revoked.
+
+    def __exit__(self, *_: object) -> None:
+        del self._access.stream_checks[self._on_rules_changed]
+        self._access.streams.pop(self._abort, None)
+
+    def _on_rules_changed(self) -> None:
+        try:
+            self._check_rules()
+        except UnauthorizedError as error:
+            self.denial = error
+            self._abort()
 
 
 def _sentry_tags(failure: MicroosError) -> dict[str, str]:
@@ -651,22 +729,32 @@ def _bind_function(
     runner = application if iscoroutinefunction(declared.function) else threads
     function = runner.adapter.adapt(runner.decorated(declared.function), is_handler=False)
 
-    async def run(*arguments: Any) -> Any:
-        # Make `current_node()` available, and propagate the timeout to nested calls.
-        call = Call(
-            caller="",
-            deadline=clock.now() + declared.timeout,
-            metadata=NO_METADATA,
-            attempt=1,
-            endpoint=f"{declared.service}.{declared.name}",
-        )
-        with call_context(runner.node, call):
-            return await function(*arguments)
+    def run(*arguments: Any) -> Awaitable[Any]:
+        # The function must not inherit the context variables of the node's task that runs it,
+        # except for the activity, through which that task can wait for it to exit.
+        running = _run_as_call(function, arguments, declared, runner.node, clock)
+        return in_context(activity_context(), running)
 
-    def run_in_activity_context(*arguments: Any) -> Awaitable[Any]:
-        return in_context(activity_context(), run(*arguments))
+    return run
 
-    return run_in_activity_context
+
+async def _run_as_call(
+    function: Function,
+    arguments: tuple[Any, ...],
+    declared: HealthCheck | LeaderTask,
+    node: Any,
+    clock: Clock,
+) -> Any:
+    """Run a function with `current_node()` set, and with a deadline for the calls that it makes."""
+    call = Call(
+        caller="",
+        deadline=clock.now() + declared.timeout,
+        metadata=NO_METADATA,
+        attempt=1,
+        endpoint=f"{declared.service}.{declared.name}",
+    )
+    with call_context(node, call):
+        return await function(*arguments)
 
 
 # These functions run in the application's thread. Each has an async and a sync variant.
@@ -733,47 +821,60 @@ _ASYNC_STEPS = _Steps(_serve_async, _arguments_async, _keyed_async, _send_async_
 _BLOCKING_STEPS = _Steps(_serve, _arguments, _keyed, _send_items)
 
 
-def _stream_results(
-    endpoint: Endpoint, send_all: Function, adapter: Adapter, results: ItemSender, is_json: bool
-) -> Function:
-    """Return a function that runs a generator handler and streams what it yields.
+class _ResultStream:
+    """Runs a generator handler for one call, and streams what it yields to the caller.
 
     Args:
-        send_all: Calls its first argument with each value that the generator yields.
+        iterate: Given a callback and the handler's arguments, runs the generator in the
+            application's thread and calls back with each value (see `_send_items`).
+        items: The sending end of the call's stream.
     """
-    wait_for_room = adapter.callback(results.wait_for_room)
-    post = adapter.post
 
-    def send(value: Any) -> Any:
-        """Queue an item, and hold the generator back if the stream has no room for another."""
-        item = endpoint.result(value, is_json=is_json)
-        if is_json:
-            # Stream items must be valid MessagePack, so wrap JSON in a MessagePack binary value.
-            item = encode(item)
-        has_room = results.offer(item, post)
-        if has_room:
-            return None
-        # For a `def` generator, this blocks its thread. For an async one, it returns an awaitable,
-        # which `send_all` awaits.
-        return wait_for_room()
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        iterate: Function,
+        adapter: Adapter,
+        items: ItemSender,
+        is_json: bool,
+    ) -> None:
+        self._endpoint = endpoint
+        self._iterate = iterate
+        self._items = items
+        self._is_json = is_json
+        # The application's thread reaches the stream through these.
+        self._wait_for_room = adapter.callback(items.wait_for_room)
+        self._post = adapter.post
 
-    async def run(*arguments: Any) -> None:
+    async def run(self, *arguments: Any) -> None:
+        """Run the generator to its end, and wait until the caller has all of its items."""
+        # A failure has to wait too, or it could overtake the items that were yielded before it.
         failure: Exception | None = None
         try:
-            await send_all(send, *arguments)
+            await self._iterate(self._send, *arguments)
         except Exception as error:
             failure = error
-        # Wait for all items to be delivered, so that the final response or error can't overtake
-        # them.
-        results.end()
+
+        self._items.end()
         try:
-            await results.wait_arrived()
+            await self._items.wait_arrived()
         finally:
             # Raise even if the caller has abandoned the stream, so that the failure is logged.
             if failure is not None:
                 raise failure
 
-    return run
+    def _send(self, value: Any) -> Any:
+        """Queue an item, and hold the generator back if the stream has no room for another."""
+        item = self._endpoint.result(value, is_json=self._is_json)
+        if self._is_json:
+            # Stream items must be valid MessagePack, so wrap JSON in a MessagePack binary value.
+            item = encode(item)
+        has_room = self._items.offer(item, self._post)
+        if has_room:
+            return None
+        # For a `def` generator, this blocks its thread. For an async one, it returns an awaitable,
+        # which `_send_async_items` awaits.
+        return self._wait_for_room()
 
 
 class _ErrorBoundary(NamedTuple):
@@ -784,12 +885,12 @@ class _ErrorBoundary(NamedTuple):
     remote_traceback: bool
     passes_errors_through: bool
 
-    def error_for_caller(self, called: Endpoint, error: Exception | SystemExit) -> MicroosError:
+    def error_for_caller(self, endpoint: Endpoint, error: Exception | SystemExit) -> MicroosError:
         """Convert a handler's exception into the error that its caller should receive."""
         unwrapped = unwrap_group(error)  # Nurseries wrap exceptions in groups.
         if isinstance(unwrapped, MicroosError) and self._may_send_unchanged(unwrapped):
             return unwrapped
-        failure = self.remote_error(called, error)
+        failure = self._log_and_wrap(endpoint, error)
         failure.__cause__ = _microos_error_in(error) or error
         failure.__context__ = error  # A task's worker takes the original exception from here.
         return failure
@@ -802,21 +903,20 @@ class _ErrorBoundary(NamedTuple):
             return False
         return origin_of(error) == "application" or is_application_error(error)
 
-    def remote_error(self, called: Endpoint, error: Exception | SystemExit) -> RemoteError:
+    def _log_and_wrap(self, endpoint: Endpoint, error: Exception | SystemExit) -> RemoteError:
         """Log a handler's exception, and return a `RemoteError` with the same ID."""
         error_id = self.entropy(ID_BYTES).hex()
-        endpoint = called.name
         cause = unwrap_group(error)
         text = describe_error(cause, limits.HANDLER_ERROR_LENGTH)
-        traceback = called.format_traceback(error)
+        traceback = endpoint.format_traceback(error)
 
         # A task's failure is logged by its worker instead, which may be another process.
-        if not called.is_task:
+        if not endpoint.is_task:
             log_event(
                 self.observe,
                 "error",
                 "service.handler_failed",
-                endpoint=endpoint,
+                endpoint=endpoint.name,
                 id=error_id,
                 error=text,
                 traceback=traceback,
@@ -831,7 +931,7 @@ class _ErrorBoundary(NamedTuple):
         }
         if self.remote_traceback:
             facts["traceback"] = traceback
-        return RemoteError(f"{endpoint}: the handler raised {text}", reason="handler", **facts)
+        return RemoteError(f"{endpoint.name}: the handler raised {text}", reason="handler", **facts)
 
 
 def _microos_error_in(error: BaseException) -> MicroosError | None:

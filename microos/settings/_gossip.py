@@ -101,7 +101,7 @@ def validate_gossip(gossip: GossipSettings) -> Iterator[str]:
         )
 
     # Only the preset chooses `probe_timeout_min`, so blame the setting that the user can change.
-    if gossip.probe_timeout_min > gossip.probe_timeout_max:
+    if gossip.probe_timeout_max < gossip.probe_timeout_min:
         yield (
             f"gossip.probe_timeout_max: expected at least {gossip.probe_timeout_min:g} s with this "
             f"preset, got {gossip.probe_timeout_max}"
@@ -114,7 +114,7 @@ def validate_gossip(gossip: GossipSettings) -> Iterator[str]:
         )
 
     # Likewise, only the preset chooses `exchange_timeout`.
-    if gossip.exchange_timeout < gossip.probe_timeout_max:
+    if gossip.probe_timeout_max > gossip.exchange_timeout:
         yield (
             f"gossip.probe_timeout_max: expected at most {gossip.exchange_timeout:g} s with this "
             f"preset, got {gossip.probe_timeout_max}"

@@ -257,7 +257,7 @@ class Settings(Section, frozen=True, kw_only=True):
         """
         variables = os.environ if environment is None else environment
 
-        # Each step adds to `errors` and carries on, so that all problems are reported at once.
+        # Each step adds to `errors` and carries on, so that all problems are reported together.
         errors: list[str] = []
         values = {
             **flatten(defaults or {}, "default"),
@@ -602,7 +602,9 @@ def _validate_bootstrap(settings: Settings) -> Iterator[str]:
             "bootstrap=seeds, or remove bootstrap_expect"
         )
 
-    if settings.raft.observer and (settings.data_dir or not settings.seeds):
+    # An observer keeps no Raft log on disk, and has to be told which cluster to follow.
+    can_observe = bool(settings.seeds) and not settings.data_dir
+    if settings.raft.observer and not can_observe:
         yield (
             "raft.observer: an observer requires at least one seed address; set seeds and remove "
             "data_dir"
@@ -630,15 +632,17 @@ def _parse_bind(text: str) -> PortRange:
     try:
         ipaddress.ip_address(bind.host)
     except ValueError:
-        loopback = f"127.0.0.1:{bind.first}"
-        if bind.host == "localhost":
-            advice = f"use {loopback}"
-        else:
-            advice = f"use this machine's address, or {loopback} for local connections only"
-        raise ValueError(
-            f"expected an IP address, got the hostname {bind.host!r}; {advice}"
-        ) from None
+        raise _hostname_error(bind) from None
     return bind
+
+
+def _hostname_error(bind: PortRange) -> ValueError:
+    loopback = f"127.0.0.1:{bind.first}"
+    if bind.host == "localhost":
+        advice = f"use {loopback}"
+    else:
+        advice = f"use this machine's address, or {loopback} for local connections only"
+    return ValueError(f"expected an IP address, got the hostname {bind.host!r}; {advice}")
 
 
 def _validate_bind(settings: Settings) -> Iterator[str]:
@@ -648,29 +652,35 @@ def _validate_bind(settings: Settings) -> Iterator[str]:
     except ValueError as error:
         yield f"bind: {error}"
         return
-    host = bind.host
-
-    # Other nodes need an address to connect to. A wildcard isn't one, but the node can use the
-    # interface that leads to the cluster that it joins.
-    is_wildcard = bool(host) and ipaddress.ip_address(host).is_unspecified
-    joins_cluster = bool(settings.seeds or settings.join_token or settings.client)
-    if settings.advertise:
-        yield from _validate_advertise(settings.advertise, bind)
-    elif is_wildcard and not joins_cluster:
-        yield (
-            f"bind: other nodes cannot connect to {host}, and there are no seeds to choose an "
-            f"interface by; set advertise to a routable address of this machine, such as "
-            f"10.0.0.5:{bind.first}"
-        )
+    yield from _validate_reachability(settings, bind)
 
     # A node that other machines can reach needs a secret and a cluster label of its own.
-    if is_remote_ip(host):
-        yield from _validate_exposure(settings, f"listening on the non-loopback address {host}")
-    elif not host:
+    if not bind.host:
         # The node will listen on the address that routes to its seeds, so a remote seed exposes it.
         remote_seeds = [seed for seed in peer_hosts(settings) if is_remote_ip(seed)]
         if remote_seeds:
             yield from join_errors(settings, remote_seeds[0])
+    elif is_remote_ip(bind.host):
+        action = f"listening on the non-loopback address {bind.host}"
+        yield from _validate_exposure(settings, action)
+
+
+def _validate_reachability(settings: Settings, bind: PortRange) -> Iterator[str]:
+    """Yield an error unless the node has an address that other nodes can connect to."""
+    if settings.advertise:
+        yield from _validate_advertise(settings.advertise, bind)
+        return
+
+    # A wildcard isn't such an address, but a node that joins a cluster can use the interface that
+    # leads to that cluster.
+    is_wildcard = bool(bind.host) and ipaddress.ip_address(bind.host).is_unspecified
+    joins_cluster = bool(settings.seeds or settings.join_token or settings.client)
+    if is_wildcard and not joins_cluster:
+        yield (
+            f"bind: other nodes cannot connect to {bind.host}, and there are no seeds to choose an "
+            f"interface by; set advertise to a routable address of this machine, such as "
+            f"10.0.0.5:{bind.first}"
+        )
 
 
 def _validate_exposure(settings: Settings, action: str, name: str = "bind") -> Iterator[str]:

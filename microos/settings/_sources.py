@@ -59,16 +59,14 @@ def read_environment(
     """Return the values of the `MICROOS_*` variables, given each setting's type by its name."""
     values: dict[str, SourcedValue] = {}
     config_assignments: list[str] = []
-    for variable in sorted(environment):
-        is_setting = variable.startswith(VARIABLE_PREFIX) and variable not in _CLI_VARIABLES
-        if not is_setting or _is_injected(variable, environment):
-            continue
-        # For example, MICROOS_RPC__TIMEOUT sets `rpc.timeout`.
-        name = variable.removeprefix(VARIABLE_PREFIX).lower().replace("__", ".", 1)
+    for variable in _setting_variables(environment):
         text = environment[variable]
-        if name.startswith("config.") and "__" in name:
-            # A second `__` can't be part of a setting's name, so this sets a config value instead:
-            # MICROOS_CONFIG__LIMITS__RATE=5 becomes `limits.rate=5`.
+        # The first `__` ends the section's name: MICROOS_RPC__TIMEOUT sets `rpc.timeout`.
+        name = variable.removeprefix(VARIABLE_PREFIX).lower().replace("__", ".", 1)
+        # No setting has a second `__`, so in the `config` section, one marks a config value:
+        # MICROOS_CONFIG__LIMITS__RATE=5 becomes `limits.rate=5`.
+        is_config_value = name.startswith("config.") and "__" in name
+        if is_config_value:
             path = name.removeprefix("config.").replace("__", ".")
             config_assignments.append(f"{path}={text}")
         else:
@@ -82,6 +80,17 @@ def read_environment(
             tuple(config_assignments), f"{VARIABLE_PREFIX}CONFIG__*", strict=False
         )
     return values
+
+
+def _setting_variables(environment: Mapping[str, str]) -> list[str]:
+    """Return the names of the variables that are meant as settings, in sorted order."""
+    return [
+        variable
+        for variable in sorted(environment)
+        if variable.startswith(VARIABLE_PREFIX)
+        and variable not in _CLI_VARIABLES
+        and not _is_injected(variable, environment)
+    ]
 
 
 def _parse_variable(name: str, text: str, types: Mapping[str, Any]) -> Any:

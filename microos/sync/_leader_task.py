@@ -77,6 +77,11 @@ class _Term(msgspec.Struct):
     traceback: str = ""
     """The traceback of the exception that ended it, unless that was a `MicroosError`."""
 
+    @property
+    def has_crashed(self) -> bool:
+        """Whether it ended with an exception other than a `MicroosError`."""
+        return bool(self.traceback)
+
 
 class LeaderTasks:
     """Runs the elections for this node's leader tasks, and starts each task when elected."""
@@ -113,10 +118,9 @@ class LeaderTasks:
                 await task.wait_until_able()
             activity = Activity()
             term = await self._serve_term(task, run, activity)
-            # During shutdown, we only carry on in order to log a crash of the function. That can't
-            # restart it, because a stopping node can't be elected.
-            has_crashed = bool(term.traceback)
-            if self._stopping.is_reached and not has_crashed:
+            # Shutdown is a normal end, but a crash must still reach the log below. The function
+            # won't run again in that case either, because a stopping node can't be elected.
+            if self._stopping.is_reached and not term.has_crashed:
                 return
 
             # The backoff only grows for a function that keeps ending early by itself.
@@ -124,19 +128,22 @@ class LeaderTasks:
             if term.was_cut_off or has_run_long:
                 restarts = 0
             delay = RESTART_BACKOFF.delay(restarts)
-            log_event(
-                self._observe,
-                "warning",
-                "sync.leader_task_ended",
-                task=task.election,
-                reason=term.reason,
-                delay=delay,
-                traceback=term.traceback,
-            )
+            self._log_end(task, term, delay)
             await self._clock.sleep_until(self._clock.now() + delay)
             # After the lease is lost, the previous invocation may still be running in its thread.
             await activity.wait_ended()
             restarts += 1
+
+    def _log_end(self, task: LeaderTask, term: _Term, delay: float) -> None:
+        log_event(
+            self._observe,
+            "warning",
+            "sync.leader_task_ended",
+            task=task.election,
+            reason=term.reason,
+            delay=delay,
+            traceback=term.traceback,
+        )
 
     async def _serve_term(
         self, task: LeaderTask, run: Callable[..., Awaitable[Any]], activity: Activity

@@ -28,7 +28,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from itertools import count
 from types import TracebackType
@@ -72,6 +71,7 @@ from microos.sync._messages import (
     LockGranted,
     LockLost,
     LockOwner,
+    LockQueued,
     LockReleased,
     LockWaiter,
     ReleaseLock,
@@ -136,6 +136,11 @@ class Lease(Handle):
     def _loss_reason(self) -> str:
         return "revoked" if self._revoked else self._session.peek_lost()
 
+    def _correct_to_revoked(self) -> None:
+        """Report a released lease as revoked, because it turns out to have been lost earlier."""
+        self._revoked = True  # This comes first, or another thread could find the lease valid.
+        self._released = False
+
     @any_thread
     def check(self) -> None:
         """Raise an exception if the lease is no longer valid.
@@ -191,23 +196,29 @@ class Sync(Handle):
     ) -> None:
         """Follow the lock state machine. `node` is the name of this node."""
         self._kernel = kernel
-        self._node = node
-        self._table = state_machine
+        self._node_name = node
+        self._state_machine = state_machine
+        """This node's replica of the cluster's locks."""
         self._ages = ages
-        kernel.state_machines.register(self._table, self._on_event)
-        kernel.state_machines.add_audit_trail(lambda: self._table.audit)
+        """Keeps track of how long the locks have been held."""
         self._settings = settings
+
+        kernel.state_machines.register(state_machine, self._on_event)
+        # The audit trail is looked up each time, because restoring a snapshot replaces it.
+        kernel.state_machines.add_audit_trail(lambda: state_machine.audit)
+
         self._durations = SpanDurations(
             kernel.telemetry.metrics, "microos_lock_duration_seconds", "Time to acquire a lock."
         )
-        self._owners = count(1)
+        self._owner_numbers = count(1)
         """Hands out the owner numbers, which tell apart the locks that share a session."""
         self._locks: dict[tuple[SessionId, int], Lock] = {}
         """The locks that this node holds or awaits, by session and owner number."""
         self._watches = WatchRegistry()
         """The open `watch_leader` iterators, by election name."""
-        self._leaders = self._table.leaders() if kernel.local.is_untrusted else {}
-        """On an untrusted client, the leaders in the previous projection."""
+        self._previous_leaders = state_machine.leaders() if kernel.local.is_untrusted else {}
+        """On an untrusted client, the token of each election's leader in the last projection."""
+
         kernel.access.on_change(self._watches.check)
         kernel.telemetry.add_queues(self._queues)
 
@@ -284,15 +295,20 @@ class Sync(Handle):
             raise ValueError(
                 f"limit must be an integer from 1 to {limits.LOCK_OWNERS_MAX}, got {limit!r}"
             )
+        if shared and limit != 1:
+            raise ValueError("shared and limit are mutually exclusive")
 
         # A read lock is just a semaphore with the highest limit. An exclusive owner keeps readers
         # out, because the lowest limit applies.
-        if shared:
-            if limit != 1:
-                raise ValueError("shared and limit are mutually exclusive")
-            limit = limits.LOCK_OWNERS_MAX
+        owner_limit = limits.LOCK_OWNERS_MAX if shared else limit
         return Lock(
-            self, name, namespace, ttl=ttl, wait=wait, limit=limit, warn_after=float(warn_after)
+            self,
+            name,
+            namespace,
+            ttl=ttl,
+            wait=wait,
+            limit=owner_limit,
+            warn_after=float(warn_after),
         )
 
     @any_thread
@@ -306,14 +322,14 @@ class Sync(Handle):
             namespace: The namespace that was passed to `lock`. Defaults to `"default"`.
         """
         self._kernel.access.require("lock.read", lock_resource(namespace, name))
-        return self._table.owner(namespace, name)
+        return self._state_machine.owner(namespace, name)
 
     def owners(self) -> tuple[LockOwner, ...]:
         """Return the owners of all readable locks and elections, sorted by namespace and name."""
         may_see = self._kernel.access.may_see
         return tuple(
             owner
-            for owner in self._table.owners()
+            for owner in self._state_machine.owners()
             if may_see("lock.read", lock_resource(owner.namespace, owner.name))
         )
 
@@ -329,7 +345,7 @@ class Sync(Handle):
             limit: The maximum number of waiters to return. Defaults to 100.
         """
         self._kernel.access.require("lock.read", lock_resource(namespace, name))
-        return self._table.waiters(namespace, name, limit)
+        return self._state_machine.waiters(namespace, name, limit)
 
     async def force_release(
         self,
@@ -386,7 +402,7 @@ class Sync(Handle):
         kernel = self._kernel
         require_force_release(kernel.access, namespace, name)
         unix_ms = int(kernel.runtime.clock.wall() * 1000)
-        context = AuditContext(unix_ms, kernel.access.actor(), self._node)
+        context = AuditContext(unix_ms, kernel.access.actor(), self._node_name)
         command = ForceRelease(namespace, name, FencingToken(token), context, reason)
         await kernel.log.execute(LockStateMachine, command, timeout=timeout)
 
@@ -457,7 +473,7 @@ class Sync(Handle):
                 lock._on_revoked()
         elif isinstance(event, StateMachineRestored):
             for lock in list(self._locks.values()):
-                lock._refresh(self._table)
+                lock._refresh(self._state_machine)
             for name in self._restored_elections():
                 self._watches.notify(name)
 
@@ -466,9 +482,10 @@ class Sync(Handle):
         if not self._kernel.local.is_untrusted:
             return list(self._watches)
         # An untrusted client restores a projection whenever any lock in it changes.
-        before = self._leaders
-        self._leaders = self._table.leaders()
-        return [name for name in self._watches if before.get(name) != self._leaders.get(name)]
+        before = self._previous_leaders
+        after = self._state_machine.leaders()
+        self._previous_leaders = after
+        return [name for name in self._watches if before.get(name) != after.get(name)]
 
     def _queues(self) -> tuple[QueueStatistics, ...]:
         bound = limits.LOCK_WAITERS_MAX
@@ -529,17 +546,19 @@ class Lock(Handle):
         """Whether the holder is another process, of whose code this node knows nothing."""
 
         # The state of the acquisition, and then of the block.
-        self._owner = next(sync._owners)  # `next` is atomic, so this is unique across threads.
+        self._owner_number = next(sync._owner_numbers)  # This is atomic, so any thread may do it.
         """The number that tells this lock apart from the others in its session."""
         self._scope = trio.CancelScope()
         """Encloses the block, and is cancelled if the lease is lost."""
-        self._stop_watching: Callable[[], None] = do_nothing
+        self._stop_watching_session: Callable[[], None] = do_nothing
+        """Keeps the loss of the session from cancelling `_scope`, once the block has ended."""
         self._session: NodeSession | None = None
+        """The session in which the lock was last requested."""
         self._token: FencingToken | None = None
-        """Set once the lock has been granted."""
-        self._is_submitted = False
+        """The fencing token, once the lock has been granted."""
+        self._may_be_in_log = False
         """Whether the Raft log may contain this owner, either as a holder or as a waiter."""
-        self._is_confirmed = False
+        self._is_request_applied = False
         """Whether the request to join the queue is known to have been applied."""
         self._is_revoked = False
         """Whether the Raft log has dropped this owner, which may happen before it has a lease."""
@@ -547,7 +566,7 @@ class Lock(Handle):
         """Wakes `_wait_for_turn`, which replaces it before each wait."""
         self._lease: Lease | None = None
         """The lease, once the block has been entered."""
-        self._process = forks.process
+        self._creating_process = forks.process
         """Identifies the process that created this object, as opposed to a fork of it."""
 
     async def __aenter__(self) -> Lease:
@@ -566,7 +585,7 @@ class Lock(Handle):
         self._lease = lease
         # The scope stays open until `__aexit__`, so that losing the lease cancels the block.
         self._scope.__enter__()
-        self._stop_watching = lease._session.on_lost(self._scope.cancel)
+        self._stop_watching_session = lease._session.on_lost(self._scope.cancel)
         self._kernel.shutdown.leases.hold(self, self._label, lease._session)
         return lease
 
@@ -578,50 +597,64 @@ class Lock(Handle):
     ) -> None:
         """Release the lock, and raise `LeaseLostError` if it was lost during the block."""
         assert self._lease is not None
-        if self._process != forks.process:  # A forked child must not release its parent's lock.
+        is_forked_child = self._creating_process != forks.process
+        if is_forked_child:  # It must not release its parent's lock.
             self._scope.__exit__(kind, error, traceback)
             return
 
         is_lost = bool(self._lease._loss_reason())
-        self._stop_watching()
+        self._stop_watching_session()
         self._kernel.shutdown.leases.drop(self)
         self._unregister(self._lease._session)
-        if not is_lost:
-            await self._release(self._lease, kind, error, traceback)
-            return
+        if is_lost:
+            self._exit_lost(self._lease, kind, error, traceback)
+        else:
+            await self._exit_and_release(self._lease, kind, error, traceback)
 
+    def _exit_lost(
+        self,
+        lease: Lease,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        """Leave a block whose lease has been lost, and raise `LeaseLostError`."""
         # This node has given up on the lease, but unless it was revoked, the cluster may still list
         # us as the owner. Release the lock in the background, so that others needn't wait for it to
         # expire. We can't do that for another process, whose code may still be using the lock.
         if not self._is_revoked and not self._is_detached:
-            release = partial(self._release_lost, self._lease, current_activity.get())
-            self._kernel.tasks.spawn(release)
+            self._kernel.tasks.spawn(partial(self._release_lost, lease, current_activity.get()))
 
         was_cancelled_by_loss = self._scope.__exit__(kind, error, traceback)
         # Report the loss, unless that would replace an exception of the block's own.
         if was_cancelled_by_loss or error is None:
-            self._lease.check()
+            lease.check()
 
     # State machine events for this lock owner.
 
     def _on_granted(self, token: FencingToken) -> None:
         self._token = token
-        self._changed.set()
+        self._wake()
 
     def _on_revoked(self) -> None:
         self._is_revoked = True
         if self._lease is not None:
             self._lease._revoked = True
             self._scope.cancel()
+        self._wake()
+
+    def _wake(self) -> None:
+        """Wake `_wait_for_turn`, whichever event it is waiting on by now."""
         self._changed.set()
 
     def _refresh(self, state_machine: LockStateMachine) -> None:
         """Reload this owner's state after a snapshot restore, which emits no per-lock events."""
         assert self._session is not None
-        token = state_machine.token_of(self._namespace, self._name, self._session.id, self._owner)
+        claimant = (self._session.id, self._owner_number)
+        token = state_machine.token_of(self._namespace, self._name, *claimant)
         if token is not None:
             self._on_granted(token)
-        elif self._lease is not None or state_machine.is_revoked(self._session.id, self._owner):
+        elif self._lease is not None or state_machine.is_revoked(*claimant):
             self._on_revoked()
 
     # Acquiring.
@@ -667,14 +700,14 @@ class Lock(Handle):
             except MicroosError:
                 # An owner drops out of the queue if its session expires, for example during a
                 # network partition, or if the lock is force-released before this task can use it.
-                is_dropped = session.lost or self._is_revoked
-                if not is_dropped or self._clock.now() >= wait_deadline:
+                is_dropped = bool(session.lost) or self._is_revoked
+                can_rejoin = is_dropped and self._clock.now() < wait_deadline
+                if not can_rejoin:
                     raise
-
-            # The state machine remembers a revoked owner number, so we need a new one to rejoin.
-            if self._is_revoked:
-                self._owner = next(self._sync._owners)
-                self._is_revoked = False
+                if self._is_revoked:
+                    # The state machine remembers a revoked owner number, so rejoin under a new one.
+                    self._owner_number = next(self._sync._owner_numbers)
+                    self._is_revoked = False
 
     async def _acquire_in(
         self,
@@ -693,47 +726,40 @@ class Lock(Handle):
         """
         # Register before sending the request, so that the grant can't be missed.
         self._token = None
-        self._sync._locks[session.id, self._owner] = self
-        # Passing `self._changed.set` wouldn't do, because each wait replaces that event.
-        stop_watching = session.on_lost(lambda: self._changed.set())
+        self._sync._locks[session.id, self._owner_number] = self
+        stop_watching = session.on_lost(self._wake)
 
         try:
             await self._submit_acquire(session, request_deadline)
             await self._wait_for_turn(session, wait_deadline)
-            if phase.is_reached:
-                raise self._stopped()
-            # The wait also ends at the deadline, and a grant may have been lost again already.
-            if self._token is None or session.lost or self._is_revoked:
-                raise self._not_granted(session)
+            return self._lease_after_wait(session, phase)
         except BaseException:
             # Nobody will use the lock, so a request that may be in the log has to be undone.
             self._unregister(session)
-            if self._is_submitted:
+            if self._may_be_in_log:
                 self._withdraw(session)
             raise
         finally:
             stop_watching()
-        return Lease(self._name, self._label, self._token, session)
 
     def _withdraw(self, session: NodeSession) -> None:
         """Leave the wait queue, or release the lock if it was granted in the meantime."""
-        cancel = CancelAcquire(self._namespace, self._name, self._owner)
+        cancel = CancelAcquire(self._namespace, self._name, self._owner_number)
         self._start_release(session, cancel)
-        if not self._is_confirmed and session.in_flight:
+        if not self._is_request_applied and session.in_flight:
             last = session.last_sequence
             self._kernel.tasks.spawn(partial(self._cancel_again, session, cancel, last))
 
-    async def _submit_acquire(self, session: NodeSession, deadline: float) -> None:
-        """Request the lock, and return once it is granted or this owner is queued."""
+    def _acquire_command(self) -> AcquireLock:
         client_id = self._kernel.node_id if self._kernel.local.is_untrusted else ""
         host, pid = self._holder
-        command = AcquireLock(
+        return AcquireLock(
             namespace=self._namespace,
             name=self._name,
-            owner=self._owner,
+            owner=self._owner_number,
             wait=self._wait > 0,
             limit=self._limit,
-            node=self._sync._node,
+            node=self._sync._node_name,
             time=int(self._clock.wall() * 1e6),
             client_id=client_id,
             host=host[: limits.LABEL_LENGTH],
@@ -741,31 +767,38 @@ class Lock(Handle):
             warn_after=self._warn_after,
         )
 
+    async def _submit_acquire(self, session: NodeSession, deadline: float) -> None:
+        """Request the lock, and return once it is granted or this owner is queued."""
+        command = self._acquire_command()
+
         # Set the flags first, because the command may commit even if this task is cancelled.
-        self._is_submitted = True
-        self._is_confirmed = False
+        self._may_be_in_log = True
+        self._is_request_applied = False
         try:
             result = await self._kernel.log.execute(
                 LockStateMachine, command, timeout=deadline - self._clock.now(), session=session
             )
         except UncertainError as error:
-            # The caller needn't deal with the uncertainty. `_is_submitted` is still set, so
+            # The caller needn't deal with the uncertainty. `_may_be_in_log` is still set, so
             # `_acquire_in` withdraws the request in case it was committed.
             raise NoQuorumError(f"{self._label} was not acquired: {error}") from error
         except (RejectedError, UnavailableError):  # There is nothing to cancel.
-            self._is_submitted = False
+            self._may_be_in_log = False
             raise
 
-        # If the result is `LockQueued`, `_on_granted` delivers the token later.
-        self._is_confirmed = True
-        if isinstance(result, LockAcquired):
-            self._token = result.token
-        elif isinstance(result, LockBusy):  # With wait=0, the owner was never queued.
-            self._is_submitted = False
-            raise UnavailableError(
-                f"{self._label} is already held; pass wait=SECONDS to wait for it to be released",
-                reason="taken",
-            )
+        self._is_request_applied = True
+        match result:
+            case LockAcquired():
+                self._token = result.token
+            case LockQueued():
+                pass  # `_on_granted` delivers the token later.
+            case LockBusy():  # With wait=0, the owner was never queued.
+                self._may_be_in_log = False
+                raise UnavailableError(
+                    f"{self._label} is already held; pass wait=SECONDS to wait for it to be "
+                    "released",
+                    reason="taken",
+                )
 
     async def _wait_for_turn(self, session: NodeSession, deadline: float) -> None:
         """Wait in the queue until the lock is granted, the deadline passes or the session ends.
@@ -786,23 +819,29 @@ class Lock(Handle):
                 with self._clock.timeout_at(deadline):
                     await self._kernel.log.barrier(timeout=session.ttl)
 
-    def _not_granted(self, session: NodeSession) -> MicroosError:
-        """Return the error that explains why the wait has ended without a usable lock."""
+    def _lease_after_wait(self, session: NodeSession, phase: ShutdownPhase) -> Lease:
+        """Return the lease, or raise the error that explains why the wait ended without one."""
+        # These three come first, because they make even a lock that was granted unusable.
+        if phase.is_reached:
+            raise self._stopped()
         if session.lost:
-            return UnavailableError(
+            raise UnavailableError(
                 f"{self._label} was not acquired: this node's session ended before the request "
                 "was granted; try again",
                 reason="deadline",
             )
         if self._is_revoked:
-            return UnavailableError(
+            raise UnavailableError(
                 f"{self._label} was not acquired: it was force-released as soon as it had been "
                 "granted; try again",
                 reason="deadline",
             )
+        if self._token is None:
+            raise self._timed_out()
+        return Lease(self._name, self._label, self._token, session)
 
-        # The deadline has passed. Locks aren't reentrant, so point it out if the caller may have
-        # been waiting for itself.
+    def _timed_out(self) -> UnavailableError:
+        # Locks aren't reentrant, so point it out if the caller may have been waiting for itself.
         is_held_locally = any(
             each is not self and each._label == self._label and each._token is not None
             for each in self._sync._locks.values()
@@ -817,11 +856,11 @@ class Lock(Handle):
         )
 
     def _unregister(self, session: NodeSession) -> None:
-        self._sync._locks.pop((session.id, self._owner), None)
+        self._sync._locks.pop((session.id, self._owner_number), None)
 
     # Releasing.
 
-    async def _release(
+    async def _exit_and_release(
         self,
         lease: Lease,
         kind: type[BaseException] | None,
@@ -830,8 +869,9 @@ class Lock(Handle):
     ) -> None:
         """Leave the block and release the lock, finishing in the background if interrupted."""
         lease._released = True
-        command = ReleaseLock(self._namespace, self._name, self._owner, lease.token)
-        is_released = False
+        command = ReleaseLock(self._namespace, self._name, self._owner_number, lease.token)
+        is_submitted = False
+        was_taken_away = False
 
         # The node must not finish stopping before the release is committed or handed on.
         self._kernel.shutdown.leases.expect_release(lease)
@@ -841,22 +881,20 @@ class Lock(Handle):
             deadline = self._clock.now() + RELEASE_TIMEOUT
             with self._clock.timeout_at(deadline), self._kernel.quorum_check.until_cluster_gone():
                 was_taken_away = await self._submit_release(lease._session, command)
-                lease._revoked = was_taken_away
-                is_released = True
+                is_submitted = True
         except trio.Cancelled:
             # As in a nursery, cancellation must not replace the block's own exception.
             if error is None:
                 raise
         finally:
-            if not is_released:
+            if not is_submitted:
                 # The wait was cancelled, timed out, or found no quorum, so leave it to a new task.
                 self._start_release(lease._session, command)
             self._kernel.shutdown.leases.settle(lease)
 
-        if lease._revoked:
-            # The lock was force-released during the block, and we have only just found out. Make
-            # the lease report that it was revoked, rather than released.
-            lease._released = False
+        if was_taken_away:
+            # The lock was force-released during the block, and we have only just found out.
+            lease._correct_to_revoked()
             if error is None:
                 lease.check()
 
@@ -864,7 +902,7 @@ class Lock(Handle):
         """Release a lost lock, once the code that ran under it in other threads has ended."""
         if activity is not None:
             await activity.wait_ended()
-        command = ReleaseLock(self._namespace, self._name, self._owner, lease.token)
+        command = ReleaseLock(self._namespace, self._name, self._owner_number, lease.token)
         await self._give_back(lease._session, command)
 
     async def _give_back(self, session: NodeSession, command: ReleaseLock | CancelAcquire) -> None:
@@ -901,10 +939,6 @@ class Lock(Handle):
     ) -> bool:
         """Retry a release until it commits. If the session is lost, continue in the background.
 
-        A node with a full or unresponsive disk can't apply committed entries, so retries request
-        the result directly from the leader. A member that is partitioned from the leader sends the
-        command through another member.
-
         Returns:
             Whether the lock is known to have been taken away before the release.
         """
@@ -912,22 +946,30 @@ class Lock(Handle):
         # threads keep running, so their locks must not be released.
         await trio.lowlevel.checkpoint_if_cancelled()
 
+        log = self._kernel.log
         retries = 0
         while not session.lost:
-            with suppress(MicroosError):
-                result = await self._kernel.log.execute(
+            is_first_attempt = retries == 0
+            # The result normally comes from this node's own Raft log. If an attempt has failed, a
+            # full or unresponsive disk may be keeping that log from applying entries. If no leader
+            # is known, we may be cut off from it, and need another member to forward the command.
+            can_use_own_log = is_first_attempt and log.has_leader
+            try:
+                result = await log.execute(
                     LockStateMachine,
                     command,
                     timeout=RELEASE_TIMEOUT,
                     session=session,
-                    at_leader=retries > 0 or not self._kernel.log.has_leader,
+                    at_leader=not can_use_own_log,
                 )
+            except MicroosError:
+                await self._clock.sleep_until(self._clock.now() + RELEASE_BACKOFF.delay(retries))
+                retries += 1
+            else:
                 # Only the first attempt can tell, because a retry also finds the lock gone if an
                 # earlier attempt was committed.
                 was_already_gone = result == LockReleased(freed=False)
-                return was_already_gone and retries == 0
-            await self._clock.sleep_until(self._clock.now() + RELEASE_BACKOFF.delay(retries))
-            retries += 1
+                return was_already_gone and is_first_attempt
 
         # This node has lost the session, but the cluster may still have it, and with it the lock.
         self._kernel.tasks.spawn(partial(self._give_back, session, command))

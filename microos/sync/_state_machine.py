@@ -104,6 +104,11 @@ class _LockClaim(msgspec.Struct, frozen=True, array_like=True):
     warn_after: float = 0.0
 
     @property
+    def token(self) -> FencingToken:
+        """An owner's fencing token. A waiter has none."""
+        return FencingToken(self.number)
+
+    @property
     def since(self) -> float:
         """`time` as Unix time on the claimant's clock."""
         return (self.clock + self.time) / 1e6
@@ -140,7 +145,9 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
 
     def __init__(self) -> None:
         self._locks: dict[_Key, _LockState] = {}
+        """The locks that have at least one owner."""
         self._claims_by_session: dict[SessionId, dict[tuple[_Key, int], None]] = {}
+        """The locks that each session holds or awaits, each with the owner number of the claim."""
         self._last_token = FencingToken(0)
         """The token of the most recent grant of any lock."""
         self._revoked: dict[_Owner, str] = {}
@@ -185,7 +192,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         lock = self._locks.get(key) or _LockState()
         # A repeated request only reports where its owner stands.
         if claimant in lock.owners:
-            return LockAcquired(FencingToken(lock.owners[claimant].number))
+            return LockAcquired(lock.owners[claimant].token)
         if claimant in lock.waiters:
             return LockQueued(1 + list(lock.waiters).index(claimant))
 
@@ -197,11 +204,11 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
                 reason="count",
             )
 
-        limit = min(body.limit, limits.LOCK_OWNERS_MAX)
         # Both this request's limit and those of the current owners apply. Nobody overtakes a
         # waiter, so that readers can't starve a writer.
-        lowest_limit = min(limit, _limit(lock))
-        has_room = not lock.waiters and len(lock.owners) < lowest_limit
+        claim = _new_claim(session, body, stamp)
+        limit = min(claim.limit, _lowest_owner_limit(lock))
+        has_room = not lock.waiters and len(lock.owners) < limit
         if not has_room and not body.wait:
             return LockBusy()
         if len(lock.waiters) >= limits.LOCK_WAITERS_MAX:
@@ -210,27 +217,14 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
                 "try again later"
             )
 
-        # Every request joins the queue, even if it is granted immediately below.
-        lock.waiters[claimant] = _LockClaim(
-            session=session,
-            owner=body.owner,
-            number=stamp.index,
-            limit=limit,
-            node=body.node,
-            clock=body.time - stamp.time,
-            client_id=body.client_id,
-            time=stamp.time,
-            host=body.host,
-            pid=body.pid,
-            warn_after=body.warn_after,
-        )
+        # Every request joins the queue, because `_grant` takes the next owner from there.
+        lock.waiters[claimant] = claim
         self._locks[key] = lock
         self._index_claim(key, claimant)
-        if not has_room:
-            return LockQueued(len(lock.waiters))
-        # This request is the only waiter, so the latest token will be its own.
-        self._grant(key, stamp, events)
-        return LockAcquired(self._last_token)
+        if has_room:
+            self._grant(key, stamp, events)
+            return LockAcquired(lock.owners[claimant].token)
+        return LockQueued(len(lock.waiters))
 
     def _release(
         self, session: SessionId, body: ReleaseLock, stamp: CommandStamp, events: list[object]
@@ -238,11 +232,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         key = (body.namespace, body.name)
         claimant = (session, body.owner)
         lock = self._locks.get(key)
-        if (
-            lock is None
-            or claimant not in lock.owners
-            or lock.owners[claimant].number != body.token
-        ):
+        if lock is None or claimant not in lock.owners or lock.owners[claimant].token != body.token:
             return LockReleased(freed=False)
         self._free(key, claimant, stamp, events)
         return LockReleased(freed=True)
@@ -272,7 +262,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         key = (body.namespace, body.name)
         lock = self._locks.get(key) or _LockState()
         # Matching on the token ensures that the command never hits a later owner.
-        evicted = next((each for each in lock.owners.values() if each.number == body.token), None)
+        evicted = next((each for each in lock.owners.values() if each.token == body.token), None)
         if evicted is None:
             state = "has a different holder" if lock.owners else "is free"
             raise ConflictError(
@@ -282,17 +272,19 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
                 reason="version",
             )
 
-        # Remember the most recent evictions, for a node that restores a snapshot and so never sees
-        # the event below.
         claimant = (evicted.session, evicted.owner)
-        self._revoked[claimant] = evicted.client_id
-        if len(self._revoked) > limits.FORCED_RELEASES:
-            del self._revoked[next(iter(self._revoked))]
-
+        self._remember_revoked(claimant, evicted.client_id)
         self._audit_forced_release(body, evicted, stamp)
         events.append(LockLost(*key, *claimant, body.token, evicted.node))
         self._remove_owner(key, claimant, stamp, events)
         return LockReleased(freed=True)
+
+    def _remember_revoked(self, claimant: _Owner, client_id: str) -> None:
+        """Record an eviction for a node that restores a snapshot, and so misses `LockLost`."""
+        self._revoked[claimant] = client_id
+        if len(self._revoked) > limits.FORCED_RELEASES:
+            oldest = next(iter(self._revoked))
+            del self._revoked[oldest]
 
     def _audit_forced_release(
         self, body: ForceRelease, owner: _LockClaim, stamp: CommandStamp
@@ -319,15 +311,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
             # A replica that has restored a snapshot has these in another order. Sort them, or the
             # replicas would hand out different fencing tokens below.
             for key, owner_number in sorted(claims):
-                lock = self._locks[key]
-                claimant = (session, owner_number)
-                if claimant in lock.owners:
-                    owner = lock.owners.pop(claimant)
-                    lock.gave_up = 0  # The count of waiters that gave up starts afresh.
-                    lost = LockLost(*key, *claimant, FencingToken(owner.number), owner.node)
-                else:
-                    del lock.waiters[claimant]
-                    lost = LockLost(*key, *claimant, FencingToken(0))  # A waiter has no token.
+                lost = self._drop_claim(key, (session, owner_number))
                 events.append(lost)
                 changed[key] = None
 
@@ -336,11 +320,21 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
             self._grant(key, stamp, events)
         return tuple(events)
 
+    def _drop_claim(self, key: _Key, claimant: _Owner) -> LockLost:
+        """Remove an owner or a waiter without granting the lock, and return the event for it."""
+        lock = self._locks[key]
+        if claimant in lock.owners:
+            owner = lock.owners.pop(claimant)
+            lock.gave_up = 0  # This counts from the last change of owners.
+            return LockLost(*key, *claimant, owner.token, owner.node)
+        del lock.waiters[claimant]
+        return LockLost(*key, *claimant, FencingToken(0))  # A waiter has no token.
+
     # Ownership changes.
 
     def _free(self, key: _Key, claimant: _Owner, stamp: CommandStamp, events: list[object]) -> None:
         owner = self._locks[key].owners[claimant]
-        events.append(LockFreed(*key, *claimant, FencingToken(owner.number)))
+        events.append(LockFreed(*key, *claimant, owner.token))
         self._remove_owner(key, claimant, stamp, events)
 
     def _remove_owner(
@@ -358,7 +352,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         Cost: O(owners).
         """
         lock = self._locks[key]
-        limit = _limit(lock)
+        limit = _lowest_owner_limit(lock)
         while lock.waiters:
             claimant, waiter = next(iter(lock.waiters.items()))
             limit = min(limit, waiter.limit)
@@ -409,7 +403,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         if lock is None:
             return None
         claim = lock.owners.get((session, owner))
-        return None if claim is None else FencingToken(claim.number)
+        return None if claim is None else claim.token
 
     def owners(self) -> tuple[LockOwner, ...]:
         """Return the owners of all locks, sorted by namespace and name. Cost: O(n log n)."""
@@ -529,32 +523,57 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
 
     def check(self) -> None:
         """Assert all invariants. Cost: O(owners + waiters)."""
-        claim_count = 0
-        tokens = []
         assert len(self._locks) <= limits.LOCKS_MAX
+        assert len(self._revoked) <= limits.FORCED_RELEASES
+        for lock in self._locks.values():
+            _check_lock(lock)
+
+        # No token has been granted twice, and the next one will be greater than all of them.
+        tokens = [owner.token for lock in self._locks.values() for owner in lock.owners.values()]
+        assert len(set(tokens)) == len(tokens)
+        assert max(tokens, default=0) <= self._last_token
+
+        # The index by session holds every claim, nothing else, and no empty entries.
+        claim_count = 0
         for key, lock in self._locks.items():
-            assert 0 < len(lock.owners) <= _limit(lock)
-            assert not lock.owners.keys() & lock.waiters.keys()
-            assert len(lock.waiters) <= limits.LOCK_WAITERS_MAX
-            # Waiters are queued in the order of their log entries.
-            indexes = [waiter.number for waiter in lock.waiters.values()]
-            assert indexes == sorted(indexes)
-            assert len(set(indexes)) == len(indexes)
-            if lock.waiters:  # A waiter may only be queued if an owner limit has been reached.
-                first = next(iter(lock.waiters.values()))
-                assert len(lock.owners) >= min(first.limit, _limit(lock))
             for session, owner_number in (*lock.owners, *lock.waiters):
                 assert (key, owner_number) in self._claims_by_session[session]
                 claim_count += 1
-            tokens += [owner.number for owner in lock.owners.values()]
-
-        # No token has been granted twice, and the next one will be greater than all of them.
-        assert len(set(tokens)) == len(tokens)
-        assert max(tokens, default=0) <= self._last_token
-        # The index by session holds nothing but the claims above, and no empty entries.
         assert claim_count == sum(len(claims) for claims in self._claims_by_session.values())
         assert all(self._claims_by_session.values())
-        assert len(self._revoked) <= limits.FORCED_RELEASES
+
+
+def _new_claim(session: SessionId, body: AcquireLock, stamp: CommandStamp) -> _LockClaim:
+    """Return the claim with which a request waits in a lock's queue."""
+    return _LockClaim(
+        session=session,
+        owner=body.owner,
+        number=stamp.index,
+        limit=min(body.limit, limits.LOCK_OWNERS_MAX),
+        node=body.node,
+        clock=body.time - stamp.time,
+        client_id=body.client_id,
+        time=stamp.time,
+        host=body.host,
+        pid=body.pid,
+        warn_after=body.warn_after,
+    )
+
+
+def _check_lock(lock: _LockState) -> None:
+    """Assert the invariants of a single lock."""
+    assert 0 < len(lock.owners) <= _lowest_owner_limit(lock)
+    assert not lock.owners.keys() & lock.waiters.keys()
+    assert len(lock.waiters) <= limits.LOCK_WAITERS_MAX
+
+    # Waiters are queued in the order of their log entries.
+    log_indexes = [waiter.number for waiter in lock.waiters.values()]
+    assert log_indexes == sorted(set(log_indexes))
+
+    # The first waiter is only kept waiting if a limit leaves no room for it.
+    if lock.waiters:
+        first = next(iter(lock.waiters.values()))
+        assert len(lock.owners) >= min(first.limit, _lowest_owner_limit(lock))
 
 
 def _authorize_acquire(command: AcquireLock, access: Authorizer) -> None:
@@ -595,17 +614,16 @@ def require_force_release(access: Authorizer, namespace: str, name: str) -> None
     access.require("lock.write", lock_resource(namespace, name))
 
 
-def _limit(lock: _LockState) -> int:
+def _lowest_owner_limit(lock: _LockState) -> int:
     """Return the lowest limit among a lock's current owners. Cost: O(owners)."""
     return min((owner.limit for owner in lock.owners.values()), default=limits.LOCK_OWNERS_MAX)
 
 
 def _owner_info(key: _Key, lock: _LockState, owner: _LockClaim) -> LockOwner:
-    token = FencingToken(owner.number)
     return LockOwner(
         *key,
         owner.node,
-        token,
+        owner.token,
         owner.since,
         len(lock.waiters),
         owner.session,

@@ -18,6 +18,7 @@ from microos._cluster.consensus.ask_member.queries import MemberQuery
 from microos._security.access import current_client
 from microos.task._record import Number, id_of
 from microos.task._store import POLL_WAIT, TaskStore
+from microos.task._worker_table import WorkerRecord
 
 RESPONSE_BYTES = 4 * limits.MIB
 """The size of the arguments after which a response leaves further tasks to the next poll."""
@@ -78,8 +79,13 @@ class AssignmentFeed:
         """Wait for news, for as long as it takes to find a member that has a leader."""
         return await self._polls.query(request, inf)
 
+    def _polling_worker(self, request: PollAssignments) -> WorkerRecord | None:
+        """Return the worker that has sent a poll, or None if its session isn't registered."""
+        workers_by_session = self._state_machine.workers.state.workers
+        return workers_by_session.get(request.session)
+
     def _authorize(self, request: PollAssignments) -> None:
-        worker = self._state_machine.workers.state.workers.get(request.session)
+        worker = self._polling_worker(request)
         if worker is not None and worker.registration.node_id != current_client():
             self._store.kernel.access.reject("task worker", "it belongs to another node")
 
@@ -101,7 +107,7 @@ class AssignmentFeed:
 
     def _collect(self, request: PollAssignments) -> WorkerNews:
         """Return the worker's attempts that it hasn't accepted, and those that it has to stop."""
-        worker = self._state_machine.workers.state.workers.get(request.session)
+        worker = self._polling_worker(request)
         if worker is None:
             return WorkerNews(is_registered=False)
 
@@ -112,12 +118,13 @@ class AssignmentFeed:
                 if fence not in request.stopping:  # The worker hasn't heard of this yet.
                     name = attempt.function.name
                     news.cancelled.append(Assignment(id_of(attempt.key), name, fence))
-                continue
-
-            # Once the response is full, it takes no further attempt, however small. The worker
-            # acknowledges only its highest fencing number, so it would never get one that we skip.
-            is_new = fence > request.accepted
-            if is_new and argument_bytes < RESPONSE_BYTES:
+            elif fence <= request.accepted:
+                pass  # The worker has this attempt already.
+            elif argument_bytes >= RESPONSE_BYTES:
+                # A full response takes no further attempt, however small. The worker acknowledges
+                # only its highest fencing number, so it would never get one that we skip.
+                pass
+            else:
                 task = self._state_machine.tasks[attempt.key]
                 argument_bytes += len(task.payload)
                 assignment = Assignment(

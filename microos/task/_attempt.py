@@ -115,12 +115,14 @@ class LocalAttempt:
     ) -> None:
         self.task = CurrentTask(assignment.id, assignment.name, assignment.attempt, self)
         self.is_blocking = not function.endpoint.is_async
+        """Whether the function is a `def` function, and so runs in a thread."""
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._function = function
         self._assignment = assignment
         self._listener = listener
         self._timeout = inf if is_in_child else function.endpoint.options.timeout
+        """The seconds after which this object acts on a timeout, or `inf` if it never does."""
         self._scope: trio.CancelScope | None = None
         """Encloses the wait for the function, once the attempt is running."""
         self._stop_reason = ""
@@ -129,11 +131,13 @@ class LocalAttempt:
         # The function's thread writes these.
         self._has_started = False
         self._has_returned = False
+        """Whether the function has returned, which is before its value is encoded as `_result`."""
         self._result: tuple[bytes, Exception | None] | None = None
         """The encoded return value, and the error if it couldn't be encoded."""
         self._progress = (0.0, "")
         """The latest fraction and message."""
         self._is_progress_posted = False
+        """Whether the node's thread has been asked to pass `_progress` on, and hasn't yet."""
 
     def stop(self, reason: str) -> None:
         self._stop_reason = reason
@@ -148,22 +152,24 @@ class LocalAttempt:
 
     async def _run(self) -> AttemptEnd:
         """Run the function until it ends, times out or is stopped, and wait for it to exit."""
-        clock = self._clock
-        timeout_at = clock.now() + self._timeout
-        deadline = timeout_at
-        cancel_alarm = None
-        if self.is_blocking:
+        timeout_at = self._clock.now() + self._timeout
+        if self.is_blocking and timeout_at < inf:
             # A thread can't be cancelled, so its timeout only raises an alarm. It gets no deadline,
             # because it may still succeed, and its calls must keep working until then.
-            deadline = inf
-            if timeout_at < inf:
-                cancel_alarm = clock.call_at(timeout_at, self._listener.on_overdue)
+            cancel_alarm = self._clock.call_at(timeout_at, self._listener.on_overdue)
+            error = await self._call_handler(deadline=inf)
+            cancel_alarm()
+        else:
+            error = await self._call_handler(deadline=timeout_at)
+        return self._conclude(error)
 
+    async def _call_handler(self, deadline: float) -> MicroosError | None:
+        """Run the function and wait for it to exit. Return its handler's error, if there is one."""
         error: MicroosError | None = None
         activity = Activity()
         context_token = running_attempt.set(self)
         try:
-            with activity, clock.timeout_at(deadline) as self._scope:
+            with activity, self._clock.timeout_at(deadline) as self._scope:
                 # The result doesn't come back this way, but through `note_result`.
                 await self._function.handler(self._incoming_call(deadline))
         except MicroosError as raised:
@@ -175,11 +181,9 @@ class LocalAttempt:
         may_be_running = self._result is None and error is None
         if may_be_running:
             await self._wait_exited(activity)
-        if cancel_alarm is not None:
-            cancel_alarm()
         if activity.was_interrupted:
             self._stop_reason = "the application's event loop has stopped"
-        return self._conclude(error)
+        return error
 
     async def _wait_exited(self, activity: Activity) -> None:
         """Wait for cancelled code to exit, so that its capacity isn't given away too early."""
@@ -235,12 +239,9 @@ class LocalAttempt:
         if has_invalid_arguments:
             return _mismatched(error)
 
-        # The handler wraps the function's exception in a `RemoteError`, and keeps the original as
-        # its context. The wrapper is for `TaskHandle.result`, and the original is for the log.
-        original: BaseException = error
-        if isinstance(error, RemoteError) and error.__context__ is not None:
-            original = error.__context__
-        cause = unwrap_group(original)
+        # `error` is stored for `TaskHandle.result`, and what the function raised is for the log.
+        raised = _raised_by_function(error)
+        cause = unwrap_group(raised)
         if isinstance(cause, RetryLater):
             # The function asked for this retry, so there is no exception to log.
             problem = f"RetryLater: {safe_excerpt(cause, 500)}"
@@ -252,9 +253,9 @@ class LocalAttempt:
             kind="rejected" if isinstance(error, RejectedError) else "failed",
             error=describe_error(cause, limits.HANDLER_ERROR_LENGTH),
             data=_pack(error),
-            traceback=self._function.endpoint.format_traceback(original),
+            traceback=self._function.endpoint.format_traceback(raised),
         )
-        return AttemptEnd(outcome, original)
+        return AttemptEnd(outcome, raised)
 
     # Called in the function's thread.
 
@@ -289,6 +290,13 @@ def timed_out(function: BoundTask, action: str) -> AttemptEnd:
     )
     error = RemoteError(f"{function.endpoint.name}: {problem}", reason="timeout")
     return AttemptEnd(AttemptOutcome("failed", problem, _pack(error)))
+
+
+def _raised_by_function(error: MicroosError) -> BaseException:
+    """Return the function's own exception, which its handler may have wrapped in `RemoteError`."""
+    if isinstance(error, RemoteError) and error.__context__ is not None:
+        return error.__context__
+    return error
 
 
 def _mismatched(error: MicroosError) -> AttemptEnd:

@@ -100,7 +100,7 @@ def state_of(client: Node) -> bytes:
     """Return the config, locks and consumer groups that a client holds."""
     state_machines = (
         client.config._state_machine,
-        client.sync._table,
+        client.sync._state_machine,
         client.events._parts.consumer_groups.state_machine,
     )
     plaintexts = client.config._state_machine.plaintexts.values()

@@ -31,7 +31,7 @@ def test_an_untrusted_client_can_be_evicted_but_cannot_evict() -> None:
             command = ForceRelease("default", "stock", owner.token, context)
             with pytest.raises(UnauthorizedError):
                 await client._kernel.log.execute(LockStateMachine, command, timeout=5.0)
-            assert not [*client.sync._table.audit]
+            assert not [*client.sync._state_machine.audit]
 
         # The next projection shows neither the grant nor the release, but the client must not hang.
         first = await held(cluster, cluster[0], "queue")

@@ -22,7 +22,7 @@ def test_a_contended_lock_is_handed_over_immediately_but_batched_for_other_clien
         await form_cluster(cluster)
         for number in (1, 2, 3):
             await join_client(cluster, number)
-        state_machine: Any = cluster[0].sync._table
+        state_machine: Any = cluster[0].sync._state_machine
         projection = state_machine.projection
         projections = Counter[str]()
         clock = cluster[0]._kernel.runtime.clock
