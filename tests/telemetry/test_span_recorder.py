@@ -63,7 +63,7 @@ def test_the_caller_decides_on_sampling_and_failures_are_always_kept() -> None:
 def test_spans_and_traces_to_store_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     recorder = new_recorder(sample=1.0, rate=1)
     monkeypatch.setattr(recorder, "now", lambda: 0.0)
-    recorder._counted_at = 0.0
+    recorder._bucket._refilled_at = 0.0
 
     for _ in range(limits.SPANS_MAX + 10):
         recorder.span("span", "work").end()
@@ -74,10 +74,10 @@ def test_spans_and_traces_to_store_are_bounded(monkeypatch: pytest.MonkeyPatch) 
         recorder.span("span", "work").end(OSError("the disk is full"))
     assert len(recorder.retained) == 10
     monkeypatch.setattr(recorder, "now", lambda: 1.0)
-    recorder._allowed = 1e9
+    recorder._bucket._tokens = 1e9
     for _ in range(limits.TRACES_WAITING):
         recorder.span("span", "work").end(OSError("the disk is full"))
-        recorder._allowed = 1e9
+        recorder._bucket._tokens = 1e9
     assert len(recorder.retained) == limits.TRACES_WAITING
 
 
@@ -89,7 +89,7 @@ def fail_in_span(recorder: SpanRecorder, function: Callable[[], object]) -> Span
 
 def test_a_noisy_error_leaves_room_for_a_rare_one(monkeypatch: pytest.MonkeyPatch) -> None:
     recorder = new_recorder(sample=0.0)
-    monkeypatch.setattr(recorder, "now", lambda: recorder._counted_at)
+    monkeypatch.setattr(recorder, "now", lambda: recorder._bucket._refilled_at)
     empty: dict[str, int] = {}
     for _ in range(100):
         fail_in_span(recorder, lambda: empty["noisy"])
