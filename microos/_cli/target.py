@@ -107,12 +107,15 @@ class CommandTarget(NamedTuple):
                 self._print_not_found(result)
                 raise MicroosError(message)
 
-        # An operation declares a text template, a function, or neither.
+        # An operation that declares no format is rendered according to its result's shape.
         renderer = operation.show or render_by_shape
         if isinstance(renderer, str):
+            # This is a text template. With `--json`, `self.show` prints the result instead.
             text = renderer.format_map(arguments | result)
             self.show(result, text)
-        elif self.as_json:
+            return
+
+        if self.as_json:
             print_json(result)
             # Notices go to standard error, so they can't get mixed up with the JSON.
             write(part for part in renderer(result, arguments) if isinstance(part, StderrNotice))

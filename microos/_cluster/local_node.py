@@ -129,7 +129,7 @@ async def open_local_node(
         service: The primary service of this process.
         listen_locally: Returns the Unix socket listener for local admin commands, or None. It is
             called with the node's address as soon as the port is bound.
-        key_store: Holds the credential that the clients on this machine share.
+        key_store: Opens the directory with the credential that the clients on this machine share.
         role: The start of a generated name. Defaults to `service`.
 
     Raises:
@@ -148,13 +148,15 @@ async def open_local_node(
     listener, udp, address = await bind(runtime, settings, needs_port=needs_port)
 
     # Admission registers the node's address, so it can only happen once the port is bound. It uses
-    # the saved ID and the default name, even if this process ends up with others.
+    # the saved ID and the default name, although clients and observers get their own further down.
     saved = _saved_identity(runtime, settings, files.identity.node_id, service, role)
     open_key_store = key_store or (lambda: nullcontext(runtime.disk))
     try:
-        async with open_key_store() as disk:
+        async with open_key_store() as key_disk:
+            # A machine's clients share one key, which is therefore not on this node's own disk.
+            runtime_with_keys = msgspec.structs.replace(runtime, disk=key_disk)
             credentials = await obtain_credentials(
-                msgspec.structs.replace(runtime, disk=disk),
+                runtime_with_keys,
                 settings,
                 saved.node_id,
                 saved.name,
@@ -172,7 +174,7 @@ async def open_local_node(
         raise
     listeners = [listener] if control_listener is None else [listener, control_listener]
 
-    if machine is not None:
+    if machine is not None:  # This is an untrusted client.
         identity = _untrusted_identity(runtime, settings, saved, machine)
         remembered = None  # It doesn't gossip, so it has no use for a saved member list.
     elif settings.client or settings.raft.observer:

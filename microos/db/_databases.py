@@ -328,8 +328,11 @@ class Databases(Handle):
         outbox = Outbox(self._events, table, kernel.runtime.entropy)
         self._outboxes[store.name] = outbox
         kernel.shutdown.on_leave(store.close)
+        # Monitor the database server like any other external engine.
         kernel.engines.add(f"outbox {table.fullname}", store.url, store.ping)
-        self._leader_tasks.add([(relay, relay.function)])  # It runs once this node is elected.
+        # The relay runs once this node is elected. A service's leader task would be paired with a
+        # wrapper that runs it in the application's thread, but the relay is our own code.
+        self._leader_tasks.add([(relay, relay.function)])
         return outbox
 
     async def _create_outbox_store(self, sqlalchemy_engine: Any, table: Any) -> Any:

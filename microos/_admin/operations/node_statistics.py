@@ -79,6 +79,7 @@ async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> 
         row = _describe_member(cluster, member)
         row.zone = zones.get(member.node_id, "")
         row.slots = slot_counts[member.node_id]
+        # A member is registered under its own ID, but untrusted clients share their machine's.
         machine_id = registered_id(member.node_id)
         row.rights = rights_by_machine.get(machine_id, "")
         row.checks = [check for check in checks if check.node == member.name]

@@ -146,7 +146,8 @@ class BatchWriter(Generic[T, R]):
                 # A lone thread has nobody to share a command with, so it needs no queue.
                 await target.commit([request])
             else:
-                # A queue needs an event loop, so a thread's request moves to the node's.
+                # Join a queue, which needs an event loop. An async caller uses its own loop, and a
+                # thread's request moves to the node's.
                 await kernel.paths.run(self._submit_on, target, request, needs_loop=True)
         finally:
             self._requests.pop(request, None)
