@@ -224,7 +224,6 @@ def _parse_header(data: bytes, name: str) -> int:
     if is_too_short or data[_HEAD.size : HEAD_SIZE] != _CRC.pack(crc32(head)):
         raise _corruption_error(name, 0, "an intact header")
 
-    index: int
     magic, version, header_size, _, index, _ = _HEAD.unpack(head)
     if magic != MAGIC or header_size != HEAD_SIZE:
         raise _corruption_error(name, 0, "a snapshot header")
@@ -234,7 +233,7 @@ def _parse_header(data: bytes, name: str) -> int:
             f"version {VERSION}; run the release that created the file",
             reason="foreign",
         )
-    return index
+    return int(index)
 
 
 def _parse_chunks(data: bytes, name: str) -> list[bytes]:

@@ -91,9 +91,8 @@ class IdWindow:
         offset = bucket.find(hashed)
         while offset != -1:
             if offset % _entry.size == 0:
-                position: int
                 _, position = _entry.unpack_from(bucket, offset)
-                return position
+                return int(position)
             offset = bucket.find(hashed, offset + 1)
         return None
 

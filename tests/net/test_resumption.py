@@ -74,7 +74,7 @@ async def test_a_replacement_that_is_dropped_before_its_commit_arrives_is_replac
 
     async def drop_and_accept(
         watchdog: ConnectionWatchdog, new: HandshakeConnection, request: ResumeRequest
-    ) -> bytes:
+    ) -> bytes | None:
         if request.generation < lost_commits:
             sim.network.drop_connections("a", "b", acknowledged=True)
         return await accept(watchdog, new, request)

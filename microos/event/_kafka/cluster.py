@@ -222,7 +222,7 @@ class KafkaCluster:
         # Listing all topics is expensive, and `describe_cluster` crashes the process if a fenced
         # broker responds without any brokers (librdkafka 2.16).
         try:
-            metadata = self._admin.list_topics(self.url.prefix + "microos.probe", PING_STEP)
+            metadata = self._admin.list_topics(self.url.prefix + "microos.ping", PING_STEP)
         except KafkaException:
             return False
         return bool(metadata.brokers)
