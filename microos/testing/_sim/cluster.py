@@ -532,7 +532,7 @@ class Cluster(AccountAccess):
             changes: Settings to override on this machine. The overrides persist across restarts.
         """
         machine = self._machines[number]
-        assert not machine.running
+        assert not machine.running, f"node n{number} is already running"
         machine.changes.update(changes)
         if machine.node is not None:
             self._departed.pop(machine.node.id, None)
@@ -572,7 +572,7 @@ class Cluster(AccountAccess):
             disk: Whether to keep the machine's disk (the default) or start with an empty one.
         """
         machine = self._machines[number]
-        assert not machine.running
+        assert not machine.running, f"node n{number} is already running"
         if not (disk and machine.settings().data_dir):
             machine.memory_disk = MemoryDisk()
         self.start(number)
