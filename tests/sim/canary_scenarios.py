@@ -149,13 +149,6 @@ def impatient(number: int) -> Outcome:
     return _nodes(config, [])
 
 
-def with_client(number: int) -> Outcome:
-    """Run a random `node` simulation with no KV store, in which the fourth node is a client."""
-    config, plan = draw(number, 4, 16, "node")
-    config.client_nodes, config.store = 1, None
-    return _nodes(config, plan)
-
-
 def broken_link(number: int) -> Outcome:
     """Break the link from a client to the leader or to the member it follows."""
     config, _ = draw(number, 4, 21, "node")

@@ -493,7 +493,7 @@ class Cluster(AccountAccess):
     def replica_owners(self, bucket: str, key: str) -> list[int]:
         """Return the numbers of the running machines that own a key's replicas, primary first.
 
-        The answer comes from the first running node, whose ring may lag behind during a partition.
+        The result comes from the first running node, whose ring may lag behind during a partition.
 
         Args:
             bucket: The name of a bucket in the in-memory store.
