@@ -36,7 +36,6 @@ EXEMPT = {
     "_base/test_runs.py": ("*", "the real process"),
     "_startup/destination.py": ("*", "real directories, once, before a node opens"),
     "_startup/interrupts.py": ("*", "real signals"),
-    "_startup/isolation.py": ("*", "real processes, once, before a node opens"),
     "_startup/directory_client.py": ("*", "the real control socket of another process"),
     "ring/placement.py": ("_slot_names _slot_order", "caches constant tables"),
     "_base/platform.py": ("*", "the real operating system"),

@@ -326,11 +326,8 @@ class EventLog:
 
     def _only_readable(self, event_filter: EventFilter) -> _ReadableEvents:
         """Narrow a filter down to the topics that the current actor may read."""
-
-        @cache
-        def is_readable(topic: str) -> bool:
-            return may_read(self._kernel.access, topic)
-
+        # The cache lasts for one request, in which many events have the same topic.
+        is_readable = cache(partial(may_read, self._kernel.access))
         return _ReadableEvents(*msgspec.structs.astuple(event_filter), is_readable=is_readable)
 
     async def _respond(self, request: ReadEventsRequest, event_filter: EventFilter) -> EventPage:

@@ -323,11 +323,10 @@ class _CachedResults:
         # keys. Defaults are part of a key, so a mutable one could make a memoized key go stale.
         self._may_memoize = near_cache and _has_scalar_defaults(self._signature)
 
-        @lru_cache(MEMOIZED_KEYS, typed=True)
-        def memoized_key_of(*args: Any, **kwargs: Any) -> bytes:
+        def key_of_call(*args: Any, **kwargs: Any) -> bytes:
             return self.key_of(args, kwargs)
 
-        self._memoized_key_of = memoized_key_of
+        self._memoized_key_of = lru_cache(MEMOIZED_KEYS, typed=True)(key_of_call)
 
         self._caches: WeakKeyDictionary[_CachingNode, ResultCache] = WeakKeyDictionary()
         # Reject an unsupported return type now, unless it names a class that is defined later.

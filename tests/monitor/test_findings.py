@@ -390,7 +390,7 @@ def test_the_guide_lists_every_check() -> None:
     guide = (root.parent / "docs/packages/monitor.md").read_text("utf-8")
     table = guide.partition("| Check | Level |")[2].partition("\n\n")[0]
 
-    checks = re.findall(r'\bFinding\(\s*"(\w+)"', rules)
+    checks = re.findall(r'\bFinding\(\s*(?:check=)?"(\w+)"', rules)
 
     assert len(checks) == len(re.findall(r"\bFinding\(", rules))
     assert sorted(set(checks)) == sorted(re.findall(r"^\| `(\w+)`", table, re.MULTILINE))

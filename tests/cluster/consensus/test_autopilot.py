@@ -55,7 +55,6 @@ class Group:
 
     @property
     def raft(self) -> SimpleNamespace:
-        self.looks += 1
         followers = [node for node in self.configuration.members() if node != A]
         progress = dict.fromkeys(followers, SimpleNamespace(match=9))
         return SimpleNamespace(
@@ -72,12 +71,16 @@ class Group:
 
 
 def autopilot(group: Group, members: dict[NodeId, MemberHealth]) -> AutopilotDriver:
+    def look_at_members() -> dict[NodeId, MemberHealth]:
+        group.looks += 1  # The autopilot does this once in each run.
+        return members
+
     return AutopilotDriver(
         clock=SystemClock(),
         settings=RAFT,
         node_id=A,
         consensus=cast(RaftDriver, group),
-        members=lambda: members,
+        members=look_at_members,
         count_leaders=lambda: 1,
     )
 
