@@ -151,13 +151,7 @@ class ValueWriter:
                     return tag("bytes", b64encode(value).decode())
                 return bytes(value)
             case datetime() | time():  # This must precede `date`, the base class of `datetime`.
-                tag_name = "datetime" if isinstance(value, datetime) else "time"
-                text = value.isoformat()
-                # Some historical time zones have sub-minute UTC offsets, which RFC 3339 can't
-                # represent. Only the tag's parser accepts them.
-                offset = value.utcoffset()
-                has_odd_offset = offset and offset % timedelta(minutes=1)
-                return tag(tag_name, text) if is_ambiguous or has_odd_offset else text
+                return _write_time(value, is_ambiguous)
             case date():
                 text = value.isoformat()
                 return tag("date", text) if is_ambiguous else text
@@ -400,6 +394,18 @@ def _lay_out_struct(fields: dict[str, Any], shape: Shape) -> Any:
     if config.tag is not None:
         fields = {config.tag_field: config.tag, **fields}
     return list(fields.values()) if config.array_like else fields
+
+
+def _write_time(value: datetime | time, is_ambiguous: bool) -> Any:
+    """Convert a time, with or without a date, to an ISO 8601 string that may be tagged."""
+    text = value.isoformat()
+    # Some historical time zones have sub-minute UTC offsets, which RFC 3339 can't represent. Only
+    # the tag's parser accepts them.
+    offset = value.utcoffset()
+    has_odd_offset = offset and offset % timedelta(minutes=1)
+    if not is_ambiguous and not has_odd_offset:
+        return text
+    return tag("datetime" if isinstance(value, datetime) else "time", text)
 
 
 def _is_array(value: Any) -> bool:
