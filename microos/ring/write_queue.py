@@ -30,6 +30,10 @@ class ConditionalWriteQueues:
         self._ready_keys: deque[_Key] = deque()
         """The keys whose next operation is ready to start."""
 
+    def __len__(self) -> int:
+        """Return the number of keys that have a queue."""
+        return len(self._queues)
+
     @property
     def numbers(self) -> KeysView[int]:
         """The numbers of all queued operations, including the running ones."""

@@ -800,7 +800,7 @@ CANARIES = (
         ),
         scenario="stored_events",
         violates=("safety event.missing", "safety event.reported"),
-        seeds=first(1, 20),
+        seeds=first(14, 20),
     ),
     Canary(
         name="allows-refresh-token-reuse",
