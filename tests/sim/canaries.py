@@ -1292,7 +1292,7 @@ CANARIES = (
         replacement="        self._queue = others if leads else deque()\n",
         scenario="platform_events",
         violates=("liveness platform.missing",),
-        seeds=first(10, 20),
+        seeds=first(14, 20),
     ),
 )
 
