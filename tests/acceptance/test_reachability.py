@@ -182,7 +182,7 @@ def test_a_node_with_an_unroutable_address_says_so_once(role: str) -> None:
         await cluster.sleep(15.0)
 
         [message] = reported(cluster)
-        assert message.node == cluster[NEWCOMER].name
+        assert message.node == f"n{NEWCOMER}"
         assert all(
             part in message.fields["reason"] for part in (str(advertise), "10.0.0.6", "`advertise`")
         )
