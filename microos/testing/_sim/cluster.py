@@ -447,6 +447,7 @@ class Cluster(AccountAccess):
         """Return the lines that microos itself has logged on all machines, oldest first.
 
         Unlike `node.logs.read`, this includes the lines of nodes that have stopped or crashed.
+        A line's `node` is the name of its machine, such as `n2`, even if a client wrote it.
 
         Args:
             events: Event names such as `gossip.died`, in which `*` matches any text. By default,
