@@ -843,8 +843,9 @@ class Lock(Handle):
     def _timed_out(self) -> UnavailableError:
         # Locks aren't reentrant, so point it out if the caller may have been waiting for itself.
         is_held_locally = any(
-            each is not self and each._label == self._label and each._token is not None
+            each._namespace == self._namespace and each._name == self._name
             for each in self._sync._locks.values()
+            if each is not self and each._token is not None
         )
         obstacle = (
             "this node already holds it" if is_held_locally else "it is still held by another owner"

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from microos._base import limits
-from microos.errors import LeaseLostError, NoQuorumError
+from microos.errors import LeaseLostError, NoQuorumError, UnavailableError
 from microos.settings import Settings
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -40,6 +40,19 @@ def test_the_exception_of_a_block_survives_a_simultaneous_cancellation() -> None
             pass
 
     run_cluster(scenario, 3, seed=1)
+
+
+def test_a_timeout_blames_this_node_only_if_it_holds_the_same_lock() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        ours, theirs = cluster[0].sync, cluster[1].sync
+        async with ours.lock("ledger", namespace="eu"), theirs.lock("ledger", namespace="us"):
+            for namespace, obstacle in {"eu": "this node", "us": "another owner"}.items():
+                with pytest.raises(UnavailableError, match=obstacle):
+                    async with ours.lock("ledger", namespace=namespace, wait=1.0):
+                        pytest.fail("the lock was granted twice")
+
+    run_cluster(scenario, 2, seed=1)
 
 
 def test_a_cancelled_block_ends_as_cancelled() -> None:
