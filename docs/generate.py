@@ -1,7 +1,8 @@
 """Generates the reference pages and microos/blocking.pyi. Run it with `make docs`.
 
 The CLI reference is built from the commands' help text, the catalogs from declarations and
-docstrings (`catalogs.py`), and the stub from the node's methods (`blocking_stub.py`).
+docstrings (`catalogs.py`), the evidence for the guarantees from the tests' markers (`evidence.py`),
+and the stub from the node's methods (`blocking_stub.py`).
 `tests/test_docs.py` fails if any of them is out of date.
 """
 
@@ -18,6 +19,7 @@ import click
 
 import blocking_stub
 import catalogs
+import evidence
 from microos._cli import daemon as node
 from microos._cli import dev, recover, run
 from microos._cli.commands import cli
@@ -188,6 +190,7 @@ GENERATORS: dict[str, Callable[[], str]] = {
     "docs/cli.md": command_manual,
     "docs/reference/metrics-catalog.md": catalogs.metrics_catalog,
     "docs/reference/error-catalog.md": catalogs.error_catalog,
+    "docs/evidence.md": evidence.page,
     "microos/blocking.pyi": blocking_stub.stub,
     **{
         str(page.relative_to(ROOT)): partial(catalogs.with_names, page)

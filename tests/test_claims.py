@@ -102,13 +102,23 @@ def test_the_quoted_ratios_match_the_saved_results(chart: ModuleType) -> None:
         )
 
 
-def test_every_section_of_the_guarantees_cites_evidence() -> None:
-    _, *sections = GUARANTEES.read_text(encoding="utf-8").split("\n## ")
+def test_a_guarantee_needs_a_test_and_a_marker_needs_a_guarantee(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """`tests/test_docs.py` applies these checks to the real page and the real markers."""
+    monkeypatch.syspath_prepend(ROOT / "docs")
+    evidence = importlib.import_module("evidence")
+    source = '@pytest.mark.guarantee("near-cache", "Hits")\nasync def test_hits(): ...'
+    citations = list(evidence.citations_in("tests/test_kv.py", source))
 
-    assert len(sections) > 10
-    assert [each.partition("\n")[0] for each in sections if "::test_" not in each] == []
+    assert "`tests/test_kv.py::test_hits`" in evidence.render("### Near cache", citations)
+    with pytest.raises(ValueError, match="no test backs the section 'eviction'"):
+        evidence.render("### Near cache\n### Eviction", citations)
+    with pytest.raises(ValueError, match="test_hits names the section 'near-cache'"):
+        evidence.render("## Caches", citations)
 
 
+@pytest.mark.guarantee("how-this-is-tested", "Numbers")
 def test_the_numbers_in_the_guarantees_match_the_code() -> None:
     """Covers the limits and defaults that other tests scale down or don't reach."""
     lan, wan, mib = Settings.lan(), Settings.wan(), limits.MIB

@@ -397,6 +397,9 @@ SETUPS = {
 }
 
 
+@pytest.mark.guarantee("errors", "External engines and databases")
+@pytest.mark.guarantee("databases", "Durability")
+@pytest.mark.guarantee("databases", "Failovers")
 @pytest.mark.linux("/proc")
 @pytest.mark.parametrize("name", [*map(needs, SETUPS)])
 def test_an_outage_or_a_failover_is_never_a_rejection(

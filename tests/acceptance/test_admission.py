@@ -74,6 +74,7 @@ async def rejection_reason(cluster: Cluster, number: int, token: str) -> str:
     return caught.value.reason
 
 
+@pytest.mark.guarantee("calls", "Busy processes")
 def test_machines_join_with_one_token_each() -> None:
     async def scenario(cluster: Cluster) -> None:
         await bootstrap_cluster(cluster)

@@ -115,6 +115,7 @@ async def use_the_cluster(node: microos.Node) -> None:
             pass
 
 
+@pytest.mark.guarantee("backpressure", "Nothing is dropped")
 def test_every_request_and_response_of_a_burst_arrives() -> None:
     sizes = [(1, 30_000), (30_000, 1), (1, 1), (1, 0)] * 50 + [(10**6, 10**6)] * 5
 
@@ -133,6 +134,7 @@ def test_every_request_and_response_of_a_burst_arrives() -> None:
     run(scenario)
 
 
+@pytest.mark.guarantee("backpressure", "Slow callers")
 def test_handlers_start_only_as_fast_as_the_caller_reads_their_responses() -> None:
     async def scenario(cluster: Cluster, client: microos.Node) -> None:
         async def call() -> None:
@@ -146,6 +148,7 @@ def test_handlers_start_only_as_fast_as_the_caller_reads_their_responses() -> No
     run(scenario)
 
 
+@pytest.mark.guarantee("backpressure", "Nothing is dropped")
 def test_a_node_that_stops_first_sends_the_responses_that_are_queued() -> None:
     async def scenario(cluster: Cluster, client: microos.Node) -> None:
         async def stop() -> None:
@@ -159,6 +162,7 @@ def test_a_node_that_stops_first_sends_the_responses_that_are_queued() -> None:
     run(scenario)
 
 
+@pytest.mark.guarantee("backpressure", "Nested calls")
 def test_nested_calls_do_not_wait_for_the_permits_of_their_callers() -> None:
     async def scenario(cluster: Cluster, client: microos.Node) -> None:
         for node in (client, cluster[0]):
@@ -167,6 +171,7 @@ def test_nested_calls_do_not_wait_for_the_permits_of_their_callers() -> None:
     run(scenario)
 
 
+@pytest.mark.guarantee("backpressure", "Callers wait")
 def test_store_operations_and_log_commands_above_their_limits_wait() -> None:
     async def scenario(cluster: Cluster, client: microos.Node) -> None:
         files, value = client.kv.bucket("files", bytes), b"x" * 30_000
@@ -191,6 +196,7 @@ def test_store_operations_and_log_commands_above_their_limits_wait() -> None:
     run(scenario)
 
 
+@pytest.mark.guarantee("backpressure", "Callers wait")
 def test_callers_that_time_out_in_a_queue_are_counted_as_its_drops() -> None:
     async def scenario(cluster: Cluster, client: microos.Node) -> None:
         async with trio.open_nursery() as nursery:

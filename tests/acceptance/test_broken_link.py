@@ -60,6 +60,7 @@ def cases() -> list[object]:
     ]
 
 
+@pytest.mark.guarantee("one-broken-link", "Forwarding and failover")
 @pytest.mark.parametrize(("role", "peer", "how"), cases())
 def test_leases_and_conditional_writes_survive(role: str, peer: str, how: LinkFault) -> None:
     counted: Counter[str] = Counter()
@@ -98,6 +99,7 @@ def test_leases_and_conditional_writes_survive(role: str, peer: str, how: LinkFa
     run_cluster(scenario, size, first=max(3, size - 1), seed=7, settings=SETTINGS)
 
 
+@pytest.mark.guarantee("one-broken-link", "Forwarding and failover")
 @pytest.mark.parametrize("how", ["drop", "reset"])
 def test_a_client_moves_on_from_the_member_that_it_cannot_reach(how: LinkFault) -> None:
     service = microos.Service("mail")
@@ -129,6 +131,7 @@ def test_a_client_moves_on_from_the_member_that_it_cannot_reach(how: LinkFault) 
     )
 
 
+@pytest.mark.guarantee("one-broken-link", "Forwarding and failover")
 def test_a_member_that_misses_the_first_ring_catches_up_within_seconds() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -146,6 +149,7 @@ def test_a_member_that_misses_the_first_ring_catches_up_within_seconds() -> None
     run_cluster(scenario, 3, settings=microos.Settings.lan())
 
 
+@pytest.mark.guarantee("config-and-locks", "Reads and staleness")
 @pytest.mark.parametrize("fault", ["client isolated", "member isolated", "member's disk hangs"])
 def test_a_client_has_a_change_or_knows_that_it_is_stale_within_the_bound(fault: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -178,6 +182,7 @@ def test_a_client_has_a_change_or_knows_that_it_is_stale_within_the_bound(fault:
     run_cluster(scenario, 4, first=3, settings=SETTINGS)
 
 
+@pytest.mark.guarantee("one-broken-link", "Clients without any member")
 def test_a_client_that_reaches_no_member_keeps_its_config_and_loses_its_locks() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster[await start_node(cluster, "client")]

@@ -91,6 +91,7 @@ async def expect(expected: object, call: Callable[[], Awaitable[object]]) -> Non
     assert await call() == expected
 
 
+@pytest.mark.guarantee("calls", "Busy processes")
 @pytest.mark.parametrize("client", [False, True], ids=["member", "client"])
 @pytest.mark.parametrize("paused", [CALLEE, CALLER], ids=["callee", "caller"])
 def test_calls_and_streams_in_flight_survive_a_long_pause(paused: int, client: bool) -> None:
@@ -119,6 +120,7 @@ def test_calls_and_streams_in_flight_survive_a_long_pause(paused: int, client: b
     run_cluster(scenario, 4, seeds=2, first=2, services=solver)
 
 
+@pytest.mark.guarantee("calls", "Expired calls")
 @pytest.mark.parametrize("client", [False, True], ids=["member", "client"])
 def test_calls_that_waited_for_a_paused_callee_get_only_the_time_that_is_left(client: bool) -> None:
     service = Service("solver")
@@ -149,6 +151,7 @@ def test_calls_that_waited_for_a_paused_callee_get_only_the_time_that_is_left(cl
     cluster.run(scenario)
 
 
+@pytest.mark.guarantee("calls", "Busy processes")
 def test_a_dead_verdict_fails_over_idempotent_calls_and_streams() -> None:
     solver = Solver()
 
@@ -169,6 +172,7 @@ def test_a_dead_verdict_fails_over_idempotent_calls_and_streams() -> None:
     run_cluster(scenario, 4, seeds=2, first=2, services=solver)
 
 
+@pytest.mark.guarantee("calls", "Busy processes")
 @pytest.mark.parametrize("lost", [CALLEE, CALLER], ids=["callee", "caller"])
 def test_a_stream_without_a_deadline_ends_when_a_paused_host_vanishes(lost: int) -> None:
     solver = Solver()

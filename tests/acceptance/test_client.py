@@ -61,6 +61,7 @@ def test_a_client_uses_every_feature_but_owns_no_replicas_and_never_votes() -> N
     run_cluster(scenario, 4, seed=31, first=3, services=work)
 
 
+@pytest.mark.guarantee("config-and-locks", "Reads and staleness")
 def test_a_latest_config_read_on_a_client_sees_all_acknowledged_changes() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

@@ -139,6 +139,7 @@ def test_slow_config_watcher_skips_versions_and_gets_the_latest() -> None:
     run_cluster(scenario, seed=5)
 
 
+@pytest.mark.guarantee("config-and-locks", "Durability")
 @pytest.mark.slow
 @pytest.mark.seeds(1)
 def test_leader_crashes_neither_lose_nor_repeat_config_writes(seed: int) -> None:
@@ -177,6 +178,7 @@ def test_leader_crashes_neither_lose_nor_repeat_config_writes(seed: int) -> None
     run_cluster(scenario, seed=seed)
 
 
+@pytest.mark.guarantee("config-and-locks", "Durability")
 @pytest.mark.slow
 def test_committed_config_survives_a_power_failure_of_all_nodes() -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -203,6 +205,7 @@ def test_committed_config_survives_a_power_failure_of_all_nodes() -> None:
     run_cluster(scenario, seed=13)
 
 
+@pytest.mark.guarantee("config-and-locks", "History")
 @pytest.mark.slow
 def test_all_nodes_have_the_same_history_and_overrides_are_local() -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -245,6 +248,7 @@ def test_all_nodes_have_the_same_history_and_overrides_are_local() -> None:
     run_cluster(scenario, seed=7)
 
 
+@pytest.mark.guarantee("config-and-locks", "Reads and staleness")
 @pytest.mark.slow
 def test_reads_without_a_majority_are_marked_as_stale() -> None:
     async def scenario(cluster: Cluster) -> None:

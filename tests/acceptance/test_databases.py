@@ -115,6 +115,7 @@ def test_a_node_uses_two_databases_that_others_serve() -> None:
     run_cluster(scenario, 4, seed=1, middleware=[reject])
 
 
+@pytest.mark.guarantee("databases", "Conditional writes")
 def test_concurrent_updates_from_fifty_tasks_on_all_nodes_are_not_lost() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -145,6 +146,7 @@ def test_concurrent_updates_from_fifty_tasks_on_all_nodes_are_not_lost() -> None
     run_cluster(scenario, 3, seed=2)
 
 
+@pytest.mark.guarantee("databases", "Retries")
 def test_calls_use_another_node_after_a_crash_or_a_lost_connection(server: Server) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -172,6 +174,7 @@ def test_calls_use_another_node_after_a_crash_or_a_lost_connection(server: Serve
     run_cluster(scenario, 4, seed=3)
 
 
+@pytest.mark.guarantee("databases", "TTLs")
 def test_a_node_with_a_skewed_clock_uses_the_database_clock(server: Server) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -290,6 +293,7 @@ def test_a_password_is_rotated_without_a_restart_and_never_revealed(server: Serv
     run_cluster(scenario, 2, seed=5, settings=Settings.local(secret=b64encode(bytes(32)).decode()))
 
 
+@pytest.mark.guarantee("databases", "Outboxes")
 def test_a_topic_at_its_quota_does_not_delay_the_events_of_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -318,6 +322,7 @@ def test_a_topic_at_its_quota_does_not_delay_the_events_of_others(
     run_cluster(scenario, 1, seed=8, within=300.0)
 
 
+@pytest.mark.guarantee("databases", "Outboxes")
 @pytest.mark.parametrize("writer", [0, 1])
 def test_first_event_of_an_outbox_is_as_prompt_as_later_ones(server: Server, writer: int) -> None:
     """Only one of the two nodes relays the outbox, and it isn't necessarily the writer."""
@@ -354,6 +359,7 @@ def test_first_event_of_an_outbox_is_as_prompt_as_later_ones(server: Server, wri
     )
 
 
+@pytest.mark.guarantee("databases", "Outboxes")
 def test_events_are_committed_with_their_record_and_published_once(server: Server) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

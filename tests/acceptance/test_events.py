@@ -185,6 +185,7 @@ def test_event_reaches_a_node_with_another_seed_once_and_unchanged() -> None:
 # Consumer groups and crashes.
 
 
+@pytest.mark.guarantee("durable-events", "Failures")
 def test_events_of_a_crashed_leader_are_handled_by_the_other_consumers() -> None:
     group = Group("mailer", 0, 1, 2)
 
@@ -272,6 +273,7 @@ class Publisher:
         return False
 
 
+@pytest.mark.guarantee("durable-events", "Durability, order and at-least-once delivery")
 @pytest.mark.prop
 def test_groups_get_all_events_in_order_while_consumers_and_leaders_crash(scale: int) -> None:
     groups = [Group("mailer", 0, 1, 2, type=Any), Group("stock", 2, 3, 4, type=Any)]
@@ -319,6 +321,7 @@ def by_key(values: Iterable[tuple[str, str, int]]) -> dict[str, list[int]]:
     return found
 
 
+@pytest.mark.guarantee("durable-events", "Failures")
 def test_majority_side_of_a_partition_publishes_and_both_sides_send_messages() -> None:
     group = Group("mailer", 0, 3)
 
@@ -351,6 +354,7 @@ def test_majority_side_of_a_partition_publishes_and_both_sides_send_messages() -
 # Slow and failing subscribers.
 
 
+@pytest.mark.guarantee("durable-events", "Failures")
 def test_suspended_consumer_does_not_start_events_that_were_reassigned() -> None:
     group = Group("mailer", 0, 1)
 
@@ -372,6 +376,7 @@ def test_suspended_consumer_does_not_start_events_that_were_reassigned() -> None
     run_cluster(scenario, 3, seed=59, settings=SETTINGS, services=members(group))
 
 
+@pytest.mark.guarantee("durable-events", "Retries and dead letters")
 def test_failing_event_is_retried_with_backoff_and_then_dead_lettered() -> None:
     group = Group("mailer", 0, 1, type=Order, attempts=5)
 
@@ -464,6 +469,7 @@ def test_age_and_size_retention_hold_for_an_hour() -> None:
     run_cluster(scenario, 1, seed=57, settings=settings, within=4000.0)
 
 
+@pytest.mark.guarantee("durable-events", "Retention")
 def test_events_that_expire_before_a_group_has_handled_them_are_reported() -> None:
     slow, fast = Group("slow", 1, timeout=1000.0), Group("fast", 2)
 

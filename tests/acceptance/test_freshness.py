@@ -30,6 +30,7 @@ def cases() -> list[object]:
     ]
 
 
+@pytest.mark.guarantee("config-and-locks", "Reads and staleness")
 @pytest.mark.parametrize(("role", "fault"), cases())
 def test_a_node_is_stale_until_it_has_caught_up(role: str, fault: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -70,6 +71,7 @@ def test_a_node_is_stale_until_it_has_caught_up(role: str, fault: str) -> None:
     run_cluster(scenario, 4, first=0, settings=with_role(settings, role))
 
 
+@pytest.mark.guarantee("config-and-locks", "Reads and staleness")
 @pytest.mark.parametrize("role", ["voter", "client"])
 def test_a_node_that_keeps_up_with_a_busy_cluster_is_never_stale(role: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -91,6 +93,7 @@ def test_a_node_that_keeps_up_with_a_busy_cluster_is_never_stale(role: str) -> N
     run_cluster(scenario, 4, first=0, settings=microos.Settings.lan())
 
 
+@pytest.mark.guarantee("config-and-locks", "Reads and staleness")
 def test_a_client_is_stale_while_its_only_member_is_behind() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster[await start_cluster(cluster, "client", voters=3)]

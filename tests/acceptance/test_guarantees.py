@@ -22,6 +22,7 @@ from tests.sim.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
 
+@pytest.mark.guarantee("calls", "Streams")
 def test_an_idempotent_stream_is_not_retried_after_its_first_item() -> None:
     feed, started = Service("feed"), list[str]()
 
@@ -45,6 +46,7 @@ def test_an_idempotent_stream_is_not_retried_after_its_first_item() -> None:
     run_cluster(scenario, 3, services=lambda number: [feed] * (number > 0))
 
 
+@pytest.mark.guarantee("calls", "Rate limits")
 def test_a_dead_instance_keeps_its_share_of_a_rate_limit_for_a_minute() -> None:
     async def scenario(cluster: Cluster) -> None:
         await known(cluster, 2)
@@ -60,6 +62,7 @@ def test_a_dead_instance_keeps_its_share_of_a_rate_limit_for_a_minute() -> None:
     run_cluster(scenario, 3, settings=Settings.lan(), services=services, within=120.0)
 
 
+@pytest.mark.guarantee("context-and-cancellation", "Identity")
 def test_a_task_that_outlives_its_request_does_not_call_as_the_service() -> None:
     shop = Service("shop")
 
@@ -94,6 +97,7 @@ def test_a_task_that_outlives_its_request_does_not_call_as_the_service() -> None
     run_cluster(scenario, 2, first=1, seeds=1, settings=WITH_SECRET, services=lambda _: [shop])
 
 
+@pytest.mark.guarantee("messages", "Dead and slow subscribers")
 def test_a_suspended_subscriber_delays_its_publisher_once_and_its_messages_count_as_lost() -> None:
     watcher = Service("watcher")
 
@@ -117,6 +121,8 @@ def test_a_suspended_subscriber_delays_its_publisher_once_and_its_messages_count
     run_cluster(scenario, 3, services=lambda number: [watcher] * (number == 2))
 
 
+@pytest.mark.guarantee("background-tasks", "Cancellation")
+@pytest.mark.guarantee("background-tasks", "Delays")
 def test_a_delayed_task_starts_on_time_unless_it_is_cancelled() -> None:
     mailer, started = Service("mailer"), dict[str, float]()
 
@@ -138,6 +144,8 @@ def test_a_delayed_task_starts_on_time_unless_it_is_cancelled() -> None:
     run_cluster(scenario, 1, services=lambda _: [mailer])
 
 
+@pytest.mark.guarantee("failures", "Lost, joining and leaving owners")
+@pytest.mark.guarantee("partitions", "Each package")
 def test_only_the_in_memory_store_works_without_a_raft_quorum() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
@@ -160,6 +168,8 @@ def test_only_the_in_memory_store_works_without_a_raft_quorum() -> None:
     run_cluster(scenario, 5)
 
 
+@pytest.mark.guarantee("consistency-level-quorum", "Uncertain writes")
+@pytest.mark.guarantee("multi-key-operations", "Batches, scans and watches")
 def test_an_uncertain_write_names_its_keys_or_a_version_that_is_safe_to_retry() -> None:
     async def scenario(cluster: Cluster) -> None:
         async def cut_off_once_stored(key: str) -> None:
@@ -190,6 +200,7 @@ def test_an_uncertain_write_names_its_keys_or_a_version_that_is_safe_to_retry() 
     run_cluster(scenario, 3)
 
 
+@pytest.mark.guarantee("config-and-locks", "Reads and staleness")
 def test_a_follower_reports_stale_config_after_one_election_timeout() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -205,6 +216,7 @@ def test_a_follower_reports_stale_config_after_one_election_timeout() -> None:
     run_cluster(scenario, 3)
 
 
+@pytest.mark.guarantee("config-and-locks", "Crashes")
 def test_a_killed_holder_frees_its_lock_by_restarting_with_its_data_directory() -> None:
     async def scenario(cluster: Cluster) -> None:
         async def hold() -> None:
@@ -227,6 +239,7 @@ def test_a_killed_holder_frees_its_lock_by_restarting_with_its_data_directory() 
     run_cluster(scenario, 3)
 
 
+@pytest.mark.guarantee("leases", "Grace period")
 def test_a_stopping_node_grants_locks_only_until_its_work_has_finished() -> None:
     shop = Service("shop")
 
@@ -256,6 +269,7 @@ def test_a_stopping_node_grants_locks_only_until_its_work_has_finished() -> None
     run_cluster(scenario, 2, first=1, seeds=1, services=lambda number: [shop] * number)
 
 
+@pytest.mark.guarantee("leases", "Hung event loops")
 def test_a_lease_with_the_default_ttl_survives_a_stall_of_eight_seconds() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

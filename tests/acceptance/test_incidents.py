@@ -204,6 +204,7 @@ def test_slow_disks_and_rejected_joins_are_found_and_cleared() -> None:
     shop.run(scenario, SETTINGS)
 
 
+@pytest.mark.guarantee("monitoring", "The same findings everywhere")
 @pytest.mark.system
 def test_deployments_raise_no_alarm_but_crashes_do() -> None:
     shop = Shop()

@@ -118,6 +118,7 @@ def test_node_without_replicas_can_put_get_and_delete() -> None:
     run_cluster(scenario, 5, first=4, seed=2)
 
 
+@pytest.mark.guarantee("consistency-level-quorum", "Quorum writes")
 @pytest.mark.parametrize("victim", range(3))
 def test_acknowledged_value_survives_the_crash_of_any_owner(victim: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -132,6 +133,7 @@ def test_acknowledged_value_survives_the_crash_of_any_owner(victim: int) -> None
     run_cluster(scenario, seed=20 + victim)
 
 
+@pytest.mark.guarantee("failures", "Lost, joining and leaving owners")
 @pytest.mark.seeds(1)
 def test_read_after_two_crashes_returns_the_value_or_raises_no_quorum(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -173,6 +175,7 @@ def pulled(cluster: Cluster) -> int:
     return sum(node.kv.statistics().bytes_pulled for node in cluster.nodes)
 
 
+@pytest.mark.guarantee("failures", "Lost, joining and leaving owners")
 @pytest.mark.slow
 def test_joining_node_fetches_its_share_under_load_and_every_key_stays_readable() -> None:
     count, rate = 10_000, 128 * 1024
@@ -243,6 +246,7 @@ async def fill(cluster: Cluster, number: int, keys: list[str]) -> None:
                 nursery.start_soon(things.put, keys[value], value)
 
 
+@pytest.mark.guarantee("failures", "Lost, joining and leaving owners")
 def test_graceful_leave_loses_nothing_even_with_a_single_remaining_owner() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
@@ -304,6 +308,7 @@ def number_of_fact(error: UncertainError) -> int:
     return version
 
 
+@pytest.mark.guarantee("conditional-writes", "Atomicity and fairness")
 @pytest.mark.seeds(1)
 def test_only_one_of_twenty_clients_creates_an_absent_key(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:

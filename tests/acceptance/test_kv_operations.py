@@ -21,6 +21,7 @@ async def keys_of(things: Bucket[int], prefix: str = "") -> list[str]:
     return [key async for key, _ in things.scan(prefix)]
 
 
+@pytest.mark.guarantee("multi-key-operations", "Batches, scans and watches")
 def test_scan_yields_each_key_once_from_any_node_and_while_a_node_joins() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
@@ -57,6 +58,7 @@ def test_scan_yields_each_key_once_from_any_node_and_while_a_node_joins() -> Non
     run_cluster(scenario, 5, seed=140, first=4)
 
 
+@pytest.mark.guarantee("consistency-level-quorum", "Linearizability")
 def test_counters_and_conditional_writes_are_linearizable() -> None:
     """Clients on every node race to change one key, each writing unique values."""
 
@@ -108,6 +110,7 @@ def test_counters_and_conditional_writes_are_linearizable() -> None:
     run_cluster(scenario, seed=160)
 
 
+@pytest.mark.guarantee("conditional-writes", "Atomicity and fairness")
 def test_a_crash_loses_no_acknowledged_increment() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
@@ -141,6 +144,7 @@ def test_a_crash_loses_no_acknowledged_increment() -> None:
     run_cluster(scenario, seed=90)
 
 
+@pytest.mark.guarantee("multi-key-operations", "Batches, scans and watches")
 def test_a_watch_always_receives_the_newest_state() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
@@ -189,6 +193,7 @@ def test_a_watch_always_receives_the_newest_state() -> None:
     run_cluster(scenario, seed=170)
 
 
+@pytest.mark.guarantee("eviction", "No stale values")
 def test_an_evicted_value_is_not_replaced_by_an_older_one() -> None:
     """One node misses the latest values, the other two evict them, and the writer crashes."""
 

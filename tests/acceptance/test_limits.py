@@ -86,6 +86,8 @@ async def known(cluster: Cluster, count: int) -> None:
     await cluster.wait_until(lambda: all(reachable(node) == count for node in cluster.nodes), 5.0)
 
 
+@pytest.mark.guarantee("calls", "Rate limits")
+@pytest.mark.guarantee("backpressure", "Immediate rejection")
 def test_calls_above_a_rate_limit_are_rejected_with_retry_after() -> None:
     async def scenario(cluster: Cluster) -> None:
         await known(cluster, 1)
@@ -117,6 +119,7 @@ def test_queued_calls_run_in_order_and_within_their_deadlines() -> None:
     run_cluster(scenario, 2, services=api_on(1, rate=100, burst=10, wait=True))
 
 
+@pytest.mark.guarantee("calls", "Rate limits")
 @pytest.mark.system
 def test_a_shared_rate_limit_holds_across_all_callers() -> None:
     skewed = {0: 100.0, 1: 30.0, 2: 10.0, 3: 7.0, 4: 3.0}
@@ -144,6 +147,7 @@ def test_a_shared_rate_limit_holds_across_all_callers() -> None:
     run_cluster(scenario, 5, seed=5, services=api_on(0, 1, 2, 3, 4, rate=100, shared=True))
 
 
+@pytest.mark.guarantee("backpressure", "Immediate rejection")
 @pytest.mark.bench
 def test_adaptive_limit_preserves_the_throughput_of_an_overloaded_instance() -> None:
     rates: Counter[bool] = Counter()
@@ -166,6 +170,7 @@ def test_adaptive_limit_preserves_the_throughput_of_an_overloaded_instance() -> 
     assert rates[False] < 25
 
 
+@pytest.mark.guarantee("calls", "Rate limits")
 @pytest.mark.parametrize("client", [True, pytest.param(False, marks=pytest.mark.system)])
 def test_a_shared_rate_limit_holds_while_workers_join_leave_and_are_partitioned(
     client: bool,

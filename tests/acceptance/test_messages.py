@@ -59,6 +59,7 @@ async def wait_until_subscribed(cluster: Cluster, count: int) -> None:
     await cluster.wait_until(lambda: len(discovery.instances("watcher")) == count, 5.0)
 
 
+@pytest.mark.guarantee("messages", "Dead and slow subscribers")
 @pytest.mark.parametrize("silent", [False, True], ids=["reset", "silent"])
 def test_dead_subscriber_blocks_no_publisher_and_costs_no_other_subscriber_a_message(
     silent: bool,
@@ -118,6 +119,7 @@ def test_subscription_receives_the_messages_of_its_type_until_it_ends() -> None:
     assert "order IDs must not be negative" in invalid.fields["error"]
 
 
+@pytest.mark.guarantee("messages", "Dead and slow subscribers")
 def test_hung_subscriber_is_cancelled_and_costs_no_other_subscriber_a_message() -> None:
     received: list[int] = []
     service = Service("watcher")

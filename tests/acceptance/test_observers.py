@@ -34,6 +34,7 @@ async def settled(cluster: Cluster, observers: int) -> None:
     )
 
 
+@pytest.mark.guarantee("durable-events", "Storage")
 def test_every_node_of_a_large_cluster_can_do_everything() -> None:
     work = Work(*range(12))
 

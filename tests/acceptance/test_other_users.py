@@ -15,6 +15,7 @@ async def start_as_ann(cluster: Cluster, count: int) -> None:
     await cluster.ready()
 
 
+@pytest.mark.guarantee("other-users", "Admission")
 def test_a_node_of_another_user_is_rejected_and_told_why() -> None:
     async def scenario(cluster: Cluster) -> None:
         await start_as_ann(cluster, 3)

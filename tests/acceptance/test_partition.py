@@ -10,6 +10,7 @@ from tests.sim.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 
+@pytest.mark.guarantee("one-broken-link", "Forwarding and failover")
 def test_a_node_that_only_the_leader_cannot_reach_soon_works_again() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)

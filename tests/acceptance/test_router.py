@@ -88,6 +88,7 @@ RATE = 50.0
 """Calls per second."""
 
 
+@pytest.mark.guarantee("calls", "Retry budget")
 @pytest.mark.slow
 @pytest.mark.parametrize("share", [0.0, 0.5])
 @pytest.mark.system
@@ -122,6 +123,7 @@ def test_retries_stay_within_the_budget_when_every_call_fails(share: float) -> N
     run_cluster(scenario, 4, seed=3, services=work, middleware=[work.middleware])
 
 
+@pytest.mark.guarantee("calls", "Deadlines")
 @pytest.mark.slow
 def test_no_retry_runs_past_the_deadline() -> None:
     work = Work(1, 2, 3)
@@ -153,6 +155,7 @@ def test_no_retry_runs_past_the_deadline() -> None:
     run_cluster(scenario, 4, seed=4, services=work, middleware=[work.middleware])
 
 
+@pytest.mark.guarantee("calls", "Partitions and quorum loss")
 @pytest.mark.slow
 @pytest.mark.seeds(1)
 def test_idempotent_calls_succeed_fast_while_any_instance_is_reachable(seed: int) -> None:
@@ -235,6 +238,7 @@ def test_call_succeeds_when_all_instances_are_replaced_during_its_retries() -> N
     run_cluster(scenario, 4, seed=7, first=3, services=work, middleware=[work.middleware])
 
 
+@pytest.mark.guarantee("calls", "No usable instance")
 @pytest.mark.slow
 def test_call_reports_unknown_service_open_breaker_and_missing_instances() -> None:
     work = Work(1)
@@ -278,6 +282,7 @@ def test_call_reports_unknown_service_open_breaker_and_missing_instances() -> No
     run_cluster(machines, 4, seed=8, first=0, services=work, middleware=[work.middleware])
 
 
+@pytest.mark.guarantee("calls", "No usable instance")
 @pytest.mark.slow
 def test_call_fails_fast_when_all_circuit_breakers_are_open() -> None:
     work = Work(1, 2, 3)

@@ -161,6 +161,7 @@ async def concurrent_calls(cluster: Cluster, caller: int, count: int, work: Work
 # The instance in the caller's own process.
 
 
+@pytest.mark.guarantee("calls", "The instance in the caller's process")
 def test_calls_stay_in_their_process_until_its_instance_is_busier_than_the_others() -> None:
     work = Work(0, 1, 2)
 

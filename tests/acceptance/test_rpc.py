@@ -124,6 +124,7 @@ def test_bodies_of_all_sizes_are_returned_by_nodes_with_different_seeds() -> Non
     assert cluster.lost_links() == []
 
 
+@pytest.mark.guarantee("calls", "Payload limits")
 @pytest.mark.slow
 def test_oversized_body_is_rejected_without_losing_the_link() -> None:
     def only_the_third(number: int) -> tuple[Service, ...]:
@@ -177,6 +178,7 @@ def hops(number: int) -> tuple[Service, ...]:
     return (service,)
 
 
+@pytest.mark.guarantee("calls", "Deadline propagation")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [3, 4, 5])
 def test_nested_calls_share_the_deadline_of_the_first_call(seed: int) -> None:
@@ -212,6 +214,7 @@ def test_nested_calls_share_the_deadline_of_the_first_call(seed: int) -> None:
     run_cluster(scenario, 4, seed=seed, services=hops)
 
 
+@pytest.mark.guarantee("calls", "Deadline propagation")
 @pytest.mark.slow
 def test_cancelling_a_call_cancels_its_handler() -> None:
     work = Work(1)
@@ -314,6 +317,7 @@ def test_each_attempt_uses_another_instance_after_a_jittered_backoff() -> None:
     assert len(set(pauses)) == len(pauses)
 
 
+@pytest.mark.guarantee("calls", "At-most-once execution and safe failures")
 @pytest.mark.slow
 def test_only_unavailable_or_idempotent_calls_are_retried() -> None:
     work = Work(1, 2, 3)
@@ -342,6 +346,7 @@ def test_only_unavailable_or_idempotent_calls_are_retried() -> None:
     run_cluster(scenario, 4, seed=10, services=work)
 
 
+@pytest.mark.guarantee("calls", "At-most-once execution and safe failures")
 @pytest.mark.slow
 @pytest.mark.parametrize("silent", [False, True], ids=["reset", "silent"])
 def test_call_interrupted_by_a_crash_is_retried_only_if_idempotent(silent: bool) -> None:
@@ -397,6 +402,7 @@ def test_cancelled_call_cancels_its_handler_within_a_round_trip() -> None:
     run_cluster(scenario, 2, seed=30, services=work)
 
 
+@pytest.mark.guarantee("calls", "Stopped, hung and outdated instances")
 def test_stopping_node_finishes_its_calls_and_declines_new_ones() -> None:
     work = Work(1, 2)
 
@@ -437,6 +443,7 @@ async def odd(id: int) -> None:
     raise OddError(f"odd: {id}")
 
 
+@pytest.mark.guarantee("errors", "Handler failures and retries")
 @pytest.mark.slow
 @pytest.mark.parametrize("traceback", [False, True], ids=["without traceback", "with traceback"])
 def test_handler_exception_reaches_the_caller_with_type_and_log_id(traceback: bool) -> None:
@@ -474,6 +481,7 @@ def test_handler_exception_reaches_the_caller_with_type_and_log_id(traceback: bo
     assert cluster.lost_links() == []
 
 
+@pytest.mark.guarantee("errors", "Handler failures and retries")
 @pytest.mark.slow
 def test_only_the_rejections_of_a_handler_reach_the_caller_unchanged() -> None:
     raised: list[MicroosError] = [
@@ -513,6 +521,7 @@ def test_only_the_rejections_of_a_handler_reach_the_caller_unchanged() -> None:
     run_cluster(scenario, 2, seed=13, services=work)
 
 
+@pytest.mark.guarantee("errors", "Handler failures and retries")
 @pytest.mark.slow
 def test_unknown_endpoints_and_invalid_arguments_are_rejected() -> None:
     work = Work(1)

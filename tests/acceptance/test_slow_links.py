@@ -112,6 +112,7 @@ def test_an_entry_that_takes_longer_than_every_timeout_is_streamed_once() -> Non
     run_cluster(scenario, 2, first=1, seeds=1, settings=microos.Settings.lan())
 
 
+@pytest.mark.guarantee("shutdown-and-readiness", "Handover")
 @pytest.mark.system
 def test_a_stopping_node_hands_over_chunks_that_outlast_its_stall_timeout() -> None:
     async def scenario(cluster: Cluster) -> None:

@@ -148,6 +148,7 @@ async def numbers(last: int) -> AsyncIterator[int]:
         yield number
 
 
+@pytest.mark.guarantee("calls", "Streams")
 def test_streams_longer_than_their_window_arrive_in_order() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
         for caller in (0, 1):
@@ -178,6 +179,7 @@ def test_handler_stops_within_a_round_trip_after_its_stream_is_closed(how: str) 
     run(scenario)
 
 
+@pytest.mark.guarantee("calls", "Streams")
 def test_slow_reader_applies_backpressure_only_to_its_producer() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
         node = cluster[0]
@@ -209,6 +211,7 @@ def test_items_arrive_while_the_producer_waits() -> None:
     run(scenario)
 
 
+@pytest.mark.guarantee("calls", "Streams")
 def test_producer_error_is_raised_after_the_preceding_items() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
         got = []
@@ -260,6 +263,7 @@ def test_stream_of_a_stopped_node_fails_and_can_be_closed() -> None:
     run(scenario)
 
 
+@pytest.mark.guarantee("calls", "Payload limits")
 def test_item_above_the_limit_ends_only_its_stream() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
         node = cluster[0]
@@ -280,6 +284,7 @@ def test_item_above_the_limit_ends_only_its_stream() -> None:
     run(scenario)
 
 
+@pytest.mark.guarantee("errors", "Failures after a handler has started")
 def test_item_of_the_wrong_type_is_rejected_after_the_preceding_items() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
         node = cluster[0]
@@ -332,6 +337,7 @@ def test_deadline_ends_a_stream() -> None:
     run(scenario)
 
 
+@pytest.mark.guarantee("calls", "Streams")
 @pytest.mark.parametrize("silent", [False, True], ids=["reset", "silent"])
 def test_crash_of_the_producer_ends_its_streams(silent: bool) -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
@@ -372,6 +378,7 @@ def test_stream_timeout_after_the_first_items_does_not_count_against_the_instanc
     run(scenario)
 
 
+@pytest.mark.guarantee("backpressure", "Callers wait")
 def test_open_streams_leave_room_for_calls_and_do_not_make_their_instance_slow(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -65,6 +65,7 @@ async def evict_a_hung_holder(cluster: Cluster, node: Node, other: Node, operato
     assert node.name in record.details and record.details.endswith(f"{hung.token}: it hangs")
 
 
+@pytest.mark.guarantee("config-and-locks", "Forced releases")
 def test_a_forced_release_evicts_only_the_owner_with_that_token() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -74,6 +75,7 @@ def test_a_forced_release_evicts_only_the_owner_with_that_token() -> None:
     run_cluster(scenario, 4, first=3)
 
 
+@pytest.mark.guarantee("config-and-locks", "Forced releases")
 @pytest.mark.seeds(2)
 def test_only_evicted_owners_overlap_and_fencing_rejects_their_writes(seed: int) -> None:
     inside: set[int] = set()

@@ -60,6 +60,7 @@ async def check_delivery(cluster: Cluster, subscriber: Node, publisher: Node) ->
     assert cluster.now - started < WAIT_MAX
 
 
+@pytest.mark.guarantee("messages", "New subscriptions")
 @pytest.mark.parametrize("kind", ["trusted", "untrusted"])
 def test_a_message_published_right_after_entering_arrives(kind: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -87,6 +88,7 @@ def test_a_message_published_right_after_entering_arrives(kind: str) -> None:
         run_cluster(scenario, 5, first=2, seeds=2)
 
 
+@pytest.mark.guarantee("messages", "New subscriptions")
 @pytest.mark.seeds(2)
 def test_nodes_that_have_just_joined_reach_each_other(seed: int) -> None:
     handled: list[str] = []
@@ -114,6 +116,7 @@ def test_nodes_that_have_just_joined_reach_each_other(seed: int) -> None:
     run_cluster(scenario, 6, seed=seed, first=3, services=lambda number: [service] * (number == 5))
 
 
+@pytest.mark.guarantee("messages", "New subscriptions")
 @pytest.mark.parametrize("frozen_role", ["publisher", "subscriber"])
 @pytest.mark.parametrize("history", ["joined before", "joined meanwhile", "reaped"])
 def test_a_node_that_was_declared_dead_meets_those_that_started_meanwhile(
@@ -159,6 +162,7 @@ def test_a_node_that_was_declared_dead_meets_those_that_started_meanwhile(
     run_cluster(scenario, 3, first=1, seeds=1, settings=settings)
 
 
+@pytest.mark.guarantee("messages", "Broadcasts")
 @pytest.mark.parametrize(("publisher", "subscriber"), [(0, 1), (1, 0), (1, 2)])
 def test_a_message_travels_once_to_a_node_however_many_subscriptions_it_has(
     publisher: int, subscriber: int, monkeypatch: pytest.MonkeyPatch
@@ -322,6 +326,7 @@ def test_watches_see_a_change_that_another_node_makes_right_after_entering() -> 
     run_cluster(scenario, 4, first=3)
 
 
+@pytest.mark.guarantee("messages", "Order")
 def test_small_messages_do_not_overtake_large_ones() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

@@ -45,6 +45,7 @@ async def use_repeatedly(cluster: Cluster, number: int, count: int, resource: Re
             resource.leave()
 
 
+@pytest.mark.guarantee("config-and-locks", "Mutual exclusion")
 @pytest.mark.slow
 def test_lock_never_has_two_owners_with_a_hundred_clients(scale: int) -> None:
     resource = Resource()
@@ -76,6 +77,7 @@ def holding(
     return hold
 
 
+@pytest.mark.guarantee("config-and-locks", "Crashes")
 @pytest.mark.seeds(1)
 def test_lock_of_a_crashed_owner_is_free_after_its_ttl_and_two_elections(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -136,6 +138,7 @@ def test_released_lock_reaches_the_next_waiter_within_a_round_trip() -> None:
     run_cluster(scenario, seed=3)
 
 
+@pytest.mark.guarantee("config-and-locks", "Mutual exclusion")
 @pytest.mark.seeds(1)
 def test_partitioned_lock_owner_is_cancelled_before_another_node_acquires(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -169,6 +172,7 @@ def test_partitioned_lock_owner_is_cancelled_before_another_node_acquires(seed: 
     run_cluster(scenario, seed=seed)
 
 
+@pytest.mark.guarantee("config-and-locks", "Fencing tokens, semaphores and fairness")
 def test_lock_waiters_time_out_and_are_served_in_order() -> None:
     order: list[int] = []
 
@@ -228,6 +232,7 @@ def test_late_release_does_not_free_the_lock_of_another_owner() -> None:
     run_cluster(scenario, seed=7)
 
 
+@pytest.mark.guarantee("config-and-locks", "Crashes")
 def test_writes_succeed_without_a_minority_and_raise_no_quorum_without_a_majority() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -260,6 +265,7 @@ def test_writes_succeed_without_a_minority_and_raise_no_quorum_without_a_majorit
     run_cluster(scenario, seed=12)
 
 
+@pytest.mark.guarantee("config-and-locks", "Crashes")
 def test_dead_voter_is_replaced_so_that_another_may_fail() -> None:
     settings = settings_with(voters=3, dead_after=3.0)
 
@@ -300,6 +306,7 @@ def settings_with(**raft: float) -> Settings:
     return replace(local, raft=changed)
 
 
+@pytest.mark.guarantee("config-and-locks", "Crashes")
 def test_a_full_restart_keeps_the_locks_of_live_owners_and_frees_the_others() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

@@ -41,6 +41,7 @@ def on_machine(number: int, services: list[Service]) -> Any:
     return lambda machine: services if machine == number else ()
 
 
+@pytest.mark.guarantee("background-tasks", "At-least-once execution")
 @pytest.mark.seeds(2)
 @pytest.mark.slow
 def test_every_acknowledged_task_finishes_despite_crashes_and_partitions(seed: int) -> None:
@@ -90,6 +91,7 @@ def test_every_acknowledged_task_finishes_despite_crashes_and_partitions(seed: i
     run_cluster(scenario, 4, first=3, seed=seed, services=services)
 
 
+@pytest.mark.guarantee("background-tasks", "At-least-once execution")
 def test_tasks_wait_for_a_worker_and_results_expire() -> None:
     runs: list[int] = []
 

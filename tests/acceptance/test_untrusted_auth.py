@@ -70,6 +70,7 @@ def run(scenario: Any) -> None:
     run_cluster(scenario, 4, settings=SETTINGS, services=web, first=0)
 
 
+@pytest.mark.guarantee("untrusted-clients", "Tokens, messages and telemetry")
 def test_a_client_logs_users_in_and_verifies_tokens_without_holding_a_secret() -> None:
     async def scenario(cluster: Cluster) -> None:
         await start(cluster)

@@ -77,6 +77,7 @@ def test_a_client_serves_and_calls_without_keys_or_datagrams() -> None:
     run(scenario)
 
 
+@pytest.mark.guarantee("untrusted-clients", "Membership")
 def test_a_client_leaves_dies_and_returns_with_its_machines_credential() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster, 1, 2)
@@ -101,6 +102,7 @@ def test_a_client_leaves_dies_and_returns_with_its_machines_credential() -> None
     run(scenario)
 
 
+@pytest.mark.guarantee("untrusted-clients", "Membership")
 @pytest.mark.slow
 def test_a_client_outlives_a_lost_quorum_and_the_member_that_admitted_it() -> None:
     async def scenario(cluster: Cluster) -> None:

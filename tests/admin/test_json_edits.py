@@ -38,6 +38,7 @@ def edited(stored: Any, old: str, new: str) -> bytes:
     return msgspec.msgpack.encode(_merge(stored, msgspec.json.decode(shown.replace(old, new))))
 
 
+@pytest.mark.guarantee("values", "Unmodified values")
 def test_unedited_fields_and_secrets_are_stored_byte_for_byte() -> None:
     stored = _stored_form({"n": 1, **EXOTIC}) | {"password": {FIELD: b"ciphertext"}}
 

@@ -7,6 +7,7 @@ import threading
 from collections.abc import AsyncIterator
 from typing import Any
 
+import pytest
 import trio
 
 import microos
@@ -24,6 +25,7 @@ def running_under() -> str:
         return "threads"
 
 
+@pytest.mark.guarantee("how-this-is-tested", "Front ends")
 async def test_application_code_runs_in_its_front_end(app: App) -> None:
     sample = microos.Service("sample")
     seen = {"test": running_under()}

@@ -58,6 +58,7 @@ async def test_500_concurrent_table_reads_all_get_their_large_record(app: App) -
     assert [record and record.value.body for record in records] == [PAGE] * 500
 
 
+@pytest.mark.guarantee("backpressure", "Idle watches")
 @pytest.mark.slow
 @pytest.mark.system
 async def test_10_000_idle_watches_leave_the_store_config_and_locks_unaffected(app: App) -> None:
@@ -107,6 +108,7 @@ async def test_idle_event_readers_leave_the_store_config_and_locks_unaffected(ap
     await app.gather(work, *[read] * count)
 
 
+@pytest.mark.guarantee("backpressure", "Streams and threads")
 async def test_slow_stream_readers_do_not_take_the_threads_of_plain_calls(app: App) -> None:
     shop = Service("shop")
 
@@ -126,6 +128,7 @@ async def test_slow_stream_readers_do_not_take_the_threads_of_plain_calls(app: A
         assert await node.call(price, timeout=10.0) == 995
 
 
+@pytest.mark.guarantee("backpressure", "Nested calls")
 async def test_calls_from_an_executor_cannot_deadlock_if_they_copy_the_context(app: App) -> None:
     shop = Service("shop")
     all_threads_are_busy = threading.Barrier(2, timeout=PATIENCE)

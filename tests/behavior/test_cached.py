@@ -54,6 +54,7 @@ async def test_one_caller_loads_however_the_arguments_are_passed(app: App) -> No
         await load(object())
 
 
+@pytest.mark.guarantee("microoscached", "Keys, loads and invalidation")
 async def test_a_hit_equals_a_miss(app: App) -> None:
     @microos.cached(ttl=60.0)
     async def find(name: str) -> User:
@@ -63,6 +64,7 @@ async def test_a_hit_equals_a_miss(app: App) -> None:
     assert [await find("ann"), await find("ann")] == [User(name="ann")] * 2
 
 
+@pytest.mark.guarantee("microoscached", "Keys, loads and invalidation")
 async def test_a_value_of_another_version_is_a_miss(app: App) -> None:
     @microos.cached(ttl=60.0, name="find")
     async def old() -> str:
@@ -123,6 +125,7 @@ async def test_a_recursive_alias_works_as_the_return_type(app: App) -> None:
     assert [await tree(), await tree()] == [[1, [2]]] * 2
 
 
+@pytest.mark.guarantee("microoscached", "Keys, loads and invalidation")
 @pytest.mark.parametrize("how", ["invalidate", "clear"])
 async def test_invalidation_also_discards_a_load_in_progress(app: App, how: str) -> None:
     prices, events = {"book": 1, "pen": 1}, []
@@ -154,6 +157,7 @@ async def test_invalidation_also_discards_a_load_in_progress(app: App, how: str)
     assert [await price("book"), await price("pen")] == [3, 3 if how == "clear" else 1]
 
 
+@pytest.mark.guarantee("microoscached", "Keys, loads and invalidation")
 async def test_def_handlers_that_time_out_cause_no_stampede(app: App) -> None:
     shop = microos.Service("shop")
     loads: list[str] = []

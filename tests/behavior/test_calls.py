@@ -139,6 +139,7 @@ async def test_a_def_handler_uses_its_node_from_a_worker_thread(app: App) -> Non
     assert sorted(totals) == [2, 4, 6, 8, 10]
 
 
+@pytest.mark.guarantee("calls", "Calls during startup")
 @pytest.mark.parametrize("bootstraps", [False, True], ids=["joins", "bootstraps"])
 async def test_a_node_accepts_calls_and_writes_as_soon_as_it_is_open(
     app: App, bootstraps: bool
@@ -162,6 +163,7 @@ async def test_an_exception_leaves_the_block_of_a_node_unchanged(app: App) -> No
             raise LookupError("of the application")
 
 
+@pytest.mark.guarantee("calls", "Deadlines")
 async def test_a_call_ends_at_its_deadline_and_the_instance_keeps_working(app: App) -> None:
     shop, released = Service("shop"), [False]
 

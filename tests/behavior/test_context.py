@@ -22,6 +22,7 @@ def swap_tenant() -> str:
     return found
 
 
+@pytest.mark.guarantee("context-and-cancellation", "Empty context")
 async def test_handlers_start_with_an_empty_context_wherever_they_run(app: App) -> None:
     shop = microos.Service("shop")
     seen: dict[str, list[str]] = {"message": [], "durable": [], "check": [], "leader": []}
@@ -85,6 +86,7 @@ async def test_a_stream_argument_keeps_its_context_between_items(app: App) -> No
     assert await node.call(collect, items()) == ["acme", "acme"]
 
 
+@pytest.mark.guarantee("context-and-cancellation", "Identity")
 async def test_a_task_that_outlives_its_request_has_no_identity_and_no_call(app: App) -> None:
     shop = microos.Service("shop")
     inherited: list[Context] = []
@@ -116,6 +118,7 @@ def test_acting_as_rejects_reuse_instead_of_running_anonymously() -> None:
         pass
 
 
+@pytest.mark.guarantee("context-and-cancellation", "`def` handlers")
 async def test_every_wait_of_a_def_handler_ends_with_its_call(app: App) -> None:
     shop = microos.Service("shop")
     ended: dict[str, Any] = {}
@@ -152,6 +155,7 @@ async def test_every_wait_of_a_def_handler_ends_with_its_call(app: App) -> None:
         pass
 
 
+@pytest.mark.guarantee("context-and-cancellation", "`def` handlers")
 async def test_a_def_handler_keeps_its_lock_until_it_leaves_the_block(app: App) -> None:
     shop = microos.Service("shop")
     states: list[str] = []

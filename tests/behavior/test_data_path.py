@@ -158,6 +158,7 @@ async def test_concurrent_publishers_share_log_entries(app: App) -> None:
     assert node.statistics().raft_applied_index - first < 320 / 2
 
 
+@pytest.mark.guarantee("backpressure", "Blocked event loops")
 async def test_a_response_that_arrived_in_time_survives_a_blocked_event_loop(app: App) -> None:
     if app.front_end != "asyncio":
         pytest.skip("only asyncio tasks can block a loop that isn't the node's")
@@ -183,6 +184,7 @@ async def test_a_response_that_arrived_in_time_survives_a_blocked_event_loop(app
     assert result == bytes(1_000_000)
 
 
+@pytest.mark.guarantee("backpressure", "Blocked event loops")
 @pytest.mark.parametrize("durable", [False, True])
 async def test_an_update_acknowledged_in_time_survives_a_blocked_event_loop(
     app: App, durable: bool

@@ -86,6 +86,7 @@ def bank() -> microos.Service:
     return service
 
 
+@pytest.mark.guarantee("errors", "Handler failures and retries")
 async def test_an_error_inside_a_handler_is_a_failure_of_that_handler(app: App) -> None:
     shop, runs = microos.Service("shop"), Counter[str]()
 
@@ -123,6 +124,7 @@ async def test_an_error_inside_a_handler_is_a_failure_of_that_handler(app: App) 
             assert {type(each.value.__cause__) for each in (once, streamed, again)} == {cause}
 
 
+@pytest.mark.guarantee("errors", "Handler failures and retries")
 async def test_causes_form_a_chain_and_retries_do_not_multiply(app: App) -> None:
     shop, runs = microos.Service("shop"), Counter[int]()
 
@@ -144,6 +146,7 @@ async def test_causes_form_a_chain_and_retries_do_not_multiply(app: App) -> None
     assert runs == {2: 1, 1: 1, 0: 3}
 
 
+@pytest.mark.guarantee("errors", "Handler failures and retries")
 async def test_only_middleware_that_declines_before_the_handler_means_unavailable(app: App) -> None:
     shop, runs = microos.Service("shop"), Counter[str]()
 
@@ -187,6 +190,7 @@ async def test_only_middleware_that_declines_before_the_handler_means_unavailabl
     assert isinstance(raised.value.__cause__, NoQuorumError)
 
 
+@pytest.mark.guarantee("errors", "Failures after a handler has started")
 async def test_a_failing_argument_stream_does_not_deny_that_the_handler_ran(app: App) -> None:
     shop = microos.Service("shop")
 
@@ -214,6 +218,7 @@ async def test_a_failing_argument_stream_does_not_deny_that_the_handler_ran(app:
     assert isinstance(raised.value.__cause__, ConflictError)
 
 
+@pytest.mark.guarantee("errors", "Failures after a handler has started")
 async def test_reading_a_stream_of_a_stopped_node_does_not_deny_that_it_ran(app: App) -> None:
     shop = microos.Service("shop")
 
@@ -272,6 +277,7 @@ class Closed(RejectedError):
     until: int
 
 
+@pytest.mark.guarantee("errors", "Handler failures and retries")
 async def test_an_applications_rejections_arrive_as_themselves_across_hops(app: App) -> None:
     shop = microos.Service("shop")
     card = StoredCard(last_digits="4242", number="secret")
@@ -305,6 +311,7 @@ async def test_an_applications_rejections_arrive_as_themselves_across_hops(app: 
     assert "microos" not in VALIDATED_IN  # The name of the node's thread.
 
 
+@pytest.mark.guarantee("errors", "Definite errors")
 async def test_an_update_whose_function_outlasts_its_timeout_is_not_written_later(app: App) -> None:
     node = await app.open()
     counter = node.config.value("counter", int)

@@ -17,6 +17,7 @@ class Order(BaseModel):
     id: int
 
 
+@pytest.mark.guarantee("messages", "Consumer groups")
 async def test_every_subscriber_and_one_subscriber_per_group_get_a_message(app: App) -> None:
     watcher = Service("watcher")
     received: list[tuple[str, int]] = []
@@ -143,6 +144,7 @@ async def test_a_failing_event_can_be_set_aside_and_retried_later(app: App) -> N
     assert "the address is invalid" in letter.error
 
 
+@pytest.mark.guarantee("durable-events", "New groups")
 async def test_a_new_group_starts_with_the_retained_events_unless_told_otherwise(app: App) -> None:
     mails = Service("mails")
     everything: list[int] = []

@@ -229,6 +229,7 @@ async def test_invalid_options_are_rejected(app: App) -> None:
         await things.put("k", 1, version=0)
 
 
+@pytest.mark.guarantee("durable-buckets", "Names")
 async def test_a_name_is_either_durable_or_in_memory(app: App) -> None:
     first, second = (await app.open()).kv, (await app.open()).kv
     await first.bucket("stock", int, durable=True).put("book", 10)

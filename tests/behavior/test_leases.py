@@ -22,6 +22,7 @@ NO_EXPIRY = {"sync": {"ttl": 10 * PATIENCE}, "shutdown": {"grace_period": 10 * P
 """With these settings, only a release can move a lease before the test times out."""
 
 
+@pytest.mark.guarantee("leases", "Release")
 async def test_a_lock_that_outlives_the_block_of_its_node_is_released_when_it_ends(
     app: App,
 ) -> None:
@@ -55,6 +56,7 @@ async def test_a_lock_that_outlives_the_block_of_its_node_is_released_when_it_en
         pass
 
 
+@pytest.mark.guarantee("leases", "Release")
 async def test_a_leader_resigns_once_its_thread_has_returned(app: App) -> None:
     billing, other = Service("billing"), await app.open()
     leases: list[Lease] = []
@@ -92,6 +94,7 @@ async def test_a_leader_resigns_once_its_thread_has_returned(app: App) -> None:
     await app.gather(run_node, campaign)
 
 
+@pytest.mark.guarantee("leases", "Release")
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
 @pytest.mark.parametrize("how", ["gather", "wait_for", "task_group", "cancelled_by_application"])
 def test_an_asyncio_leader_resigns_once_its_threads_have_returned(how: str, new_loop: Any) -> None:
@@ -139,6 +142,7 @@ def test_an_asyncio_leader_resigns_once_its_threads_have_returned(how: str, new_
         runner.run(main())
 
 
+@pytest.mark.guarantee("leases", "Delivery attempts")
 def test_a_handler_that_an_exiting_application_cancels_uses_no_attempt() -> None:
     mailer, attempts, tasks = Service("mailer"), list[int](), asyncio.Queue[Any]()
 
@@ -176,6 +180,7 @@ def in_thread(function: Callable[[], object]) -> Iterator[None]:
     assert not thread.is_alive()
 
 
+@pytest.mark.guarantee("leases", "Grace period")
 def test_the_next_node_in_a_directory_keeps_the_lock_of_a_running_thread(tmp_path: Path) -> None:
     settings = SETTINGS.replace(data_dir=tmp_path, shutdown={"grace_period": 0.0})
     is_locked, may_return = threading.Event(), threading.Event()
@@ -197,6 +202,7 @@ def test_the_next_node_in_a_directory_keeps_the_lock_of_a_running_thread(tmp_pat
         may_return.set()
 
 
+@pytest.mark.guarantee("leases", "Hung event loops")
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
 def test_a_block_is_cancelled_when_its_hung_event_loop_resumes(new_loop: Any) -> None:
     async def main() -> None:

@@ -33,6 +33,7 @@ async def hit(app: App, node: microos.Node, read: Callable[[], Awaitable[Any]]) 
     return (await app.eventually(attempt))[0]
 
 
+@pytest.mark.guarantee("near-cache", "Staleness and hits")
 async def test_hits_are_copies_and_another_nodes_writes_replace_them(app: App) -> None:
     node, other = await app.open(), await app.open()
     carts, theirs = node.kv.bucket("carts", Cart, near_cache=True), other.kv.bucket("carts", Cart)
@@ -50,6 +51,7 @@ async def test_hits_are_copies_and_another_nodes_writes_replace_them(app: App) -
     assert list(found.items()) == [("bob", Cart(items=[])), ("ann", Cart(items=["book"]))]
 
 
+@pytest.mark.guarantee("near-cache", "Staleness and hits")
 async def test_a_process_reads_its_own_writes_through_any_handle(app: App) -> None:
     node = await app.open()
     plain = node.kv.bucket("counts", int)
@@ -70,6 +72,7 @@ async def test_a_process_reads_its_own_writes_through_any_handle(app: App) -> No
         assert await counts.get("a") == value
 
 
+@pytest.mark.guarantee("near-cache", "Staleness and hits")
 async def test_hits_are_authorized(app: App) -> None:
     node = await app.open(microos.Service("billing"))
     carts = node.kv.bucket("carts", int, near_cache=True)

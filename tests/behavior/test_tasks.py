@@ -22,6 +22,7 @@ class BouncedError(RejectedError):
         self.address = address
 
 
+@pytest.mark.guarantee("background-tasks", "Deduplication")
 async def test_a_task_runs_once_per_id_and_reports_its_result_or_error(app: App) -> None:
     mailer = Service("mailer")
     runs: list[int] = []
@@ -127,6 +128,7 @@ async def test_tasks_can_be_chained_replaced_stopped_and_inspected(app: App) -> 
     assert await node.tasks.delete_all(renamed, state="succeeded") == 2
 
 
+@pytest.mark.guarantee("background-tasks", "Delays")
 async def test_delayed_events_are_published_when_they_are_due(app: App) -> None:
     node = await app.open()
     reminders = node.events.topic("reminder", Order)

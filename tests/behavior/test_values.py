@@ -33,6 +33,7 @@ class Item(BaseModel):
     count: Observed = 0
 
 
+@pytest.mark.guarantee("values", "Threads")
 @pytest.mark.parametrize("has_middleware", [False, True])
 async def test_validators_and_serializers_never_run_in_a_node_thread(
     app: App, has_middleware: bool
@@ -99,6 +100,7 @@ async def test_validators_and_serializers_never_run_in_a_node_thread(
     assert node_threads.isdisjoint(threads)
 
 
+@pytest.mark.guarantee("values", "Constraints")
 async def test_a_violated_constraint_is_a_rejection_and_the_handler_does_not_run(app: App) -> None:
     bank, paid = microos.Service("bank"), []
 
@@ -147,6 +149,7 @@ class OldLimits:
     keep_days: int | None = 30
 
 
+@pytest.mark.guarantee("values", "Unmodified values")
 async def test_an_older_type_does_not_rewrite_what_it_leaves_unchanged(
     app: App, tmp_path: Path
 ) -> None:

@@ -200,6 +200,7 @@ async def test_health_lists_services_failed_checks_and_missing_nodes() -> None:
     )
 
 
+@pytest.mark.guarantee("errors", "HTTP statuses and exit codes")
 async def test_the_exit_code_depends_on_the_error() -> None:
     with socket.create_server(("127.0.0.1", 0)) as closed:
         unused = f"127.0.0.1:{closed.getsockname()[1]}"

@@ -123,6 +123,7 @@ async def call(updates: Combiner, register: Register, one: Call, chance: Random)
     assert one.ended <= one.started_at + timeout + 2 * GRACE
 
 
+@pytest.mark.guarantee("conditional-writes", "Atomicity and fairness")
 @pytest.mark.prop
 @pytest.mark.seeds(20)
 async def test_each_acknowledged_update_is_applied_exactly_once(
@@ -247,6 +248,7 @@ async def test_a_function_sees_the_context_of_its_caller_and_a_rejection_writes_
     assert register.released == register.reads
 
 
+@pytest.mark.guarantee("conditional-writes", "Atomicity and fairness")
 async def test_an_update_that_always_conflicts_fails_at_its_deadline(
     autojump_clock: trio.testing.MockClock,
 ) -> None:

@@ -50,6 +50,7 @@ def lose_responses(patch: pytest.MonkeyPatch, node: Node, endpoint: str) -> None
     patch.setattr(node._kernel.calls, "attempt", call)
 
 
+@pytest.mark.guarantee("errors", "Definite errors")
 def test_put_many_admits_the_batches_before_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
@@ -64,6 +65,7 @@ def test_put_many_admits_the_batches_before_a_failure(monkeypatch: pytest.Monkey
     run_cluster(scenario, 1)
 
 
+@pytest.mark.guarantee("errors", "Definite errors")
 def test_a_lock_request_that_arrives_after_its_cancellation_is_undone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -109,6 +111,7 @@ def test_a_lock_request_that_arrives_after_its_cancellation_is_undone(
     run_cluster(scenario, 1)
 
 
+@pytest.mark.guarantee("errors", "Definite errors")
 def test_a_forwarded_revocation_without_a_response_is_uncertain(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -125,6 +128,7 @@ def test_a_forwarded_revocation_without_a_response_is_uncertain(
     run_cluster(scenario, 4, settings=SETTINGS, first=0)
 
 
+@pytest.mark.guarantee("errors", "Definite errors")
 def test_interrupted_remedies_for_dead_letters_are_uncertain(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

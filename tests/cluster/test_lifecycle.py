@@ -203,6 +203,7 @@ def first_log(cluster: Cluster, number: int) -> str:
     )
 
 
+@pytest.mark.guarantee("config-and-locks", "Disk failures")
 def test_a_corrupt_log_is_set_aside_and_the_node_returns_under_a_new_id() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -255,6 +256,7 @@ def test_a_node_starts_despite_a_corrupt_member_file() -> None:
     run_cluster(scenario, 3, seed=19)
 
 
+@pytest.mark.guarantee("config-and-locks", "Disk failures")
 def test_a_full_disk_rejects_writes_keeps_reading_and_recovers() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -293,6 +295,7 @@ def test_a_full_disk_rejects_writes_keeps_reading_and_recovers() -> None:
     run_cluster(scenario, 3, seed=8)
 
 
+@pytest.mark.guarantee("config-and-locks", "Disk failures")
 @pytest.mark.parametrize("leads", [True, False])
 def test_a_member_whose_disk_fails_rejects_writes_and_resumes_by_itself(leads: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -516,6 +519,7 @@ def test_exiting_the_block_leaves_the_cluster_unless_a_node_task_has_failed(
 # Starts and restarts.
 
 
+@pytest.mark.guarantee("config-and-locks", "Crashes")
 def test_a_full_restart_keeps_the_config_and_fencing_tokens_keep_increasing() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

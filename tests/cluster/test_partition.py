@@ -31,6 +31,8 @@ def documented() -> dict[str, list[set[str]]]:
     }
 
 
+@pytest.mark.guarantee("calls", "Partitions and quorum loss")
+@pytest.mark.guarantee("partitions", "Each package")
 def test_both_sides_of_a_partition_work_as_documented_and_then_converge() -> None:
     work = Work(*range(5))
 

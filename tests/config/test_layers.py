@@ -129,6 +129,7 @@ def test_a_rollback_creates_a_new_version_with_the_same_bytes(edits: list[Any]) 
     on_one_node(test)
 
 
+@pytest.mark.guarantee("config-and-locks", "History")
 async def test_earlier_versions_are_bounded_in_number_and_bytes(
     nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:

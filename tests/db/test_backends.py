@@ -136,6 +136,7 @@ def ids(database: Database, schema: TableDefinition, **search: Any) -> list[str]
     return found
 
 
+@pytest.mark.guarantee("databases", "Conditional writes")
 def test_a_conditional_write_checks_its_precondition(database: Database) -> None:
     schema = TableDefinition("states", {"n": "integer"})
 
@@ -264,6 +265,7 @@ def test_searches_agree_with_a_dictionary(
         assert database.count(schema, where) == len(fitting)
 
 
+@pytest.mark.guarantee("databases", "Queries")
 @pytest.mark.slow
 @settings(max_examples=5)
 @given(
@@ -344,6 +346,7 @@ def test_long_strings_are_found_by_their_prefix(database: Database) -> None:
         database.search(schema, SearchRequest({"s": "é" * 300}))
 
 
+@pytest.mark.guarantee("databases", "Queries")
 def test_new_fields_are_added_to_existing_tables(database: Database) -> None:
     old, new = (
         TableDefinition("grown", {"a": "text"}),
@@ -438,6 +441,7 @@ def test_a_batch_stores_extreme_values_exactly(database: Database) -> None:
     assert [database.count(schema, where) for where in values.values()] == [1, 1]
 
 
+@pytest.mark.guarantee("databases", "Retries")
 def test_each_request_in_a_batch_has_its_own_outcome(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:

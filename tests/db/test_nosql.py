@@ -129,6 +129,7 @@ def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outa
         proxy.stop()
 
 
+@pytest.mark.guarantee("databases", "Failovers")
 def test_a_write_that_the_engine_repeats_does_not_conflict_with_itself(
     opensearch: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -132,6 +132,7 @@ async def published(node: microos.Node, engine: sa.Engine, topic: str = "paid") 
     return [event.value for event in await node.events.search(topic, limit=100_000)]
 
 
+@pytest.mark.guarantee("databases", "Outboxes")
 @everywhere
 def test_only_committed_events_are_published(engine: sa.Engine) -> None:
     async def main() -> None:
@@ -222,6 +223,7 @@ def test_a_declarative_base_is_not_mistaken_for_its_metadata() -> None:
         outbox_table(Base)  # type: ignore[arg-type]
 
 
+@pytest.mark.guarantee("databases", "Outboxes")
 @on_servers
 def test_an_open_transaction_neither_blocks_later_events_nor_loses_its_own(
     engine: sa.Engine,
@@ -247,6 +249,7 @@ class Order(BaseModel):
     placed: datetime = datetime(2026, 1, 1, tzinfo=UTC)
 
 
+@pytest.mark.guarantee("databases", "Durability")
 @on_servers
 def test_nothing_is_lost_when_the_server_is_killed_under_load(
     server: Server, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
@@ -417,6 +420,7 @@ def test_a_copy_replaces_a_sqlite_database(engine: sa.Engine, tmp_path: Path) ->
         asyncio.run(main())
 
 
+@pytest.mark.guarantee("databases", "Outboxes")
 @pytest.mark.sim
 @pytest.mark.slow
 def test_untrusted_instances_relay_in_order_despite_skew_a_full_topic_and_a_crash(

@@ -155,6 +155,7 @@ def test_reads_are_prepared_unless_a_pooler_may_change_the_connection(
     backend.close()
 
 
+@pytest.mark.guarantee("errors", "External engines and databases")
 def test_only_a_commit_is_uncertain_and_closed_connections_are_replaced(
     backend: SQLBackend,
 ) -> None:

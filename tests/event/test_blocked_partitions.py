@@ -17,6 +17,7 @@ from tests.sim.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
 
+@pytest.mark.guarantee("durable-events", "Retries and dead letters")
 @pytest.mark.parametrize(("ordered", "expected"), [(True, ["other"]), (False, ["other", "same"])])
 def test_127_failing_keys_block_only_their_own_events(ordered: bool, expected: list[str]) -> None:
     in_partition = (key for key in map(str, count()) if key_hash(key, 0) % PARTITIONS == 0)
@@ -43,6 +44,7 @@ def test_127_failing_keys_block_only_their_own_events(ordered: bool, expected: l
     run_cluster(scenario, 1, services=lambda _: [mailer])
 
 
+@pytest.mark.guarantee("durable-events", "New groups")
 def test_a_group_continues_without_events_that_stay_missing_for_a_minute(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -40,6 +40,7 @@ async def alerts(cluster: Cluster) -> set[str]:
     return {finding.check for finding in findings} & {"failing_events", "dead_letters"}
 
 
+@pytest.mark.guarantee("durable-events", "Skipping and retrying")
 def test_only_a_poison_event_alerts_and_its_remedies_outlive_the_consumer() -> None:
     mailer = Mailer(limits.EVENT_ATTEMPTS_MAX, {0: 1, 1: 1000, 2: 1000})
 

@@ -217,6 +217,7 @@ class Simulation:
         return len(self.events) == EVENTS and len(self.handled.keys() | self.dead) == EVENTS
 
 
+@pytest.mark.guarantee("durable-events", "Durability, order and at-least-once delivery")
 @pytest.mark.parametrize("ordered", [True, False])
 @pytest.mark.parametrize("seed", range(15))
 def test_each_event_is_handled_in_order_or_becomes_a_dead_letter(
@@ -233,6 +234,7 @@ def test_each_event_is_handled_in_order_or_becomes_a_dead_letter(
     assert set(sim.dead) == killers, "only events that crash their process become dead letters"
 
 
+@pytest.mark.guarantee("durable-events", "Poison messages")
 @pytest.mark.parametrize("seed", range(10))
 def test_poison_event_does_not_dead_letter_its_neighbors_even_with_a_single_attempt(
     seed: int,
@@ -244,6 +246,7 @@ def test_poison_event_does_not_dead_letter_its_neighbors_even_with_a_single_atte
     assert set(sim.dead) == {p for p, handler in sim.handlers.items() if handler.ends_process}
 
 
+@pytest.mark.guarantee("durable-events", "Retries and dead letters")
 @pytest.mark.parametrize("seed", range(30))
 def test_keys_whose_events_all_fail_do_not_hold_up_the_others(
     seed: int, monkeypatch: pytest.MonkeyPatch

@@ -35,6 +35,7 @@ from tests.sim.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 
+@pytest.mark.guarantee("messages", "Many subscriptions and a frozen publisher")
 def test_ten_thousand_subscriptions_churn_while_a_publisher_is_frozen() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

@@ -12,6 +12,7 @@ from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 
+@pytest.mark.guarantee("durable-events", "New groups")
 @pytest.mark.parametrize("later", ["order.placed", "bill.paid"])
 def test_a_group_waits_for_temporarily_unavailable_events(
     monkeypatch: pytest.MonkeyPatch, later: str

@@ -13,6 +13,7 @@ from tests.tuning import tune
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 
+@pytest.mark.guarantee("durable-events", "Durability, order and at-least-once delivery")
 def test_every_node_finds_old_events_after_restarts_and_without_files() -> None:
     group = Group("mailer", 2)
     origins = ("orders", "payments", "shipping")

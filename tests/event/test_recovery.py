@@ -56,6 +56,7 @@ async def consumers(cluster: Cluster, machine: int) -> set[str]:
     return set(group.consumers)
 
 
+@pytest.mark.guarantee("durable-events", "New groups")
 @pytest.mark.sim
 def test_new_group_logs_its_backlog_and_skips_old_platform_events() -> None:
     topics: dict[str, list[str]] = {"mixed": [], "platform": [], "history": []}
@@ -103,6 +104,7 @@ def test_new_group_logs_its_backlog_and_skips_old_platform_events() -> None:
 # Crashes.
 
 
+@pytest.mark.guarantee("durable-events", "Poison messages")
 @pytest.mark.sim
 def test_survivor_keeps_its_speed_and_takes_over_before_its_own_backlog_ends() -> None:
     group = Group("mailer", 1, 2)
@@ -144,6 +146,7 @@ def test_backlog_of_one_key_needs_no_commit_per_event_after_a_crash() -> None:
     run_cluster(scenario, 3, settings=SETTINGS, services=members(group))
 
 
+@pytest.mark.guarantee("durable-events", "Poison messages")
 @pytest.mark.sim
 @pytest.mark.parametrize("attempts", [1, 5])
 def test_poison_event_becomes_the_only_dead_letter_of_all_groups(attempts: int) -> None:
@@ -187,6 +190,7 @@ async def break_disk(cluster: Cluster, number: int, fault: str) -> None:
         await topic.publish(bytes(900_000))
 
 
+@pytest.mark.guarantee("durable-events", "Consumers that can't read")
 @pytest.mark.sim
 @pytest.mark.parametrize("fault", ["full", "stalled"])
 @pytest.mark.parametrize("is_alone", [False, True])
@@ -276,6 +280,7 @@ def test_leader_with_a_hanging_disk_gives_up_its_partitions() -> None:
     run_cluster(scenario, 3, settings=SETTINGS, services=members(group), within=200.0)
 
 
+@pytest.mark.guarantee("durable-events", "Consumers that can't read")
 @pytest.mark.sim
 def test_consumer_that_cannot_reach_the_store_gives_up_its_partitions() -> None:
     group = Group("mailer", 0, 1)
@@ -295,6 +300,7 @@ def test_consumer_that_cannot_reach_the_store_gives_up_its_partitions() -> None:
     run_cluster(scenario, 3, settings=SETTINGS, services=members(group))
 
 
+@pytest.mark.guarantee("durable-events", "Retries and dead letters")
 async def test_event_that_times_out_waiting_for_a_thread_uses_no_attempt() -> None:
     mailer, released, handled = Service("mailer"), threading.Event(), threading.Event()
     is_busy = threading.Event()

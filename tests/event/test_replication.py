@@ -56,6 +56,8 @@ async def events(cluster: Cluster, number: int) -> list[int]:
     return [event.value for event in await cluster[number].events.search("order.*", limit=1000)]
 
 
+@pytest.mark.guarantee("durable-events", "Storage")
+@pytest.mark.guarantee("events-and-votes", "Events")
 @DIRECTORIES
 def test_a_ready_node_holds_all_events(disk: dict[str, Any]) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -72,6 +74,7 @@ def test_a_ready_node_holds_all_events(disk: dict[str, Any]) -> None:
     run_cluster(scenario, 2, seeds=1, first=0, settings=SETTINGS)
 
 
+@pytest.mark.guarantee("events-and-votes", "Events")
 def test_a_stopping_node_waits_for_every_replica_and_not_only_the_first() -> None:
     async def scenario(cluster: Cluster) -> None:
         await start(cluster, [0])
@@ -113,6 +116,8 @@ def test_old_nodes_that_stop_together_hand_over_events_and_votes(
     run_cluster(scenario, 7, seed=seed, first=0, settings=settings)
 
 
+@pytest.mark.guarantee("durable-events", "Storage")
+@pytest.mark.guarantee("events-and-votes", "Events")
 def test_a_node_without_a_data_directory_takes_the_newest_events(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -144,6 +149,7 @@ def test_a_node_without_a_data_directory_takes_the_newest_events(
     )
 
 
+@pytest.mark.guarantee("events-and-votes", "Events")
 def test_events_that_no_live_node_holds_are_reported_and_fetched_later() -> None:
     async def scenario(cluster: Cluster) -> None:
         await start(cluster, [0])
@@ -165,6 +171,7 @@ def test_events_that_no_live_node_holds_are_reported_and_fetched_later() -> None
     run_cluster(scenario, 2, seeds=1, first=0, settings=SETTINGS)
 
 
+@pytest.mark.guarantee("events-and-votes", "Events")
 def test_a_recipient_with_a_full_disk_is_not_ready_and_fails_the_handover() -> None:
     async def scenario(cluster: Cluster) -> None:
         await start(cluster, [0])

@@ -327,6 +327,7 @@ async def resolve_failures(nodes: Sequence[Node], refunds: Refunds) -> None:
     )
 
 
+@pytest.mark.guarantee("durable-events", "Skipping and retrying")
 @pytest.mark.sim
 @pytest.mark.seeds(2)
 def test_failures_in_the_log_can_be_resolved(seed: int) -> None:

@@ -291,6 +291,7 @@ async def test_retry_starts_only_after_the_thread_of_the_previous_attempt_has_fi
     assert overlaps == [False]
 
 
+@pytest.mark.guarantee("durable-events", "Failures")
 @pytest.mark.sim
 def test_handlers_resume_immediately_after_all_nodes_were_killed() -> None:
     mailer = Service("mailer")
@@ -323,6 +324,7 @@ async def outlast_the_lease(cluster: Cluster) -> None:
     await cluster.ready()
 
 
+@pytest.mark.guarantee("leases", "Outages")
 @pytest.mark.sim
 def test_consumers_and_workers_that_outlive_an_outage_resume_before_their_old_lease_ends() -> None:
     mailer = Service("mailer")
@@ -354,6 +356,7 @@ def test_consumers_and_workers_that_outlive_an_outage_resume_before_their_old_le
     run_cluster(scenario, 2, first=1, seeds=1, services=lambda number: [mailer] * number)
 
 
+@pytest.mark.guarantee("leases", "Outages")
 @pytest.mark.sim
 def test_partitions_of_a_lost_session_are_not_released_while_its_handler_is_running() -> None:
     mailer = Service("mailer")
@@ -382,6 +385,7 @@ def test_partitions_of_a_lost_session_are_not_released_while_its_handler_is_runn
     run_cluster(scenario, 2, first=1, seeds=1, services=lambda number: [mailer] * number)
 
 
+@pytest.mark.guarantee("durable-events", "Retries and dead letters")
 @pytest.mark.sim
 def test_each_event_has_its_own_timeout() -> None:
     mailer = Service("mailer")

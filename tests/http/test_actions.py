@@ -150,6 +150,7 @@ def test_an_endless_stream_is_cut_off_at_the_timeout(gateway: Gateway) -> None:
     eventually(lambda: first_items() == [0, 1, 2], "some items arrive in time")
 
 
+@pytest.mark.guarantee("errors", "HTTP statuses and exit codes")
 @pytest.mark.parametrize(
     ("status", "kind", "path", "asked"),
     [

@@ -222,6 +222,7 @@ def test_a_websocket_needs_a_token_as_well(tokens: dict[str, Headers]) -> None:
         pass
 
 
+@pytest.mark.guarantee("context-and-cancellation", "Identity")
 def test_the_identity_is_cleared_after_the_request(tokens: dict[str, Headers]) -> None:
     async def ask() -> Identity | None:
         # This client runs the application in its own task.
@@ -257,6 +258,7 @@ def test_a_dependency_without_parentheses_is_rejected() -> None:
         FastAPI().get("/salaries", dependencies=[Depends(requires)])(lambda: 1)
 
 
+@pytest.mark.guarantee("context-and-cancellation", "Identity")
 @pytest.mark.parametrize("how", ["requires", "middleware", "acting_as"])
 def test_the_next_request_on_a_connection_inherits_nothing(
     how: str, tokens: dict[str, Headers]
@@ -313,6 +315,7 @@ def test_the_next_request_on_a_connection_inherits_nothing(
     assert seen == {"first": ann, "second": None, **({"background": ann} if overlaps else {})}
 
 
+@pytest.mark.guarantee("context-and-cancellation", "Identity")
 def test_a_wsgi_thread_keeps_no_identity_even_if_the_response_is_not_closed(
     tokens: dict[str, Headers],
 ) -> None:

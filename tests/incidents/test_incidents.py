@@ -180,6 +180,7 @@ def test_nothing_fires_on_a_healthy_cluster_or_in_a_rolling_restart(on_call: OnC
     page.get_by_role("link", name="Overview").first.click()
 
 
+@pytest.mark.guarantee("monitoring", "The same findings everywhere")
 def test_incidents_are_reported_explained_and_resolved(on_call: OnCall) -> None:
     shop, server = on_call.shop, on_call.prometheus
     slow, holder, shipping = map(node_name, (shop.slow, shop.holder, shop.shipping))

@@ -134,6 +134,7 @@ def serve_flask(stack: ExitStack) -> Served:
     return app.test_client().get, found.node
 
 
+@pytest.mark.guarantee("errors", "HTTP statuses and exit codes")
 @pytest.mark.parametrize(
     "serve", [serve_fastapi, serve_starlette, serve_starlette_under_trio, serve_flask]
 )

@@ -251,6 +251,7 @@ async def test_versions_are_usable_after_a_faulty_node_has_advanced_the_clock() 
     assert await things.put("k", 2, version=version) == version
 
 
+@pytest.mark.guarantee("calls", "Calls during startup")
 async def test_without_a_ring_operations_fail_for_lack_of_a_quorum() -> None:
     things = Local(formed=False).bucket()
 
@@ -388,6 +389,7 @@ async def test_each_attempt_of_an_update_gets_a_fresh_initial_value(
     assert operations == 6
 
 
+@pytest.mark.guarantee("ttls-durability-and-memory", "Memory")
 async def test_a_full_store_rejects_growth_but_accepts_deletes() -> None:
     local = Local()
     local.core.replica.store.size_max = 3000
@@ -403,6 +405,7 @@ async def test_a_full_store_rejects_growth_but_accepts_deletes() -> None:
     await things.put("c", bytes(1000))
 
 
+@pytest.mark.guarantee("multi-key-operations", "Batches, scans and watches")
 async def test_put_many_reports_the_values_that_were_not_written() -> None:
     local = Local()
     local.core.replica.store.size_max = 3000

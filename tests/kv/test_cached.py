@@ -33,6 +33,7 @@ GET = microos.remote("weather.get", returns=int)
 ASK = microos.remote("weather.get", returns=str)
 
 
+@pytest.mark.guarantee("microoscached", "Keys, loads and invalidation")
 @pytest.mark.sim
 @pytest.mark.slow
 def test_one_caller_in_the_cluster_loads_a_value_at_a_time() -> None:
@@ -111,6 +112,7 @@ def test_one_caller_in_the_cluster_loads_a_value_at_a_time() -> None:
     cluster.run(scenario)
 
 
+@pytest.mark.guarantee("microoscached", "Keys, loads and invalidation")
 @pytest.mark.sim
 @pytest.mark.slow
 def test_no_claim_is_left_behind_by_cancelled_callers_or_dead_owners() -> None:
@@ -197,6 +199,7 @@ def test_a_def_function_uses_an_asyncio_node_from_a_worker_thread() -> None:
     assert printed == "0 0 None 1 None 2\n"
 
 
+@pytest.mark.guarantee("microoscached", "Keys, loads and invalidation")
 @pytest.mark.sim
 @pytest.mark.slow
 def test_callers_do_not_queue_behind_loads_that_store_nothing(
@@ -291,6 +294,7 @@ DISTINCT: list[Any] = [
 ]
 
 
+@pytest.mark.guarantee("microoscached", "Keys, loads and invalidation")
 def test_values_that_a_function_can_tell_apart_have_different_keys_at_any_depth() -> None:
     wrappers: list[Any] = [Customer, Employee, Order, lambda v: Patch(id=[v]), lambda v: {"id": v}]
     values = [*DISTINCT, *(wrap(value) for value in DISTINCT for wrap in wrappers)]
@@ -352,6 +356,7 @@ def test_a_cached_property_does_not_change_a_key() -> None:
     assert fingerprint(used) == fingerprint(Patch())
 
 
+@pytest.mark.guarantee("microoscached", "Keys, loads and invalidation")
 @pytest.mark.slow
 def test_keys_are_the_same_in_every_process() -> None:
     code = f"from {__name__} import *; print(fingerprint(DISTINCT).hex(), end='')"

@@ -55,6 +55,7 @@ async def lose_power(cluster: Cluster, members: int = 3) -> None:
     await cluster.ready(60.0)
 
 
+@pytest.mark.guarantee("durable-buckets", "Durability and linearizability")
 @pytest.mark.seeds(2)
 def test_the_history_is_linearizable_across_crashes_partitions_and_power_loss(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -88,6 +89,7 @@ def test_the_history_is_linearizable_across_crashes_partitions_and_power_loss(se
     run_cluster(scenario, 5, seed=seed, first=3, settings=settings)
 
 
+@pytest.mark.guarantee("durable-buckets", "Updates and increments")
 @with_either_path
 def test_updates_and_increments_are_linearizable_although_replicas_lag(data_paths: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -122,6 +124,7 @@ def test_updates_and_increments_are_linearizable_although_replicas_lag(data_path
     run_cluster(scenario, 4, first=3, seed=1, data_paths=data_paths)
 
 
+@pytest.mark.guarantee("durable-buckets", "Clients and observers")
 def test_nodes_without_a_log_never_receive_the_data_and_fail_over() -> None:
     secret = "a value that only members hold"
 
@@ -187,6 +190,7 @@ def test_a_watch_reads_only_when_its_own_key_changes() -> None:
     run_cluster(scenario, 2, first=1, seeds=1)
 
 
+@pytest.mark.guarantee("durable-buckets", "Durability and linearizability")
 @with_either_path
 def test_contended_updates_count_once_and_starve_no_node(data_paths: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -235,6 +239,7 @@ def test_an_uncontended_update_calls_its_function_once_on_every_node() -> None:
     run_cluster(scenario, 4, first=3, seed=1, data_paths=True)
 
 
+@pytest.mark.guarantee("durable-buckets", "Updates and increments")
 def test_a_busy_counter_starves_no_update() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -279,6 +284,7 @@ def test_a_key_stays_contended_across_a_snapshot_but_not_forever() -> None:
     assert execute(increment, CONTENDED_FOR) == DurableCounted(2)
 
 
+@pytest.mark.guarantee("durable-buckets", "Updates and increments")
 @pytest.mark.parametrize("durable", [False, True], ids=["in memory", "durable"])
 def test_increments_have_the_same_ttls_and_errors_as_in_memory(durable: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -308,6 +314,7 @@ def test_increments_have_the_same_ttls_and_errors_as_in_memory(durable: bool) ->
     run_cluster(scenario, 2, first=1, seeds=1)
 
 
+@pytest.mark.guarantee("durable-buckets", "Versions and TTLs")
 def test_a_ttl_runs_while_the_cluster_is_idle_and_while_it_is_down() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -343,6 +350,7 @@ def test_a_client_receives_no_total_of_another_nodes_increment() -> None:
     run_cluster(scenario, 4, first=3)
 
 
+@pytest.mark.guarantee("durable-buckets", "Quota and data directories")
 def test_the_leaders_quota_rejects_growth_and_keeps_acknowledged_data() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -377,6 +385,7 @@ def test_the_leaders_quota_rejects_growth_and_keeps_acknowledged_data() -> None:
     run_cluster(scenario, 4, first=3, settings=Settings.local(kv={"durable_quota": limits.MIB}))
 
 
+@pytest.mark.guarantee("durable-buckets", "Versions and TTLs")
 def test_a_restore_brings_back_keys_and_ttls_but_never_a_version() -> None:
     backups: list[bytes] = []
     versions: list[int] = []
@@ -411,6 +420,7 @@ def test_a_restore_brings_back_keys_and_ttls_but_never_a_version() -> None:
     run_cluster(replacement, 1, seed=1)
 
 
+@pytest.mark.guarantee("durable-buckets", "Quota and data directories")
 def test_writes_need_voters_with_a_data_directory() -> None:
     async def scenario(cluster: Cluster) -> None:
         cluster.start(0, data_dir=None)
@@ -474,6 +484,7 @@ def test_a_client_leaves_a_member_whose_disk_is_full() -> None:
     run_cluster(scenario, 4, first=3)
 
 
+@pytest.mark.guarantee("durable-buckets", "Durability and linearizability")
 def test_an_isolated_leader_serves_no_stale_value() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

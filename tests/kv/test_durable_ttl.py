@@ -40,6 +40,7 @@ async def power_cycle(cluster: Cluster, members: int, downtime: float) -> None:
     await cluster.wait_until(lambda: len(cluster.nodes) >= members, 10.0)
 
 
+@pytest.mark.guarantee("durable-buckets", "Downtime")
 def test_the_first_operation_after_a_restart_accounts_for_the_downtime() -> None:
     async def get(bucket: Bucket[int], version: int) -> None:
         assert await bucket.get("reset") is None
@@ -84,6 +85,7 @@ def test_the_first_operation_after_a_restart_accounts_for_the_downtime() -> None
     run_cluster(scenario, 1)
 
 
+@pytest.mark.guarantee("durable-buckets", "Clock steps")
 @pytest.mark.parametrize("step", [-HOUR, HOUR])
 @pytest.mark.parametrize("role", ["leader", "followers"])
 def test_a_clock_step_changes_no_ttl_even_after_a_failover_or_a_restart(
@@ -121,6 +123,7 @@ def test_a_clock_step_changes_no_ttl_even_after_a_failover_or_a_restart(
     run_cluster(scenario, 3)
 
 
+@pytest.mark.guarantee("durable-buckets", "Clock steps")
 @pytest.mark.parametrize("step", [-HOUR, HOUR])
 @pytest.mark.parametrize("is_graceful", [False, True])
 def test_a_step_before_a_restart_is_not_mistaken_for_downtime(
@@ -146,6 +149,7 @@ def test_a_step_before_a_restart_is_not_mistaken_for_downtime(
     run_cluster(scenario, 1)
 
 
+@pytest.mark.guarantee("durable-buckets", "Clock steps")
 def test_an_expired_key_stays_expired_if_the_clock_is_set_back_during_a_restart() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -162,6 +166,7 @@ def test_an_expired_key_stays_expired_if_the_clock_is_set_back_during_a_restart(
     run_cluster(scenario, 1)
 
 
+@pytest.mark.guarantee("durable-buckets", "Downtime")
 def test_time_without_a_quorum_counts() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -176,6 +181,7 @@ def test_time_without_a_quorum_counts() -> None:
     run_cluster(scenario, 4, first=3)
 
 
+@pytest.mark.guarantee("durable-buckets", "Downtime")
 @pytest.mark.parametrize("fault", ["full", "stalled"])
 def test_a_key_is_not_served_while_its_expiry_cannot_be_written(fault: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -211,6 +217,7 @@ def test_a_slow_scan_skips_the_keys_that_expired_while_it_was_paused() -> None:
     run_cluster(scenario, 1)
 
 
+@pytest.mark.guarantee("durable-buckets", "Downtime")
 def test_the_age_of_a_backup_counts() -> None:
     backups: list[bytes] = []
 

@@ -31,6 +31,7 @@ async def visible(cluster: Cluster, name: str, keys: list[str]) -> int:
     return max(map(len, found))
 
 
+@pytest.mark.guarantee("ttls-durability-and-memory", "TTLs")
 @pytest.mark.parametrize("pause", [1.0, 3.0])
 def test_a_write_that_reaches_an_owner_late_expires_on_time(pause: float) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -62,6 +63,7 @@ def test_a_write_that_reaches_an_owner_late_expires_on_time(pause: float) -> Non
     Cluster(3, seed=1, settings=microos.Settings.lan()).run(scenario)
 
 
+@pytest.mark.guarantee("ttls-durability-and-memory", "TTLs")
 def test_an_owner_whose_first_messages_are_all_late_does_not_restart_ttls() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -75,6 +77,7 @@ def test_an_owner_whose_first_messages_are_all_late_does_not_restart_ttls() -> N
     Cluster(3, seed=1, settings=microos.Settings.lan()).run(scenario)
 
 
+@pytest.mark.guarantee("ttls-durability-and-memory", "TTLs")
 def test_a_node_with_a_wrong_wall_clock_does_not_expire_values() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)

@@ -35,6 +35,7 @@ async def power_cycle(cluster: Cluster, *numbers: int) -> None:
         await cluster.machines[number].opened.wait()
 
 
+@pytest.mark.guarantee("failures", "Fencing")
 @pytest.mark.parametrize("absence", ["off", "partitioned", "suspended", "replaced earlier"])
 def test_two_of_three_machines_go_on_and_the_third_brings_nothing_back(absence: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -75,6 +76,7 @@ def test_two_of_three_machines_go_on_and_the_third_brings_nothing_back(absence: 
     run_cluster(scenario, 3)
 
 
+@pytest.mark.guarantee("failures", "Fencing")
 def test_owners_that_are_merely_unreachable_are_never_fenced() -> None:
     """Machines 3 and 4 are cut off while 0 and 1 restart, and machine 2 keeps running."""
 

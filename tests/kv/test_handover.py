@@ -47,6 +47,7 @@ async def read(cluster: Cluster, values: dict[str, bytes]) -> dict[str, bytes]:
     return await cluster.nodes[-1].kv.bucket("things", bytes).get_many(list(values), timeout=30.0)
 
 
+@pytest.mark.guarantee("shutdown-and-readiness", "Handover")
 @pytest.mark.parametrize("in_memory", [True, False])
 def test_old_nodes_that_stop_together_wait_for_new_ones_that_are_not_ready(in_memory: bool) -> None:
     """The transfer outlasts `stall_timeout` several times, and no slot completes for most of it."""
@@ -90,6 +91,7 @@ def test_small_slots_move_concurrently() -> None:
     run_cluster(scenario, 2, first=1, seeds=1, settings=Settings.lan(trace={"rate": 0}))
 
 
+@pytest.mark.guarantee("shutdown-and-readiness", "Readiness")
 def test_readiness_waits_for_the_replicas_and_then_latches() -> None:
     async def scenario(cluster: Cluster) -> None:
         values = await fill(cluster, 20)
@@ -114,6 +116,7 @@ def test_readiness_waits_for_the_replicas_and_then_latches() -> None:
     run_cluster(scenario, 3, first=1, seeds=1, settings=SLOW)
 
 
+@pytest.mark.guarantee("shutdown-and-readiness", "Readiness")
 def test_a_node_that_starts_after_a_crash_waits_until_the_lost_replicas_are_replaced() -> None:
     async def scenario(cluster: Cluster) -> None:
         await fill(cluster, 4)
@@ -130,6 +133,7 @@ def test_a_node_that_starts_after_a_crash_waits_until_the_lost_replicas_are_repl
     run_cluster(scenario, 5, first=4, settings=SLOW)
 
 
+@pytest.mark.guarantee("shutdown-and-readiness", "Readiness")
 @pytest.mark.parametrize(("nodes", "has_replicas"), [(3, True), (4, False)])
 def test_probation_does_not_keep_a_restarted_node_out_of_service(
     nodes: int, has_replicas: bool
@@ -149,6 +153,7 @@ def test_probation_does_not_keep_a_restarted_node_out_of_service(
     run_cluster(scenario, nodes, settings=SLOW)
 
 
+@pytest.mark.guarantee("shutdown-and-readiness", "Readiness")
 @pytest.mark.parametrize("dead", [(3, 4), (1, 2, 3, 4)], ids=["minority", "majority"])
 def test_slots_that_only_an_operator_can_repair_do_not_block_readiness(dead: list[int]) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -165,6 +170,7 @@ def test_slots_that_only_an_operator_can_repair_do_not_block_readiness(dead: lis
     run_cluster(scenario, 6, first=1, seeds=1, settings=SLOW)
 
 
+@pytest.mark.guarantee("shutdown-and-readiness", "Readiness")
 def test_a_node_without_room_for_its_replicas_is_not_ready_and_takes_nothing_over() -> None:
     async def scenario(cluster: Cluster) -> None:
         await fill(cluster, 64)
@@ -200,6 +206,7 @@ def test_one_node_without_room_does_not_hold_up_the_others() -> None:
     assert not logged_fields(cluster, "node.handover_incomplete")
 
 
+@pytest.mark.guarantee("shutdown-and-readiness", "Readiness")
 def test_a_store_at_its_memory_limit_survives_a_rolling_restart() -> None:
     async def scenario(cluster: Cluster) -> None:
         values = await fill(cluster, 1)
@@ -224,6 +231,7 @@ def test_a_store_at_its_memory_limit_survives_a_rolling_restart() -> None:
     run_cluster(scenario, 3, settings=Settings.lan(kv={"memory": 1024 * 1024}))
 
 
+@pytest.mark.guarantee("shutdown-and-readiness", "Handover")
 def test_a_partition_during_the_handover_is_an_error_and_not_the_end_of_the_cluster() -> None:
     async def scenario(cluster: Cluster) -> None:
         await fill(cluster, 4)
@@ -237,6 +245,7 @@ def test_a_partition_during_the_handover_is_an_error_and_not_the_end_of_the_clus
     assert "no progress for 30 s" in incomplete["reason"]
 
 
+@pytest.mark.guarantee("shutdown-and-readiness", "Handover")
 @pytest.mark.parametrize("together", [True, False])
 def test_stopping_the_whole_cluster_warns_about_the_keys_and_does_not_wait(together: bool) -> None:
     async def scenario(cluster: Cluster) -> None:

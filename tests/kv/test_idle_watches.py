@@ -21,6 +21,8 @@ from tests.sim.scenario import Cluster
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 
+@pytest.mark.guarantee("backpressure", "Idle watches")
+@pytest.mark.guarantee("multi-key-operations", "Batches, scans and watches")
 @pytest.mark.system
 def test_idle_watches_cost_nothing_and_follow_their_keys_through_failures() -> None:
     async def scenario(cluster: Cluster, client: microos.Node) -> None:

@@ -53,6 +53,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.guarantee("ttls-durability-and-memory", "Memory")
 @pytest.mark.proc
 @pytest.mark.linux("/proc")
 def test_a_flood_of_cached_values_stays_within_the_memory_limit() -> None:

@@ -68,6 +68,7 @@ def test_leases_are_renewed_on_time_by_idle_owners() -> None:
     run(scenario)
 
 
+@pytest.mark.guarantee("near-cache", "Staleness and hits")
 def test_hits_continue_without_an_owner_and_end_with_a_partition() -> None:
     async def scenario(cluster: Cluster, near: Near, other: Bucket[Any]) -> None:
         await other.put("a", 1)
@@ -212,6 +213,7 @@ def test_nothing_is_served_from_a_migrating_slot() -> None:
     run(scenario)
 
 
+@pytest.mark.guarantee("near-cache", "Staleness and hits")
 def test_uncertain_and_cancelled_writes_drop_the_key() -> None:
     async def scenario(cluster: Cluster, near: Near, other: Bucket[Any]) -> None:
         await warm_up(cluster, near, "a")
@@ -229,6 +231,7 @@ def test_uncertain_and_cancelled_writes_drop_the_key() -> None:
     run(scenario)
 
 
+@pytest.mark.guarantee("near-cache", "Staleness and hits")
 def test_a_stalled_node_thread_cannot_prolong_a_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: Cluster, near: Near, other: Bucket[Any]) -> None:
         await warm_up(cluster, near, "a")
@@ -241,6 +244,7 @@ def test_a_stalled_node_thread_cannot_prolong_a_lease(monkeypatch: pytest.Monkey
     run(scenario)
 
 
+@pytest.mark.guarantee("near-cache", "Staleness and hits")
 def test_a_value_expires_without_a_notification() -> None:
     async def scenario(cluster: Cluster, near: Near, other: Bucket[Any]) -> None:
         await other.put("a", 1, ttl=0.5)
@@ -256,6 +260,7 @@ def test_a_value_expires_without_a_notification() -> None:
     run(scenario)
 
 
+@pytest.mark.guarantee("near-cache", "Staleness and hits")
 def test_keys_are_cached_again_after_an_owner_restarts_and_a_node_joins() -> None:
     keys = [f"key {number}" for number in range(20)]
 
@@ -312,6 +317,7 @@ def test_eviction_frees_memory_here_and_on_the_owners(monkeypatch: pytest.Monkey
     run(scenario)
 
 
+@pytest.mark.guarantee("near-cache", "Staleness and hits")
 def test_a_key_is_not_served_until_its_owners_have_room(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "KV_NEAR_CACHE_WATCHERS_MAX", 1)
 

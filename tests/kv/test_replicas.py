@@ -46,6 +46,8 @@ def now_of(cluster: Cluster, number: int) -> float:
     return cluster.monotonic_clock(number)
 
 
+@pytest.mark.guarantee("consistency-level-quorum", "Quorum writes")
+@pytest.mark.guarantee("key-value-store", "Three replicas")
 @pytest.mark.seeds(1)
 def test_all_replicas_are_restored_after_a_crash(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -122,6 +124,7 @@ def check_replicas(cluster: Cluster, keys: list[str], end: float, *, slack: floa
                 assert cluster.now > end - 0.05
 
 
+@pytest.mark.guarantee("ttls-durability-and-memory", "TTLs")
 @pytest.mark.seeds(1)
 def test_expiry_time_survives_slot_transfer_and_repair(seed: int) -> None:
     keys = [f"key {n}" for n in range(60)]
@@ -168,6 +171,7 @@ async def put_with(things: Bucket[int], key: str, value: int, ttl: float) -> Non
     await things.put(key, value, ttl=ttl)
 
 
+@pytest.mark.guarantee("ttls-durability-and-memory", "TTLs")
 @pytest.mark.slow
 def test_ttl_does_not_depend_on_wall_clocks() -> None:
     hour, ttl = 3600.0, 1200.0
@@ -268,6 +272,7 @@ def test_delete_during_a_slot_transfer_is_not_undone() -> None:
     run_cluster(scenario, 6, first=5, seed=71, settings=settings)
 
 
+@pytest.mark.guarantee("consistency-level-one", "Writes and convergence")
 @pytest.mark.parametrize("duration", [2.0, 12.0])
 def test_replicas_converge_to_the_highest_version_after_a_partition(duration: float) -> None:
     async def scenario(cluster: Cluster) -> None:

@@ -121,6 +121,7 @@ def test_the_ring_accepts_a_node_whose_incarnation_went_backwards(
     run_cluster(scenario, 3)
 
 
+@pytest.mark.guarantee("ttls-durability-and-memory", "Data loss reports")
 @pytest.mark.parametrize(
     ("durable", "levels"),
     [

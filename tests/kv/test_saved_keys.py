@@ -39,6 +39,7 @@ async def start(cluster: Cluster) -> None:
     await cluster.ready()
 
 
+@pytest.mark.guarantee("restarting-one-machine", "Saved keys")
 def test_keys_survive_restarts_and_the_downtime_counts_toward_their_ttl() -> None:
     async def scenario(cluster: Cluster) -> None:
         await log_in(cluster)
@@ -69,6 +70,7 @@ def test_keys_survive_restarts_and_the_downtime_counts_toward_their_ttl() -> Non
     assert not logged_fields(cluster, "node.in_memory_data_dropped")
 
 
+@pytest.mark.guarantee("restarting-one-machine", "Saved keys")
 def test_a_crash_brings_back_no_session_even_if_old_files_reappear() -> None:
     async def scenario(cluster: Cluster) -> None:
         disk = cluster.machines[0].memory_disk
@@ -89,6 +91,7 @@ def test_a_crash_brings_back_no_session_even_if_old_files_reappear() -> None:
     run_cluster(scenario, 1)
 
 
+@pytest.mark.guarantee("restarting-one-machine", "Saved keys")
 @pytest.mark.parametrize(
     "damage",
     [
@@ -119,6 +122,7 @@ def test_a_damaged_file_gives_an_empty_store_and_a_report(
     assert logged_fields(run_cluster(scenario, 1), "kv.saved_keys_discarded")
 
 
+@pytest.mark.guarantee("restarting-one-machine", "Saved keys")
 def test_a_full_disk_is_reported_and_does_not_fail_the_stop() -> None:
     async def scenario(cluster: Cluster) -> None:
         await log_in(cluster)
@@ -132,6 +136,7 @@ def test_a_full_disk_is_reported_and_does_not_fail_the_stop() -> None:
     assert logged_fields(cluster, "node.in_memory_data_dropped")
 
 
+@pytest.mark.guarantee("restarting-one-machine", "Saved keys")
 def test_keys_with_a_ttl_are_dropped_if_the_clock_has_gone_back() -> None:
     async def scenario(cluster: Cluster) -> None:
         await log_in(cluster)

@@ -323,6 +323,7 @@ def test_a_client_cannot_use_the_store_channel_on_its_link_or_its_data_connectio
     run(scenario)
 
 
+@pytest.mark.guarantee("consistency-level-quorum", "Uncertain writes")
 def test_a_client_cannot_choose_versions_reach_replicas_or_harm_an_owner() -> None:
     async def scenario(cluster: Cluster) -> None:
         member, client = cluster[0], cluster[3]
@@ -369,6 +370,7 @@ def test_a_client_cannot_choose_versions_reach_replicas_or_harm_an_owner() -> No
     run(scenario)
 
 
+@pytest.mark.guarantee("untrusted-clients", "Writes")
 @pytest.mark.parametrize("operation", ["put", "incr", "incr that another owner denies"])
 def test_a_write_whose_response_is_lost_is_neither_repeated_nor_misreported(operation: str) -> None:
     async def scenario(cluster: Cluster) -> None:

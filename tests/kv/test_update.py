@@ -21,6 +21,7 @@ async def ready(cluster: Cluster) -> None:
         await node.kv._wait_ready()
 
 
+@pytest.mark.guarantee("conditional-writes", "Atomicity and fairness")
 @pytest.mark.parametrize("callers", [[0], [0, 1, 2]], ids=["one node", "all nodes"])
 def test_a_burst_delays_other_updates_of_the_key_only_briefly(callers: list[int]) -> None:
     """A steady 30 updates per second plus one burst of 150. None fails or is lost."""
@@ -101,6 +102,7 @@ class Update:
         self.result: Ids | MicroosError = ()
 
 
+@pytest.mark.guarantee("conditional-writes", "Atomicity and fairness")
 @pytest.mark.prop
 @pytest.mark.seeds(1)
 @pytest.mark.system

@@ -96,6 +96,7 @@ class Site:
         self.cluster.crash(number, power=False)
 
 
+@pytest.mark.guarantee("what-survives-what", "Three machines")
 def test_two_of_three_machines_with_three_workers_each_return_from_a_power_cut() -> None:
     site = Site([0, 0, 0, 1, 1, 1, 2, 2, 2], Settings.lan())
 

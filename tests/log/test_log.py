@@ -160,6 +160,7 @@ async def test_tasks_inherit_the_context(records: list[logging.LogRecord]) -> No
     assert found == [f"working request=r-1 task={number}" for number in range(3)]
 
 
+@pytest.mark.guarantee("context-and-cancellation", "Identity")
 def test_fields_are_scoped_to_their_block_in_copied_contexts(
     records: list[logging.LogRecord],
 ) -> None:

@@ -58,6 +58,7 @@ def is_gone(cluster: Cluster, node_id: str) -> bool:
     return all(each.node_id != node_id or each.state.name in ("DEAD", "LEFT") for each in members)
 
 
+@pytest.mark.guarantee("monitoring", "Counters")
 @pytest.mark.seeds(1)
 @pytest.mark.parametrize(
     "role",
@@ -164,6 +165,7 @@ def test_a_worker_that_returns_after_it_was_replaced_is_not_counted_twice() -> N
     run_cluster(scenario, 5, first=3, services=services)
 
 
+@pytest.mark.guarantee("monitoring", "Missing data")
 def test_a_scrape_without_a_quorum_is_fast_and_says_what_is_missing() -> None:
     async def hang(timeout: float) -> list[MetricFamily]:
         await trio.sleep_forever()

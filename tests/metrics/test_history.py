@@ -238,6 +238,7 @@ async def crash(id: int) -> None:
     raise ZeroDivisionError
 
 
+@pytest.mark.guarantee("monitoring", "Error rates")
 @pytest.mark.sim
 def test_only_calls_that_fail_in_the_end_are_errors() -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -311,6 +312,7 @@ def test_failures_are_counted_beyond_the_cardinality_limit() -> None:
     assert found["overflow", "failed", "overflow"].count == 2 * SERIES_MAX
 
 
+@pytest.mark.guarantee("monitoring", "Missing data")
 def test_what_was_not_measured_is_none() -> None:
     node = Recorded()
     node.call("shop.price")
@@ -342,6 +344,7 @@ async def counted(node: Node) -> set[tuple[int, int]]:
     return found
 
 
+@pytest.mark.guarantee("monitoring", "Error rates")
 @pytest.mark.sim
 @pytest.mark.seeds(1)
 @pytest.mark.parametrize("is_client", [True, False])

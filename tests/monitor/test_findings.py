@@ -328,6 +328,7 @@ def test_cluster_problems_are_reported_until_they_are_fixed() -> None:
     run_cluster(scenario, 5, seed=18)
 
 
+@pytest.mark.guarantee("ttls-durability-and-memory", "Data loss reports")
 @pytest.mark.sim
 @pytest.mark.parametrize(
     ("size", "ending", "data", "is_lost"),
@@ -424,6 +425,7 @@ def test_error_rates_are_judged_by_endpoint_and_over_a_window_that_suits_the_tra
     assert problems(endpoints={"shop.price": calls(*[0.01] * 1000, errors=9)}) == []
 
 
+@pytest.mark.guarantee("monitoring", "Error rates")
 def test_a_failing_route_is_reported_even_if_its_application_is_not_a_service() -> None:
     busy, broken = calls(*[0.01] * 1000), calls(*[0.01] * 5, errors=5)
 
@@ -452,6 +454,7 @@ def test_only_an_outlier_is_a_slow_instance(
     ] * is_slow
 
 
+@pytest.mark.guarantee("monitoring", "Missing data")
 def test_what_could_not_be_read_is_reported() -> None:
     found = only_finding(lambda seen: replace(seen, unknown={"the consumer groups": "timed out"}))
 

@@ -63,6 +63,7 @@ async def findings(cluster: Cluster, number: int, check: str) -> list[tuple[str,
     return [(each.subject, each.level) for each in found if each.check == check]
 
 
+@pytest.mark.guarantee("monitoring", "Services that are down")
 @pytest.mark.parametrize("way", ["crash", "stop"])
 def test_a_lost_service_stays_down_until_it_is_forgotten(way: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -258,6 +259,7 @@ def test_after_a_recovery_each_lost_voter_has_one_finding_whose_advice_ends_it()
     run_cluster(scenario, 3)
 
 
+@pytest.mark.guarantee("monitoring", "Services that are down")
 def test_a_restore_keeps_an_outage_and_deregistering_the_database_ends_it() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

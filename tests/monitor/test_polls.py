@@ -15,6 +15,7 @@ from tests.sim.scenario import Cluster
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
 
+@pytest.mark.guarantee("monitoring", "Error rates")
 def test_server_errors_of_a_web_application_are_found_and_client_errors_are_not() -> None:
     shop = Shop()
 
@@ -33,6 +34,7 @@ def test_server_errors_of_a_web_application_are_found_and_client_errors_are_not(
     shop.run(scenario, SETTINGS)
 
 
+@pytest.mark.guarantee("monitoring", "Missing data")
 def test_polls_share_their_work_and_survive_a_hung_node_and_a_lost_quorum() -> None:
     shop = Shop()
 

@@ -43,6 +43,7 @@ def run(scenario: Callable[[Cluster, Work], Awaitable[None]], **options: Any) ->
     run_cluster(connected, 3, services=work, data_paths=True, **options)
 
 
+@pytest.mark.guarantee("backpressure", "Data connections")
 @pytest.mark.parametrize("short_of_descriptors", ["n0", "n1"])
 def test_calls_use_the_link_while_either_side_cannot_afford_a_data_connection(
     short_of_descriptors: str, monkeypatch: pytest.MonkeyPatch

@@ -137,6 +137,7 @@ async def test_frame_arrives_despite_a_partial_socket_write(
         await until(lambda body=body: b.bodies[-1] == body)  # type: ignore[misc]
 
 
+@pytest.mark.guarantee("backpressure", "Reserved capacity")
 async def test_urgent_frames_are_sent_first(sim: Simulation, autojump_clock: MockClock) -> None:
     a, b = await sim.node("a", 1), await sim.node("b", 2)
 
@@ -414,6 +415,7 @@ async def test_restarted_node_replaces_its_old_link(
 # Closing.
 
 
+@pytest.mark.guarantee("calls", "Busy processes")
 async def test_half_open_link_closes_after_15_seconds(
     sim: Simulation, autojump_clock: MockClock
 ) -> None:

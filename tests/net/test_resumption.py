@@ -24,6 +24,7 @@ async def linked(sim: Simulation) -> tuple[Node, Node]:
     return a, b
 
 
+@pytest.mark.guarantee("calls", "Dropped connections")
 @pytest.mark.parametrize("unable_to_dial", [("a", "b"), ("b", "a"), ("", "")])
 @pytest.mark.seeds(2)
 async def test_every_frame_arrives_once_and_in_order_however_often_the_link_is_dropped(
@@ -150,6 +151,7 @@ async def test_an_mtu_black_hole_is_reported_and_does_not_block_later_frames(
     await until(lambda: b"small" in b.bodies)
 
 
+@pytest.mark.guarantee("calls", "Dropped connections")
 async def test_a_link_that_has_discarded_unacknowledged_output_is_closed_instead_of_resumed(
     sim: Simulation, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -167,6 +169,7 @@ async def test_a_link_that_has_discarded_unacknowledged_output_is_closed_instead
     assert b.bodies == []
 
 
+@pytest.mark.guarantee("calls", "Dropped connections")
 def test_an_untrusted_client_that_never_acknowledges_pins_no_more_than_an_outbox() -> None:
     replay, data = ReplayBuffer(1, NodeId("a" * 15 + "-" + "b" * 16), 0, 0.0), bytes(limits.MIB)
 

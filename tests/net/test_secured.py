@@ -133,6 +133,7 @@ async def test_node_trusted_by_only_one_side_is_rejected(
     assert first.foreign == other.foreign == ["unauthenticated"]
 
 
+@pytest.mark.guarantee("calls", "Peer authentication")
 async def test_dialer_must_match_its_certificate(
     sim: Simulation, autojump_clock: MockClock
 ) -> None:

@@ -127,6 +127,7 @@ def test_nodes_start_during_a_dns_outage(lan: Lan, topology: Topology) -> None:
     stranded.insist("call", cluster.server_on(cluster.api).name, 100)
 
 
+@pytest.mark.guarantee("calls", "Dropped connections")
 @all_topologies
 def test_locks_and_calls_survive_silently_dropped_connections(lan: Lan, topology: Topology) -> None:
     cluster = Deployment(lan, topology)

@@ -181,6 +181,7 @@ def lan(tmp_path: Path) -> Iterator[Lan]:
         yield lan
 
 
+@pytest.mark.guarantee("what-survives-what", "Three machines")
 def test_three_machines_run_unattended(lan: Lan) -> None:
     balancer, _, _, _, *hosts = (lan.add_host(f"host{n}") for n in range(1, 8))
     secret = format_key(os.urandom(32))

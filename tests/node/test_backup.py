@@ -22,6 +22,7 @@ async def token_of(cluster: Cluster, number: int) -> int:
         return int(lease.token)
 
 
+@pytest.mark.guarantee("what-survives-what", "Lost disks")
 @pytest.mark.operations
 @pytest.mark.seeds(1)
 def test_a_new_cluster_continues_from_a_backup(seed: int) -> None:

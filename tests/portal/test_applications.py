@@ -56,6 +56,7 @@ def test_a_lost_lock_cancels_the_block_of_an_asyncio_task() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.guarantee("config-and-locks", "Mutual exclusion")
 @pytest.mark.slow
 def test_a_lost_lock_is_seen_by_a_thread() -> None:
     with blocking.open(settings=LOCAL) as node:
@@ -144,6 +145,7 @@ def run(code: str) -> str:
     return ended.stdout
 
 
+@pytest.mark.guarantee("context-and-cancellation", "Forks")
 @pytest.mark.slow
 def test_a_lazy_node_opens_once_per_process_and_closes_at_exit() -> None:
     printed = run(

@@ -45,6 +45,7 @@ async def asyncio_timeout() -> AsyncIterator[Callable[[], None]]:
             yield lambda: timeout.reschedule(0.0)
 
 
+@pytest.mark.guarantee("context-and-cancellation", "Cancel scopes")
 @pytest.mark.parametrize("scope", [anyio_scope, anyio_group, asyncio_timeout])
 def test_a_scope_catches_its_own_cancellation_at_every_point(scope: Any) -> None:
     async def use(block: Any, point: str) -> None:

@@ -164,6 +164,7 @@ def test_an_asyncio_task_cancelled_after_any_iteration_leaves_nothing_behind(nam
     asyncio.run(main())
 
 
+@pytest.mark.guarantee("context-and-cancellation", "Cancel scopes")
 @pytest.mark.parametrize("name", [name for name in OPERATIONS if not name.startswith("call")])
 def test_an_asyncio_task_cancelled_at_any_step_leaves_nothing_behind(name: str) -> None:
     operation = OPERATIONS[name]

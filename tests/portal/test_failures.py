@@ -146,6 +146,7 @@ def test_an_abandoned_handler_releases_its_thread() -> None:
         assert node.call(price, "book", timeout=5.0) == 4
 
 
+@pytest.mark.guarantee("backpressure", "Immediate rejection")
 def test_handlers_that_never_return_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads, "STUCK_AFTER", 0.5)
     stuck: list[LogRecord] = []

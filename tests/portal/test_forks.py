@@ -56,6 +56,7 @@ TASK_CAN_EXIT = pytest.mark.skipif(
 )
 
 
+@pytest.mark.guarantee("context-and-cancellation", "Forks")
 @pytest.mark.parametrize(
     "script",
     [
@@ -127,6 +128,7 @@ async def main(front_end):
 """
 
 
+@pytest.mark.guarantee("context-and-cancellation", "Forks")
 @pytest.mark.parametrize("start", ["asyncio.run(main(microos.aio))", "trio.run(main, microos)"])
 def test_a_child_exits_when_it_leaves_the_callback_that_forked_it(start: str) -> None:
     assert run(IN_CALLBACKS + start).splitlines() == [

@@ -187,6 +187,7 @@ async def two_items() -> AsyncIterator[str]:
     yield "bc"
 
 
+@pytest.mark.guarantee("how-this-is-tested", "Front ends")
 @pytest.mark.slow
 def test_all_front_ends_give_the_same_results_and_errors() -> None:
     async def with_trio() -> list[object]:

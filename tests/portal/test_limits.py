@@ -56,6 +56,7 @@ def delegate(number: int) -> int:
     return microos.current_node().call(work, number)  # type: ignore[return-value]
 
 
+@pytest.mark.guarantee("backpressure", "Nested calls")
 def test_requests_wait_their_turn_and_nested_calls_find_a_thread(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -40,6 +40,7 @@ def measure(body: bytes) -> int:
     return len(body)
 
 
+@pytest.mark.guarantee("calls", "Busy processes")
 @pytest.mark.parametrize("how", ["gil", "sigstop"])
 def test_calls_in_flight_survive_a_dead_verdict_and_missed_keepalives(
     how: str, monkeypatch: pytest.MonkeyPatch

@@ -194,6 +194,7 @@ def test_ring_force_remove_rejects_a_live_node(microos: Run) -> None:
     assert (unsure.returncode, "--yes" in unsure.stderr) == (2, True)
 
 
+@pytest.mark.guarantee("failures", "Lost, joining and leaving owners")
 def test_ring_replaces_force_removed_nodes(nodes: Processes) -> None:
     a, *rest = nodes.form(5)
     eventually(lambda: len(a.ring()["members"]) == 5, "all nodes are in the ring")

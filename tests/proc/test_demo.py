@@ -79,6 +79,7 @@ def nodes_of(folder: Path) -> list[int]:
     return sorted(found)
 
 
+@pytest.mark.guarantee("how-this-is-tested", "Demo")
 def test_demo_passes_all_steps_keeps_running_and_cleans_up(tmp_path: Path) -> None:
     with start_demo(tmp_path, "--json", "--keep") as process:
         assert process.stdout is not None

@@ -69,6 +69,8 @@ def deploy(machine: Machine, count: int, generation: str, *, crashes: bool = Fal
     return json.loads(found)
 
 
+@pytest.mark.guarantee("restarting-one-machine", "Saved keys")
+@pytest.mark.guarantee("what-survives-what", "One machine")
 def test_workers_that_stop_together_keep_their_keys_unless_one_crashes(tmp_path: Path) -> None:
     machine = Machine(tmp_path)
     logged_in = [str(number) for number in range(1, 200)]

@@ -127,6 +127,7 @@ def test_a_node_of_another_cluster_joins_after_its_data_is_removed(nodes: Proces
     eventually(lambda: a.states().get("d") == "alive" and d.status()["ready"], "d has joined")
 
 
+@pytest.mark.guarantee("what-survives-what", "Lost disks")
 def test_a_cluster_recovers_from_losing_its_majority(nodes: Processes) -> None:
     a, b, c = nodes.form(3)
     eventually(lambda: len(a.ring()["members"]) == 3, "all nodes own keys")

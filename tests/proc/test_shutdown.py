@@ -101,6 +101,7 @@ def environment(**more: str) -> dict[str, str]:
     }
 
 
+@pytest.mark.guarantee("shutdown-and-readiness", "Aborts and exit codes")
 @pytest.mark.system
 @pytest.mark.parametrize(
     ("front_end", "ending", "second_signal"),
@@ -204,6 +205,7 @@ def test_ctrl_c_reaches_a_trio_application_wherever_it_lands_and_spares_the_node
     ]
 
 
+@pytest.mark.guarantee("shutdown-and-readiness", "Aborts and exit codes")
 @pytest.mark.system
 @pytest.mark.parametrize("has_limit", [False, True])
 def test_the_daemon_exits_with_1_if_its_handover_is_cut_short(

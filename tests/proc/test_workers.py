@@ -313,6 +313,7 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
     machine.close()
 
 
+@pytest.mark.guarantee("several-workers", "One cluster")
 @pytest.mark.parametrize("settings", [{}, {"data_dir": "data"}], ids=["by parent", "by data_dir"])
 def test_workers_that_start_simultaneously_form_one_cluster(
     machine: Machine, settings: dict[str, str]
@@ -382,6 +383,7 @@ def test_xdist_workers_never_merge(machine: Machine) -> None:
     assert len(set(eventually(found, "both tests open a node", timeout=2 * TIMEOUT))) == 2
 
 
+@pytest.mark.guarantee("several-workers", "Other processes")
 def test_only_the_same_application_can_share_a_directory(machine: Machine) -> None:
     data = machine.path / "data"
     holder = machine.script("work()", data_dir=data)
@@ -415,6 +417,7 @@ def test_only_the_same_application_can_share_a_directory(machine: Machine) -> No
         assert (node.config.get("prices"), node.config.get("stock")) == ({"book": 995}, 1)
 
 
+@pytest.mark.guarantee("several-workers", "Other processes")
 def test_a_worker_reports_the_daemon_that_holds_its_directory(machine: Machine) -> None:
     daemon = machine.start("exec microos-node --data-dir data --bind 127.0.0.1:0 >&2")
     eventually((machine.path / "data" / "identity").exists, "the daemon starts")
@@ -439,6 +442,7 @@ SERVERS = {
 }
 
 
+@pytest.mark.guarantee("several-workers", "Takeover")
 @pytest.mark.system
 @pytest.mark.parametrize("name", SERVERS)
 def test_no_book_is_sold_twice_while_workers_come_and_go(machine: Machine, name: str) -> None:
@@ -488,6 +492,8 @@ def test_no_book_is_sold_twice_while_workers_come_and_go(machine: Machine, name:
     assert "Traceback" not in machine.log
 
 
+@pytest.mark.guarantee("several-workers", "Takeover")
+@pytest.mark.guarantee("what-survives-what", "One machine")
 @pytest.mark.system
 @pytest.mark.parametrize("settings", [{}, {"data_dir": "data"}], ids=["by parent", "by data_dir"])
 def test_recycled_workers_lose_nothing(machine: Machine, settings: dict[str, str]) -> None:
@@ -516,6 +522,8 @@ def test_a_reload_keeps_in_memory_data_even_if_the_new_worker_imports_slowly(
     assert machine.request("PATCH", "/listings/book", {"cents": 5}) == {"title": "Dune", "cents": 5}
 
 
+@pytest.mark.guarantee("several-workers", "Takeover")
+@pytest.mark.guarantee("what-survives-what", "One machine")
 @pytest.mark.system
 def test_one_worker_outlives_the_crash_of_all_others(machine: Machine) -> None:
     processes = [machine.script("work()", data_dir="data") for _ in range(3)]
@@ -575,6 +583,7 @@ def start_locking(machine: Machine, how: str) -> subprocess.Popen[str]:
     )
 
 
+@pytest.mark.guarantee("leases", "Exits")
 @pytest.mark.system
 def test_the_locks_of_a_task_are_freed_when_its_child_or_its_worker_dies(machine: Machine) -> None:
     settings = microos.Settings.local(data_dir=machine.path / "data")
@@ -593,6 +602,7 @@ def test_the_locks_of_a_task_are_freed_when_its_child_or_its_worker_dies(machine
         eventually(lambda: not node.sync.owners(), "both processes' locks are free")
 
 
+@pytest.mark.guarantee("leases", "Exits")
 @pytest.mark.system
 def test_only_the_exit_of_a_worker_of_this_very_directory_frees_its_locks(machine: Machine) -> None:
     def is_held_after_cleanup(directory: str) -> bool:
@@ -616,6 +626,7 @@ def test_only_the_exit_of_a_worker_of_this_very_directory_frees_its_locks(machin
     assert not is_held_after_cleanup("data")
 
 
+@pytest.mark.guarantee("several-workers", "One cluster")
 @pytest.mark.system
 @pytest.mark.linux("loopback addresses other than 127.0.0.1")
 def test_each_machine_has_one_vote_however_many_workers_it_runs(machine: Machine) -> None:

@@ -176,6 +176,7 @@ def test_a_leaving_leader_transfers_to_the_voter_with_the_longest_log() -> None:
     )
 
 
+@pytest.mark.guarantee("one-broken-link", "Forwarding and failover")
 def test_a_leader_that_cannot_reach_a_live_voter_lets_another_one_lead() -> None:
     current = view("abc", c=MemberHealth("alive", LONG_AGO, linked=False))
     assert next_action(current) is None  # It still responds.

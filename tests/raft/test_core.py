@@ -93,6 +93,7 @@ def add(name: str) -> ConfigurationChange:
 # Elections.
 
 
+@pytest.mark.guarantee("config-and-locks", "Crashes")
 def test_election_timeouts_are_between_half_and_the_full_setting() -> None:
     draws = {core(id=name).deadline - 100.0 for name in "abc"}
 

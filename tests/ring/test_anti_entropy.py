@@ -260,6 +260,7 @@ def rejoining() -> tuple[Harness, int]:
     return harness, slot
 
 
+@pytest.mark.guarantee("partitions-at-consistency-level-one", "Tombstones")
 def test_fill_drops_entries_up_to_the_gc_watermark_that_no_source_has() -> None:
     harness, slot = rejoining()
     owner_versions = ((b"b\0old", harness.version(40.0)),)
@@ -629,6 +630,7 @@ def test_old_tombstones_are_purged_when_every_owner_has_them() -> None:
     assert purge.names == ((b"b\0old", request.entries[0][1][:16]),)
 
 
+@pytest.mark.guarantee("partitions-at-consistency-level-one", "Tombstones")
 def test_tombstones_that_take_more_than_their_share_are_purged_early() -> None:
     ages = {b"b\0%d" % n: 11.0 for n in range(10)} | {b"b\0young": 9.0}
     size = sum(cost_of(name, tombstone(bytes(16))) for name in ages)

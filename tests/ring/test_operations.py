@@ -65,6 +65,7 @@ def test_write_goes_to_all_owners_and_completes_at_two_of_three() -> None:
     assert harness.done == {number: version_to_int(version_of(kept))}
 
 
+@pytest.mark.guarantee("consistency-level-one", "Writes and convergence")
 def test_write_at_level_one_completes_with_the_local_replica_and_goes_to_all() -> None:
     harness = Harness()
 
@@ -558,6 +559,7 @@ def test_origin_asks_the_next_owner_if_the_first_was_not_reached() -> None:
         assert isinstance(harness.take(third).request, CoordinateRequest)
 
 
+@pytest.mark.guarantee("conditional-writes", "Atomicity and fairness")
 def test_write_is_uncertain_if_the_first_owner_dies_after_the_request() -> None:
     harness = Harness(me="b")
     number = harness.write_if()
@@ -612,6 +614,7 @@ def test_conditional_writes_for_other_nodes_are_bounded(monkeypatch: pytest.Monk
     assert did.error == "OverloadedError"
 
 
+@pytest.mark.guarantee("conditional-writes", "Atomicity and fairness")
 @pytest.mark.parametrize("kept", [0, 1])
 def test_late_duplicate_of_a_conditional_write_is_never_applied_again(
     kept: int, monkeypatch: pytest.MonkeyPatch
@@ -709,6 +712,7 @@ def test_another_node_updates_in_two_requests() -> None:
     assert phases(harness) == {PaxosAccept}
 
 
+@pytest.mark.guarantee("conditional-writes", "Atomicity and fairness")
 @pytest.mark.parametrize("how", ["late", "released", "cancelled"])
 def test_held_queue_is_released_without_a_write(how: str) -> None:
     harness = Harness()

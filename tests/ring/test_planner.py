@@ -669,6 +669,7 @@ def test_settle_commands_are_batched() -> None:
     assert len(leader.state.joint()) == len(joint) - 50
 
 
+@pytest.mark.guarantee("failures", "Lost, joining and leaving owners")
 def test_slot_that_has_lost_most_owners_settles_as_lossy() -> None:
     leader = ring_of("abcd")
     ab = {owner("a"), owner("b")}

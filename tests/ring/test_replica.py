@@ -440,6 +440,7 @@ def test_older_value_is_rejected_after_a_purge() -> None:
     )
 
 
+@pytest.mark.guarantee("partitions-at-consistency-level-one", "Tombstones")
 def test_older_value_is_rejected_only_where_its_key_has_no_entry() -> None:
     harness = ReplicaHarness()
     harness.write(entry(2))

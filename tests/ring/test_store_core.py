@@ -489,6 +489,7 @@ def test_writes_are_lost_only_with_a_majority_of_owners(seed: int) -> None:
     assert find_violations(sim.history, sim.losses) == []
 
 
+@pytest.mark.guarantee("ttls-durability-and-memory", "Deleted values")
 @pytest.mark.slow
 @pytest.mark.seeds(1)
 def test_late_messages_resurrect_no_deleted_key_after_a_purge(seed: int) -> None:
@@ -535,6 +536,7 @@ def test_tombstones_of_deleted_keys_are_purged_everywhere(seed: int) -> None:
         assert sim.entries(key) == [None] * 3
 
 
+@pytest.mark.guarantee("ttls-durability-and-memory", "Deleted values")
 @pytest.mark.slow
 @pytest.mark.seeds(1)
 def test_node_offline_for_longer_than_tombstones_last_resurrects_no_deleted_key(seed: int) -> None:

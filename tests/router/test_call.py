@@ -394,6 +394,7 @@ async def test_a_handler_without_time_left_makes_no_call(
     assert kernel.sent == []
 
 
+@pytest.mark.guarantee("calls", "Deadline propagation")
 async def test_each_of_three_nested_calls_has_less_time(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 4))
     router = router_on(kernel)
@@ -418,6 +419,7 @@ async def call_until_deadline(router: Router, timeout: float) -> None:
         await router._routing.call(BUY, ("on",), timeout=timeout)
 
 
+@pytest.mark.guarantee("calls", "At-most-once execution and safe failures")
 async def test_a_call_with_an_uncertain_attempt_ends_uncertain(
     autojump_clock: MockClock,
 ) -> None:
@@ -447,6 +449,7 @@ def slow(seconds: float) -> Script:
     return script
 
 
+@pytest.mark.guarantee("calls", "Stopped, hung and outdated instances")
 async def test_a_slow_idempotent_call_is_hedged_to_another_instance(
     autojump_clock: MockClock,
 ) -> None:
@@ -582,6 +585,7 @@ async def test_a_cancelled_call_cancels_its_hedges(autojump_clock: MockClock) ->
 LACKS = raises(lambda: RejectedError("no such endpoint", reason="unknown_endpoint"))
 
 
+@pytest.mark.guarantee("calls", "Stopped, hung and outdated instances")
 async def test_calls_go_to_the_instances_that_announce_the_endpoint(
     autojump_clock: MockClock,
 ) -> None:
@@ -835,6 +839,7 @@ async def test_a_breaker_that_opens_during_the_retries_ends_them(autojump_clock:
     assert len(kernel.sent) == 2
 
 
+@pytest.mark.guarantee("errors", "Circuit breakers")
 @pytest.mark.parametrize(
     ("script", "opens"),
     [
@@ -919,6 +924,7 @@ async def test_a_cancelled_call_leaves_no_state_and_no_suspicion(
     router._routing.check()
 
 
+@pytest.mark.guarantee("calls", "Stopped, hung and outdated instances")
 async def test_a_call_cancelled_at_its_deadline_makes_the_instance_suspect(
     autojump_clock: MockClock,
 ) -> None:

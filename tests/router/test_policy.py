@@ -53,6 +53,7 @@ def test_a_field_of_the_wrong_type_is_rejected(field: str, expected: str) -> Non
         Policy(**{field: 3})  # type: ignore[arg-type]
 
 
+@pytest.mark.guarantee("calls", "Retry budget")
 def test_the_documented_defaults_hold() -> None:
     assert Policy() == Policy(
         pick=LeastLoad(),

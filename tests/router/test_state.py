@@ -334,6 +334,7 @@ def hang(shop: Shop) -> None:
     shop.now += 1.0
 
 
+@pytest.mark.guarantee("calls", "The instance in the caller's process")
 @pytest.mark.parametrize(
     "impair",
     [
@@ -366,6 +367,7 @@ def test_an_explicit_strategy_overrides_the_local_instance(pick: RoundRobin | Ra
     assert 0.25 < local_share(shop) < 0.42
 
 
+@pytest.mark.guarantee("calls", "The instance in the caller's process")
 def test_keys_retries_selectors_and_zones_override_the_local_instance() -> None:
     shop = hosting_shop()
     keys = [str(number) for number in range(30)]
@@ -382,6 +384,7 @@ def test_keys_retries_selectors_and_zones_override_the_local_instance() -> None:
     assert 0.4 < local_share(shop) < 0.6
 
 
+@pytest.mark.guarantee("calls", "The instance in the caller's process")
 def test_the_local_instance_only_competes_for_its_share_of_a_split() -> None:
     shop = hosting_shop()
     versions = [msgspec.structs.replace(instance(n), version=v) for n, v in enumerate("221")]

@@ -57,6 +57,7 @@ class Link:
         return {call.id: call.deadline + offset for call in started}
 
 
+@pytest.mark.guarantee("calls", "Expired calls")
 @pytest.mark.parametrize("latency", [0.0001, 0.1])
 @pytest.mark.parametrize("jump", [0.0, 0.2, 3600.0], ids=["steady", "drift", "caller slept"])
 @pytest.mark.parametrize("is_new", [False, True], ids=["used", "new"])
@@ -83,6 +84,7 @@ def test_a_callee_that_stalls_again_during_the_check_starts_no_expired_call() ->
     assert link.settle(call_delay=5.0, response_delay=20.0) == {}
 
 
+@pytest.mark.guarantee("calls", "Expired calls")
 def test_drift_during_a_long_idle_period_does_not_hide_a_delay() -> None:
     link = Link(0.001)
     link.wait(86_400.0)
@@ -92,6 +94,7 @@ def test_drift_during_a_long_idle_period_does_not_hide_a_delay() -> None:
     assert link.settle(call_delay=5.0) == {}
 
 
+@pytest.mark.guarantee("calls", "Expired calls")
 def test_prompt_calls_need_no_round_trip_once_the_clock_was_checked() -> None:
     link = Link(0.1)
     link.callee_now += 60.0

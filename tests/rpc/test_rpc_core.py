@@ -151,6 +151,7 @@ def test_an_invalid_call_raises_and_sends_nothing() -> None:
     core.check()
 
 
+@pytest.mark.guarantee("backpressure", "Callers wait")
 def test_calls_above_the_limit_wait_for_a_permit_until_their_deadline() -> None:
     pair = Pair()
     ids = [pair.call(timeout=9.0) for _ in range(limits.RPC_CALLS_MAX)]
@@ -168,6 +169,7 @@ def test_calls_above_the_limit_wait_for_a_permit_until_their_deadline() -> None:
     assert (call.id, call.deadline) == (patient, 105.0)
 
 
+@pytest.mark.guarantee("backpressure", "Reserved capacity")
 def test_a_full_lane_delays_no_other_lane() -> None:
     pair = Pair()
     for _ in range(limits.RPC_CALLS_MAX + 1):
@@ -182,6 +184,7 @@ def test_a_full_lane_delays_no_other_lane() -> None:
     assert [type(event) for event in pair.deliver_to_b()] == [CallArrived] * 3
 
 
+@pytest.mark.guarantee("backpressure", "Reserved capacity")
 def test_a_backlog_leaves_in_windows_and_shares_them_with_other_lanes() -> None:
     pair = Pair()
     for body in [LONG, LONG[:30_000]] * 100:
@@ -276,6 +279,7 @@ def test_a_call_that_expires_before_it_was_sent_is_not_sent() -> None:
     assert frame.body == b"stays"
 
 
+@pytest.mark.guarantee("calls", "Deadline propagation")
 def test_a_callee_stops_the_handler_at_the_deadline_and_sends_nothing() -> None:
     pair = Pair()
     pair.call(timeout=1.0)
@@ -393,6 +397,7 @@ def test_a_call_that_is_too_large_is_rejected_and_the_connection_continues() -> 
     assert incoming(pair.deliver_to_b()).id == 1
 
 
+@pytest.mark.guarantee("calls", "Payload limits")
 def test_a_result_that_is_too_large_fails_its_call() -> None:
     pair = Pair()
     pair.call()
@@ -488,6 +493,7 @@ def test_a_call_whose_response_lost_a_chunk_is_uncertain() -> None:
     pair.a.core.check()
 
 
+@pytest.mark.guarantee("backpressure", "Immediate rejection")
 def test_incomplete_calls_beyond_the_memory_limit_are_rejected() -> None:
     core, piece = RpcConnection(count(1)), b"x" * limits.RPC_CHUNK
     size = 256 * len(piece) + 1
@@ -552,6 +558,7 @@ def test_a_response_that_could_not_be_sent_is_dropped() -> None:
 # Losing the link.
 
 
+@pytest.mark.guarantee("calls", "Deadline propagation")
 def test_a_lost_link_ends_the_calls_of_both_directions() -> None:
     pair = Pair()
     ours = pair.call()

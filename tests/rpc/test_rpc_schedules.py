@@ -234,6 +234,7 @@ UncertainError deadline
 """
 
 
+@pytest.mark.guarantee("errors", "Exception classes")
 @pytest.mark.slow
 def test_each_call_ends_once_with_its_response_or_an_accurate_error(
     monkeypatch: pytest.MonkeyPatch,

@@ -158,6 +158,7 @@ def test_an_unregistered_key_gets_no_hello_and_cannot_pose_as_a_duplicate() -> N
     run_cluster(scenario, 2, seed=11, first=0, settings=SETTINGS)
 
 
+@pytest.mark.guarantee("calls", "Peer authentication")
 def test_no_member_can_impersonate_another() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster, 1, 2)

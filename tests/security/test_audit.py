@@ -15,6 +15,7 @@ def trail_of(*revisions: int, limit: int = 3) -> AuditTrail:
     return trail
 
 
+@pytest.mark.guarantee("config-and-locks", "History")
 def test_a_full_trail_evicts_its_oldest_record_and_can_be_restored() -> None:
     snapshot = trail_of(1, 2, 3, 4, 5).snapshot()
 

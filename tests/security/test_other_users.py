@@ -57,6 +57,7 @@ def test_a_node_rejects_its_own_proof() -> None:
     run_cluster(scenario, 1, first=0)
 
 
+@pytest.mark.guarantee("other-users", "Admission")
 def test_whoever_holds_a_seeds_port_cannot_forward_the_handshake() -> None:
     async def forward(source: ByteStream, destination: ByteStream) -> None:
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
@@ -84,6 +85,7 @@ def test_whoever_holds_a_seeds_port_cannot_forward_the_handshake() -> None:
     run_cluster(scenario, 2, seeds=1, first=0)
 
 
+@pytest.mark.guarantee("other-users", "Admission")
 def test_datagrams_cannot_be_forged_forwarded_or_replayed() -> None:
     async def scenario(cluster: Cluster) -> None:
         await start_as_ann(cluster, 3)

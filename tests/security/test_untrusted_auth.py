@@ -42,6 +42,7 @@ from tests.sim.scenario import Cluster
 pytestmark = [pytest.mark.sim]
 
 
+@pytest.mark.guarantee("untrusted-clients", "Tokens, messages and telemetry")
 def test_a_client_holds_no_key_hash_code_or_join_token() -> None:
     async def scenario(cluster: Cluster) -> None:
         await start(cluster)

@@ -50,6 +50,7 @@ async def join_with_account(cluster: Cluster, number: int, name: str, *scopes: s
     return cluster[number]
 
 
+@pytest.mark.guarantee("untrusted-clients", "Ownership")
 def test_a_callee_cannot_reuse_the_token_of_a_service_or_of_an_operator() -> None:
     received: list[Identity] = []
     thumbnails, vault = Service("thumbnails"), Service("vault")
@@ -184,6 +185,7 @@ def test_signing_users_up_grants_nothing_beyond_the_own_application_scopes(
     run_cluster(scenario, 2, settings=SETTINGS, services=lambda n: [Service("web")] * n, first=0)
 
 
+@pytest.mark.guarantee("untrusted-clients", "Ownership")
 @pytest.mark.parametrize("needed", ["refunds", "returns"])
 def test_a_client_holds_groups_within_limits_and_only_until_it_is_revoked(
     needed: str,

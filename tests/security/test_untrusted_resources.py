@@ -391,6 +391,7 @@ def test_durable_events_and_groups_follow_the_rules() -> None:
     run(scenario, ["event.read/order.*", "event.write/order.placed"], service)
 
 
+@pytest.mark.guarantee("untrusted-clients", "Tokens, messages and telemetry")
 def test_messages_reach_and_leave_clients_only_where_the_rules_allow() -> None:
     handled: dict[str, list[int]] = {"orders": [], "intruder": []}
     services = [Service(name) for name in handled]

@@ -50,6 +50,7 @@ async def start(cluster: Cluster) -> None:
     await cluster.sleep(2.0)
 
 
+@pytest.mark.guarantee("untrusted-clients", "Tokens, messages and telemetry")
 def test_clients_report_to_authorized_readers_without_seeing_their_tokens() -> None:
     async def scenario(cluster: Cluster) -> None:
         await start(cluster)

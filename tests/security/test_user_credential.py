@@ -191,6 +191,7 @@ def received_from_command(listener: socket.socket, address: str, reply: bytes) -
         return received.result()
 
 
+@pytest.mark.guarantee("other-users", "Commands")
 @pytest.mark.parametrize("is_imitating", [False, True])
 def test_a_command_sends_nothing_private_to_an_impostor(
     machine: Machine, is_imitating: bool

@@ -163,6 +163,7 @@ async def test_another_microos_error_is_logged_and_becomes_the_cause(how: str) -
     assert len(node.diagnostics) == 1
 
 
+@pytest.mark.guarantee("calls", "Tracebacks")
 @pytest.mark.parametrize(
     ("how", "kind", "text"),
     [
@@ -211,6 +212,7 @@ async def test_each_failure_has_its_own_id() -> None:
     assert ids == ["000000000001", "000000000002"]
 
 
+@pytest.mark.guarantee("calls", "Tracebacks")
 async def test_the_traceback_is_sent_if_remote_traceback_is_on() -> None:
     with pytest.raises(RemoteError) as caught:
         await Node(shop, remote_traceback=True).send(sent("shop.fail", "value"))

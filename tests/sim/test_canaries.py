@@ -18,6 +18,8 @@ def for_each_bug() -> pytest.MarkDecorator:
     return pytest.mark.parametrize("canary", CANARIES, ids=lambda canary: canary.name)
 
 
+@pytest.mark.guarantee("errors", "Definite errors")
+@pytest.mark.guarantee("how-this-is-tested", "Simulation")
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.sampled("canary", CANARIES, 13)

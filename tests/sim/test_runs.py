@@ -39,6 +39,9 @@ def test_cores_layer_passes_a_seeded_run(seed: int) -> None:
     assert verdict.operations > 0
 
 
+@pytest.mark.guarantee("errors", "Exception classes")
+@pytest.mark.guarantee("consistency-level-quorum", "Linearizability")
+@pytest.mark.guarantee("how-this-is-tested", "Simulation")
 @pytest.mark.sim
 @pytest.mark.prop
 @pytest.mark.slow
@@ -76,6 +79,7 @@ def test_an_operator_who_changes_one_node_at_a_time_loses_nothing(seed: int) -> 
     assert verdict.operations > 0
 
 
+@pytest.mark.guarantee("shutdown-and-readiness", "Readiness")
 @pytest.mark.sim
 @pytest.mark.slow
 @pytest.mark.system

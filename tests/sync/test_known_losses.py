@@ -120,6 +120,7 @@ class Shop:
         assert waiting() == []
 
 
+@pytest.mark.guarantee("leases", "Exits")
 @pytest.mark.parametrize("hosts", [(0, 0, 0, 0), (0, 0, 0, 0, 1, 2)], ids=["1 host", "3 hosts"])
 def test_the_leases_of_each_kind_of_worker_are_free_soon_after_it_is_killed(
     hosts: tuple[int, ...],
@@ -156,6 +157,7 @@ def test_the_leases_of_each_kind_of_worker_are_free_soon_after_it_is_killed(
     shop.cluster._run(scenario)  # type: ignore[arg-type]
 
 
+@pytest.mark.guarantee("leases", "Exits")
 @pytest.mark.parametrize("has_rebooted", [False, True])
 def test_restarted_workers_free_their_predecessors_leases_only_with_proof(
     has_rebooted: bool,
@@ -181,6 +183,7 @@ def test_restarted_workers_free_their_predecessors_leases_only_with_proof(
     shop.cluster._run(scenario)  # type: ignore[arg-type]
 
 
+@pytest.mark.guarantee("leases", "Exits")
 def test_a_lock_held_for_another_process_outlives_the_worker() -> None:
     shop = Shop(0, 0)
     shop.candidates = set()
@@ -207,6 +210,7 @@ def test_a_lock_held_for_another_process_outlives_the_worker() -> None:
     shop.cluster._run(scenario)  # type: ignore[arg-type]
 
 
+@pytest.mark.guarantee("leases", "Outages")
 def test_every_lease_resumes_soon_after_each_quorum_outage() -> None:
     shop = Shop(0, 1, 2, 0, 1)
     shop.candidates = {3}  # An observer.
@@ -230,6 +234,7 @@ def test_every_lease_resumes_soon_after_each_quorum_outage() -> None:
     shop.cluster._run(scenario)  # type: ignore[arg-type]
 
 
+@pytest.mark.guarantee("leases", "Outages")
 def test_a_lost_leadership_is_given_back_only_after_its_thread_has_returned() -> None:
     runs: list[float] = []
     may_return = trio.Event()
@@ -262,6 +267,7 @@ def test_a_lost_leadership_is_given_back_only_after_its_thread_has_returned() ->
     cluster.run(scenario)
 
 
+@pytest.mark.guarantee("leases", "Outages")
 @pytest.mark.parametrize("outage", [9.0, 18.0], ids=["within the TTL", "beyond the TTL"])
 def test_locks_and_cron_of_an_asyncio_application_resume_after_an_outage(outage: float) -> None:
     shop = Service("shop")

@@ -109,6 +109,7 @@ class Ledger:
         return (service,)
 
 
+@pytest.mark.guarantee("config-and-locks", "Leader elections")
 @pytest.mark.seeds(1)
 def test_a_leader_task_runs_on_one_node_at_a_time_despite_any_failure(seed: int) -> None:
     ledger, random = Ledger(), Random(seed)

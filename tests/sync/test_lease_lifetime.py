@@ -112,6 +112,8 @@ class Shop:
         return self.runs[what, machine]
 
 
+@pytest.mark.guarantee("durable-events", "Failures")
+@pytest.mark.guarantee("leases", "Release")
 def test_each_lease_moves_as_soon_as_its_own_code_has_finished() -> None:
     shop = Shop("threads", **{"lock": 3.0, "leader": 5.0, "slow event": 7.0})
 
@@ -138,6 +140,7 @@ def test_each_lease_moves_as_soon_as_its_own_code_has_finished() -> None:
     shop.cluster.run(scenario)
 
 
+@pytest.mark.guarantee("leases", "Grace period")
 def test_leases_expire_if_their_code_outlasts_the_grace_period() -> None:
     shop = Shop("threads", **{"leader": 100.0, "slow event": 100.0})
 
@@ -157,6 +160,7 @@ def test_leases_expire_if_their_code_outlasts_the_grace_period() -> None:
     shop.cluster.run(scenario)
 
 
+@pytest.mark.guarantee("leases", "Delivery attempts")
 @pytest.mark.parametrize("way", ["fails", "is killed"])
 def test_an_attempt_that_a_shutdown_interrupts_is_not_counted(way: str) -> None:
     shop = Shop("threads", **{"slow event": 1.0})
@@ -178,6 +182,7 @@ def test_an_attempt_that_a_shutdown_interrupts_is_not_counted(way: str) -> None:
     shop.cluster.run(scenario)
 
 
+@pytest.mark.guarantee("leases", "Grace period")
 def test_a_stopping_node_leaves_the_queues_of_locks() -> None:
     """Otherwise the lock would be granted to a process that is gone, for a whole TTL."""
     shop = Shop("trio")
@@ -200,6 +205,8 @@ def test_a_stopping_node_leaves_the_queues_of_locks() -> None:
     shop.cluster.run(scenario)
 
 
+@pytest.mark.guarantee("durable-events", "Failures")
+@pytest.mark.guarantee("leases", "Hung event loops")
 def test_a_hung_event_loop_loses_its_leases_when_they_expire() -> None:
     shop = Shop("asyncio", leader=100.0)
 

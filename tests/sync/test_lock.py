@@ -70,6 +70,7 @@ def test_a_cancelled_block_ends_as_cancelled() -> None:
 # Holding a lock.
 
 
+@pytest.mark.guarantee("config-and-locks", "Crashes")
 @pytest.mark.parametrize(("preset", "loss"), [("local", 0.0), ("lan", 0.05)])
 @pytest.mark.seeds(2)
 def test_a_lock_with_the_shortest_ttl_survives_lost_messages_and_an_election(
@@ -91,6 +92,7 @@ def test_a_lock_with_the_shortest_ttl_survives_lost_messages_and_an_election(
     run_cluster(scenario, 3, seed=seed, settings=getattr(Settings, preset)())
 
 
+@pytest.mark.guarantee("config-and-locks", "Mutual exclusion")
 def test_a_process_that_was_suspended_for_longer_than_its_lease_is_cancelled() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -175,6 +177,7 @@ def test_unused_sessions_end() -> None:
 # Releasing a lock.
 
 
+@pytest.mark.guarantee("config-and-locks", "Disk failures")
 def test_a_node_with_a_full_disk_releases_its_locks() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

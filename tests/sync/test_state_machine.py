@@ -183,6 +183,7 @@ def test_locks_granted_by_one_entry_have_different_tokens() -> None:
     assert tokens == sorted(set(tokens))
 
 
+@pytest.mark.guarantee("backpressure", "Immediate rejection")
 def test_invalid_and_excessive_requests_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     log = Log()
     monkeypatch.setattr(limits, "LOCKS_MAX", 1)
@@ -304,6 +305,7 @@ def draw_command(random: Random) -> Command:
             return ReleaseLock("", name, number, FencingToken(token))
 
 
+@pytest.mark.guarantee("config-and-locks", "Fencing tokens, semaphores and fairness")
 @pytest.mark.prop
 @pytest.mark.seeds(10)
 def test_locks_agree_with_a_simple_model_and_tokens_increase(seed: int) -> None:

@@ -94,6 +94,7 @@ def test_a_child_keeps_the_registration_of_its_parent_locked(tmp_path: Path) -> 
         assert handle.result(timeout=PATIENCE)
 
 
+@pytest.mark.guarantee("background-tasks", "Isolation")
 def test_a_crash_a_hang_or_a_leak_costs_only_its_own_child(tmp_path: Path) -> None:
     with worker(max_memory_per_child=200 * limits.MIB, max_tasks_per_child=3) as node:
         crashed = node.tasks.enqueue(jobs.crash)
@@ -127,6 +128,7 @@ def test_a_function_that_has_returned_succeeds_even_if_its_child_is_then_killed(
         assert handle.status().attempts == 1
 
 
+@pytest.mark.guarantee("background-tasks", "Isolation")
 @pytest.mark.linux("the kernel's signal to a child whose parent has died")
 def test_a_task_survives_the_death_of_its_child_its_worker_and_the_leader(tmp_path: Path) -> None:
     with Processes(tmp_path) as processes:

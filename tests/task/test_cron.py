@@ -65,6 +65,7 @@ def record_enqueues(monkeypatch: pytest.MonkeyPatch) -> set[tuple[str, int]]:
     return stored
 
 
+@pytest.mark.guarantee("background-tasks", "Cron ticks")
 @pytest.mark.slow
 @pytest.mark.seeds(1)
 def test_each_tick_is_enqueued_once_despite_failover_and_clock_skew(
@@ -124,6 +125,7 @@ def test_an_untrusted_client_with_a_wrong_clock_follows_the_leader_through_deplo
     run_cluster(scenario, 4, settings=SETTINGS, services=shop.services, first=0, within=900.0)
 
 
+@pytest.mark.guarantee("background-tasks", "Cron ticks")
 @pytest.mark.parametrize(("options", "runs"), [({}, 1), ({"catch_up": 600.0}, 0)])
 def test_after_an_outage_only_the_last_tick_runs_and_only_within_the_catch_up_window(
     options: dict[str, float], runs: int
@@ -152,6 +154,7 @@ def test_after_an_outage_only_the_last_tick_runs_and_only_within_the_catch_up_wi
     ] == [3 - runs]
 
 
+@pytest.mark.guarantee("background-tasks", "Cron ticks")
 def test_a_schedule_survives_a_clock_that_was_a_year_ahead() -> None:
     shop = Shop(0)
 
@@ -166,6 +169,7 @@ def test_a_schedule_survives_a_clock_that_was_a_year_ahead() -> None:
     run_cluster(scenario, 1, services=shop.services)
 
 
+@pytest.mark.guarantee("background-tasks", "Cron ticks")
 @pytest.mark.parametrize(("overlap", "gap"), [("skip", 20), ("allow", 10)])
 def test_a_slow_run_skips_the_next_tick_unless_overlap_is_allowed(overlap: str, gap: int) -> None:
     shop = Shop(0, overlap=overlap)

@@ -22,6 +22,7 @@ from tests.spans import trace_id_of
 pytestmark = pytest.mark.sim
 
 
+@pytest.mark.guarantee("background-tasks", "Delays")
 def test_a_leader_that_crashes_right_after_publishing_an_event_causes_no_duplicates() -> None:
     runs: list[int] = []
 

@@ -15,6 +15,7 @@ from tests.sim.scenario import Cluster, run_cluster
 pytestmark = pytest.mark.sim
 
 
+@pytest.mark.guarantee("background-tasks", "Cancellation")
 def test_an_operator_finds_retries_and_cancels_tasks() -> None:
     mailer, outcomes = Service("mailer"), [KeyError("template")]
 

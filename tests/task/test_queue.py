@@ -176,6 +176,7 @@ def test_retries_follow_the_backoff_or_the_delay_that_the_task_asks_for() -> Non
     run_cluster(scenario, 1, services=lambda _: [service])
 
 
+@pytest.mark.guarantee("background-tasks", "Outcomes")
 def test_a_function_that_has_returned_is_not_run_again() -> None:
     service = Service("mailer")
     runs: list[str] = []
@@ -210,6 +211,7 @@ def test_a_function_that_has_returned_is_not_run_again() -> None:
     run_cluster(scenario, 1, services=lambda _: [service])
 
 
+@pytest.mark.guarantee("background-tasks", "Outcomes")
 def test_an_outage_never_makes_a_result_claim_that_nothing_happened() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -246,6 +248,7 @@ def test_a_task_that_outlives_every_worker_fails_with_an_explanation() -> None:
     run_cluster(scenario, 2, first=1, seeds=1, services=services)
 
 
+@pytest.mark.guarantee("background-tasks", "Deduplication")
 def test_finished_tasks_make_room_and_one_backlog_leaves_some_for_the_others() -> None:
     runs: list[int] = []
     unserved = microos.remote("search.reindex", returns=None)

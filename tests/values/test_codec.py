@@ -31,6 +31,7 @@ def round_trip(hint: Any, value: Any, reader: Any = None) -> Any:
     return codec_of(reader or hint, "test").decode(codec_of(hint, "test").encode(value))
 
 
+@pytest.mark.guarantee("values", "Round trips")
 @given(
     st.data(), st.sampled_from(list(SUPPORTED)), st.sampled_from(["msgpack", "document", "json"])
 )
@@ -106,6 +107,7 @@ class Team(BaseModel):
 WITH_PASSWORD = {"name": "ann", "password": SECRET}
 
 
+@pytest.mark.guarantee("values", "Declared fields and validation errors")
 @pytest.mark.parametrize(
     ("hint", "value"),
     [
@@ -161,6 +163,7 @@ def test_validators_see_which_fields_were_set() -> None:
     assert round_trip(Contact, Contact(email=None)).model_fields_set == {"email"}
 
 
+@pytest.mark.guarantee("values", "Round trips")
 def test_an_unset_field_keeps_its_value_if_the_default_differs() -> None:
     class Newer(BaseModel):
         city: str = "Bergen"
@@ -286,6 +289,7 @@ class Twin(BaseModel):
     name: str
 
 
+@pytest.mark.guarantee("values", "Round trips")
 @pytest.mark.parametrize(
     ("hint", "value", "path"),
     [
@@ -347,6 +351,7 @@ class Limited:
     count: int = Field(gt=0)
 
 
+@pytest.mark.guarantee("values", "Declared fields and validation errors")
 @pytest.mark.parametrize(
     ("hint", "data"),
     [
@@ -412,6 +417,7 @@ class Mixed(msgspec.Struct):
     count: pydantic.PositiveInt
 
 
+@pytest.mark.guarantee("values", "Round trips")
 @pytest.mark.parametrize(
     "hint",
     [

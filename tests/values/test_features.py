@@ -43,6 +43,7 @@ def client() -> Iterator[blocking.Node]:
             yield node
 
 
+@pytest.mark.guarantee("values", "Round trips")
 @pytest.mark.parametrize("name", SUPPORTED)
 @settings(
     max_examples=max(12, settings().max_examples // 5), suppress_health_check=list(HealthCheck)

@@ -22,6 +22,7 @@ from tests.sim.scenario import Cluster
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 
+@pytest.mark.guarantee("backpressure", "Reserved capacity")
 def test_slow_calls_and_idle_streams_cost_a_client_neither_its_locks_nor_its_config() -> None:
     async def scenario(cluster: Cluster, client: microos.Node) -> None:
         async def occupy(name: str) -> None:

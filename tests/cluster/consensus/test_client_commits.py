@@ -102,6 +102,7 @@ def test_the_stream_repeats_the_entries_of_a_cancelled_command(seed: int) -> Non
     run_cluster(scenario, 4, seed=seed, first=3)
 
 
+@pytest.mark.guarantee("config-and-locks", "Batching")
 @pytest.mark.seeds(1)
 def test_a_commit_is_announced_late_only_to_members_that_are_not_waiting(
     seed: int, monkeypatch: pytest.MonkeyPatch
@@ -136,6 +137,7 @@ async def lock_and_unlock(node: microos.Node) -> None:
         pass
 
 
+@pytest.mark.guarantee("config-and-locks", "Batching")
 def test_uncontended_locks_reach_an_idle_client_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -175,6 +177,7 @@ def test_uncontended_locks_reach_an_idle_client_in_batches(monkeypatch: pytest.M
     run_cluster(scenario, 5, seed=1, first=3)
 
 
+@pytest.mark.guarantee("config-and-locks", "Batching")
 @pytest.mark.seeds(1)
 def test_batching_delays_nothing_that_a_client_is_waiting_for(
     seed: int, monkeypatch: pytest.MonkeyPatch

@@ -60,6 +60,7 @@ async def stop_together(cluster: Cluster, numbers: Iterable[int], stagger: float
             await cluster.sleep(stagger)
 
 
+@pytest.mark.guarantee("when-there-is-nothing-to-save", "Quick exits")
 @pytest.mark.parametrize("end", ["killed", "stopped", "silent", "mostly silent"])
 @pytest.mark.parametrize("delay", [0.0, 3.0, 8.0])
 @pytest.mark.seeds(1)
@@ -99,6 +100,7 @@ def test_a_client_whose_cluster_is_down_closes_within_a_second(
     )
 
 
+@pytest.mark.guarantee("when-there-is-nothing-to-save", "Quick exits")
 def test_a_client_still_releases_its_lock_during_an_election() -> None:
     async def scenario(cluster: Cluster) -> None:
         await start(cluster, "dddc")
@@ -112,6 +114,7 @@ def test_a_client_still_releases_its_lock_during_an_election() -> None:
     run_cluster(scenario, 4, first=0, settings=LAN)
 
 
+@pytest.mark.guarantee("when-there-is-nothing-to-save", "Quick exits")
 @pytest.mark.parametrize("kinds", ["dc", "mm", "ddd", "mmm", "dddcc", "mmmcc", "dddmmc"])
 @pytest.mark.parametrize("stagger", [0.0, 0.05])
 @pytest.mark.seeds(1)
@@ -146,6 +149,7 @@ def test_idle_processes_that_stop_together_exit_within_two_seconds(
     )
 
 
+@pytest.mark.guarantee("events-and-votes", "Votes")
 @pytest.mark.parametrize("kinds", ["ddd", "mmm"])
 @pytest.mark.parametrize("together", [False, True])
 @pytest.mark.parametrize("ring", [False, True])
@@ -176,6 +180,7 @@ def test_scaling_in_keeps_config_available_or_names_the_remedy(
     run_cluster(scenario, 3, seed=seed, first=0, settings=LAN.replace(ring={"participate": ring}))
 
 
+@pytest.mark.guarantee("events-and-votes", "Votes")
 @pytest.mark.parametrize("old", ["dd", "mm", "ddd", "mmm"])
 @pytest.mark.parametrize("overlap", [0.0, 4.0], ids=["learners", "voters"])
 @pytest.mark.seeds(2)
@@ -200,6 +205,7 @@ def test_votes_move_to_new_nodes_when_all_old_ones_stop_at_the_same_moment(
     run_cluster(scenario, len(old) + 3, seed=seed, seeds=len(old), first=0, settings=settings)
 
 
+@pytest.mark.guarantee("events-and-votes", "Votes")
 @pytest.mark.system
 @pytest.mark.parametrize("returns", [True, False])
 @pytest.mark.seeds(1)

@@ -119,6 +119,7 @@ def test_the_only_voter_hands_its_vote_over_to_a_node_that_it_suspects() -> None
     run_cluster(scenario, 2, seed=1)
 
 
+@pytest.mark.guarantee("events-and-votes", "Votes")
 def test_nodes_in_memory_never_take_the_votes_of_nodes_with_a_disk() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
