@@ -86,6 +86,11 @@ def main() -> int:
         entries |= parse_entries(page.read_text(encoding="utf-8"))
     gaps = [*dict.fromkeys(missing_entries(entries))]
     gaps += (gap for name, entry in entries.items() for gap in missing_types(name, entry))
+    gaps += (
+        f"{page.parent.name}: repeats the signatures that are meant for a checkout"
+        for page in sorted(REFERENCE.rglob("*.html"))
+        if "Checkout only" in page.read_text(encoding="utf-8")
+    )
     counts = Counter(entry.kind for entry in entries.values())
     summary = (
         f"The reference has {counts['class']} classes, {counts['function']} functions and "

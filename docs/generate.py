@@ -1,9 +1,9 @@
 """Generates the reference pages and microos/blocking.pyi. Run it with `make docs`.
 
 The CLI reference is built from the commands' help text, the catalogs from declarations and
-docstrings (`catalogs.py`), the evidence for the guarantees from the tests' markers (`evidence.py`),
-and the stub from the node's methods (`blocking_stub.py`).
-`tests/test_docs.py` fails if any of them is out of date.
+docstrings (`catalogs.py`), the Python reference's signatures from the source (`signatures.py`), the
+evidence for the guarantees from the tests' markers (`evidence.py`), and the stub from the node's
+methods (`blocking_stub.py`). `tests/test_docs.py` fails if any of them is out of date.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import click
 import blocking_stub
 import catalogs
 import evidence
+import signatures
 from microos._cli import daemon as node
 from microos._cli import dev, recover, run
 from microos._cli.commands import cli
@@ -193,7 +194,7 @@ GENERATORS: dict[str, Callable[[], str]] = {
     "docs/evidence.md": evidence.page,
     "microos/blocking.pyi": blocking_stub.stub,
     **{
-        str(page.relative_to(ROOT)): partial(catalogs.with_names, page)
+        str(page.relative_to(ROOT)): partial(signatures.with_signatures, page)
         for page in sorted((ROOT / "docs/reference").glob("*.md"))
         if "\n::: " in page.read_text(encoding="utf-8")
     },
