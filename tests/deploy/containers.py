@@ -10,7 +10,8 @@ from __future__ import annotations
 import os
 import shlex
 import sys
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from microos.errors import UnavailableError
@@ -18,6 +19,7 @@ from tests.deploy.files import ROOT
 from tests.environments import Environment, clean_environment
 from tests.network.deployment import TIMEOUT
 from tests.network.hosts import Host
+from tests.proc import processes
 from tests.servers.programs import SERVERS
 
 APP = ROOT / "tests/network/app.py"
@@ -57,6 +59,17 @@ class Spec:
     directory: str = "/"
     health_commands: Sequence[Sequence[str]] = ()
     """Commands that all succeed in the container once it is ready."""
+
+
+def until(attempt: Callable[[], object], what: str) -> None:
+    """Retry until `attempt` stops failing, slowly because each attempt starts processes."""
+
+    def paced() -> None:
+        time.sleep(0.25)
+        attempt()
+
+    # On a busy machine, `doctor` reports a stalled node for a minute.
+    processes.persistently(paced, what, timeout=2 * TIMEOUT)
 
 
 def request(address: str, path: str, method: str = "GET") -> list[str]:
@@ -116,13 +129,21 @@ class Container:
         except RuntimeError as error:
             raise UnavailableError(str(error)) from None
 
-    def check_health(self) -> None:
-        for command in self.spec.health_commands:
-            self.run(*command)
+    def wait_healthy(self) -> None:
+        """Wait until all health commands pass."""
+
+        def check() -> None:
+            for command in self.spec.health_commands:
+                self.run(*command)
+
+        until(check, f"the health commands of {self.host.name} pass")
+
+    def signal(self, name: str) -> None:
+        self.host.run(f"kill -{name} {self._pid}")
 
     def stop(self) -> None:
         """Send SIGTERM, and check that the process exits cleanly."""
-        self.host.run(f"kill -TERM {self._pid}")
+        self.signal("TERM")
         assert self.process.wait(TIMEOUT) == 0
 
     def _unprivileged(self, command: Sequence[str]) -> str:

@@ -32,6 +32,14 @@ def snippet(name: str) -> str:
     return str(code)
 
 
+def runbook_commands(page: str, heading: str) -> list[str]:
+    """Return the shell commands in a section of a runbook."""
+    text = (ROOT / "docs/runbooks" / page).read_text(encoding="utf-8")
+    [section] = [each for each in text.split("\n## ") if each.startswith(f"{heading}\n")]
+    blocks = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
+    return [line.strip() for block in blocks for line in block.strip().splitlines()]
+
+
 def run(tool: str, *arguments: str | Path, given: str = "", **environment: str) -> str:
     """Run a tool in the root of the repository, and return its output.
 
@@ -72,6 +80,11 @@ def unit() -> SectionProxy:
 
 def compose(secret: str) -> dict[str, Any]:
     """Return the resolved Compose services, including the guide's application."""
+    return dict(compose_project(secret)["services"])
+
+
+def compose_project(secret: str) -> dict[str, Any]:
+    """Return the whole resolved Compose file."""
     arguments = ["--file", "deploy/compose.yaml", "--file", "-", "config", "--format", "json"]
     output = run(
         "docker-compose",
@@ -80,7 +93,7 @@ def compose(secret: str) -> dict[str, Any]:
         MICROOS_SECRET=secret,
         GRAFANA_PASSWORD="password",
     )
-    return dict(json.loads(output)["services"])
+    return dict(json.loads(output))
 
 
 def chart(*options: str) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Starts what the files in `deploy/` and the deployment guide describe, as real processes.
 
-These tests stand in for Docker, the kubelet and systemd (see `containers.py`), but every command,
-variable, user, volume and health command comes from the files.
+These tests stand in for Docker, the kubelet and systemd (see `containers.py` and `supervisors.py`),
+but every command, variable, user, volume and health command comes from the files.
 """
 
 from __future__ import annotations
@@ -10,9 +10,7 @@ import json
 import os
 import re
 import shlex
-import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from string import Template
@@ -26,18 +24,16 @@ from microos._security.keyring import format_key
 from microos.errors import UnavailableError
 from tests.chaos.isolation import reason_to_skip
 from tests.deploy import files
-from tests.deploy.containers import APP, Container, Spec, installation, request, volume
+from tests.deploy.containers import APP, Container, Spec, installation, request, until, volume
 from tests.deploy.files import DEPLOY, PAGE
-from tests.network.deployment import TIMEOUT, App
+from tests.deploy.supervisors import Compose, Kubernetes, Supervisor
+from tests.network.deployment import App
 from tests.network.hosts import DNS, KERNEL_TRIAL, Host, Lan, open_lan
-from tests.proc import processes
 from tests.servers.programs import program
 
 pytestmark = pytest.mark.system
 
 SECRET = format_key(os.urandom(32))
-
-IMAGE = dict(files.dockerfile())
 
 
 @pytest.fixture
@@ -53,31 +49,10 @@ def lan(tmp_path: Path) -> Iterator[Lan]:
         yield lan
 
 
-def until(attempt: Callable[[], object], what: str) -> None:
-    """Retry until `attempt` stops failing, slowly because each attempt starts processes."""
-
-    def paced() -> None:
-        time.sleep(0.25)
-        attempt()
-
-    # On a busy machine, `doctor` reports a stalled node for a minute.
-    processes.persistently(paced, what, timeout=2 * TIMEOUT)
-
-
 def add_machines(lan: Lan) -> tuple[list[Host], Host, Host]:
     """Return three hosts with the guide's addresses, one for Prometheus and one for a client."""
     prometheus, client, _, _, *machines = (lan.add_host(f"host{n}") for n in range(1, 8))
     return machines, prometheus, client
-
-
-def from_image(arguments: Sequence[str] | None, environment: dict[str, str]) -> Spec:
-    """Return what the Dockerfile's image runs."""
-    return Spec(
-        json.loads(IMAGE["ENTRYPOINT"]) + (arguments or json.loads(IMAGE["CMD"])),
-        files.variables(IMAGE["ENV"]) | environment,
-        IMAGE["USER"],
-        health_commands=[json.loads(IMAGE["HEALTHCHECK"].partition(" CMD ")[2])],
-    )
 
 
 def start_client(lan: Lan, host: Host, environment: dict[str, str]) -> App:
@@ -132,7 +107,7 @@ def check_scraped(prometheus: Container, instances: int) -> None:
 def check_formed(nodes: Sequence[Container], *doctor: str) -> None:
     """Check that the health commands pass and that doctor succeeds, which takes three voters."""
     for node in nodes:
-        until(node.check_health, f"the health commands of {node.host.name} pass")
+        node.wait_healthy()
     until(partial(nodes[0].run, *doctor), "doctor finds nothing")
 
 
@@ -159,30 +134,80 @@ def check_dedicated(
         nodes[index].stop()
         client.insist("lock", "rollout", 5)
         nodes[index] = restart(nodes[index])
-        until(nodes[index].check_health, f"the health commands of {nodes[index].host.name} pass")
+        nodes[index].wait_healthy()
 
     assert [client.insist("get", key) for key in keys] == keys  # The bucket is in memory.
     assert identities() == before
     check_formed(nodes, "microos", "doctor", "--level", "critical")
 
 
-def test_the_compose_services_survive_a_rolling_restart(lan: Lan) -> None:
-    services = files.compose(SECRET)
-    hosts = {name: lan.add_host(name) for name in services}
-    lan.register(*hosts.values())
-    prometheus = start_prometheus(lan, hosts["prometheus"], {})
-    nodes = []
-    for name, service in services.items():
-        if "build" in service:
-            assert Path(service["build"]["context"], service["build"]["dockerfile"]).is_file()
-            spec = from_image(service.get("command"), service["environment"])
-            # A new volume takes the owner of the image's directory.
-            [owner] = re.findall(rf"install -d -o (\d+) -g (\d+) {IMAGE['VOLUME']}", IMAGE["RUN"])
-            spec.volumes = {service["volumes"][0]["target"]: volume(hosts[name], ":".join(owner))}
-            nodes.append(Container(hosts[name], spec))
-    client = start_client(lan, hosts["shop"], services["shop"]["environment"])
+def force_remove(supervisor: Supervisor, line: str) -> None:
+    """Run the command, and accept the two rejections that the runbook calls harmless."""
+    try:
+        supervisor.execute(shlex.split(line))
+    except UnavailableError as error:
+        if not re.search("owns no slots|is alive", str(error)):
+            raise
 
-    check_dedicated(nodes, client, prometheus)
+
+def check_quorum_recovery(supervisor: Supervisor, client: App, heading: str) -> None:
+    """Lose two of three volumes, and follow a section of the runbook."""
+    survivor, *lost = supervisor.names
+
+    def microos(name: str, *arguments: str) -> Any:
+        node = supervisor.running[name]
+        # Without `--node`, the command asks a seed for as long as its own node is starting.
+        directory = node.spec.environment["MICROOS_DATA_DIR"]
+        return json.loads(node.run("microos", *arguments, "--json", "--node", directory))
+
+    def check_waiting() -> None:
+        reason = microos(lost[0], "status")["reason"]
+        if "waiting for 3 nodes" not in reason or "reach 2 so far" not in reason:
+            raise UnavailableError(reason)
+
+    def check_voters() -> None:
+        status = microos(survivor, "status")
+        if status["voters_may_fail"] != 1:
+            raise UnavailableError(str(status))
+
+    microos(survivor, "config", "set", "orders", "1")
+    for name in supervisor.names:
+        supervisor.crash(name)
+    # In the worst case, the supervisor starts the empty nodes before the survivor.
+    for name in lost:
+        supervisor.delete_volume(supervisor.volume_name(name))
+        supervisor.start(name)
+    until(check_waiting, "the empty nodes have met, and don't start a second cluster")
+    supervisor.start(survivor)
+    until(partial(microos, survivor, "status"), "the survivor is running")
+
+    output = ""
+    for line in files.runbook_commands("quorum-recovery.md", heading):
+        if loop := re.fullmatch(r"until (.+); do sleep 1; done", line):
+            until(partial(supervisor.execute, shlex.split(loop[1])), line)
+        elif " ID " in line:
+            for node_id in re.findall(rf"(?m)^(?:{'|'.join(lost)}) .*\b(\w{{32}})\b", output):
+                force_remove(supervisor, line.replace(" ID ", f" {node_id} "))
+        else:
+            output = supervisor.execute(shlex.split(line))
+
+    for name in supervisor.names:
+        assert microos(name, "config", "get", "orders")["value"] == 1
+    until(check_voters, "all three nodes vote")
+    client.insist("lock", "recovered", 5)
+    for number in range(30):
+        client.insist("put", f"key{number}", "recovered")
+
+
+@pytest.mark.guarantee("what-survives-what", "Lost disks")
+def test_the_compose_services_survive_a_rolling_restart_and_a_lost_majority(lan: Lan) -> None:
+    compose = Compose(lan, SECRET)
+    prometheus = start_prometheus(lan, compose.hosts["prometheus"], {})
+    nodes = [compose.start(name) for name in compose.names]
+    client = start_client(lan, compose.hosts["shop"], compose.services["shop"]["environment"])
+
+    check_dedicated(nodes, client, prometheus, compose.restart)
+    check_quorum_recovery(compose, client, "With Compose")
 
 
 def test_the_systemd_units_survive_a_rolling_restart(lan: Lan) -> None:
@@ -208,22 +233,6 @@ def test_the_systemd_units_survive_a_rolling_restart(lan: Lan) -> None:
     check_dedicated(nodes, start_client(lan, web, settings), prometheus)
 
 
-def pod_environment(container: dict[str, Any], name: str, ip: str) -> dict[str, str]:
-    """Resolve a container's variables as the kubelet does."""
-    [secret] = re.findall(r"kubectl create secret generic (\S+) --from-file=(\w+)=", PAGE)
-    found: dict[str, str] = {}
-    for variable in container["env"]:
-        match variable:
-            case {"valueFrom": {"fieldRef": {"fieldPath": path}}}:
-                value = {"metadata.name": name, "status.podIP": ip}[path]
-            case {"valueFrom": {"secretKeyRef": reference}}:
-                value = {secret: SECRET}[reference["name"], reference["key"]]
-            case _:
-                value = re.sub(r"\$\((\w+)\)", lambda match: found[match[1]], variable["value"])
-        found[variable["name"]] = value
-    return found
-
-
 def operator_job(manifests: dict[str, Any], pods: Sequence[Container]) -> dict[str, Any]:
     """Translate the ServiceMonitor into a scrape job, with the Prometheus Operator's labels."""
     service, monitor = manifests["Service"], manifests["ServiceMonitor"]["spec"]
@@ -245,47 +254,20 @@ def operator_job(manifests: dict[str, Any], pods: Sequence[Container]) -> dict[s
     }
 
 
-def test_the_pods_of_the_chart_survive_a_rolling_restart(lan: Lan) -> None:
+@pytest.mark.guarantee("what-survives-what", "Lost disks")
+def test_the_pods_of_the_chart_survive_a_rolling_restart_and_a_lost_majority(lan: Lan) -> None:
     # The image knows nothing of these IDs.
     ids = {"runAsUser": 54321, "runAsGroup": 54322, "fsGroup": 54322}
-    manifests = files.chart("--set-json", f"podSecurityContext={json.dumps(ids)}")
-    name, workload = manifests["StatefulSet"]["metadata"]["name"], manifests["StatefulSet"]["spec"]
-    service = manifests["Service"]
-    assert workload["serviceName"] == service["metadata"]["name"]
-    assert workload["podManagementPolicy"] == "Parallel"
-    assert service["spec"]["publishNotReadyAddresses"]
-    context = workload["template"]["spec"]["securityContext"]
-    [container] = workload["template"]["spec"]["containers"]
-    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
-    probes = [container[f"{kind}Probe"]["httpGet"] for kind in ("startup", "liveness", "readiness")]
-
-    def start_pod(pod: str, claim: str = "") -> Container:
-        """Start a pod at a new address, and replace its DNS records."""
-        host = lan.add_host(f"pod{len(lan.hosts)}")
-        domain = f"{workload['serviceName']}.test"
-        lan.bridge.run(f"cat > /run/records/{pod}", f"{host.ip} {pod}.{domain} {domain}\n")
-        claim = claim or volume(host, f"0:{context['fsGroup']}", "2775")
-        spec = replace(
-            from_image(container["args"], pod_environment(container, pod, host.ip)),
-            user=f"{context['runAsUser']}:{context['runAsGroup']}",
-            volumes={container["volumeMounts"][0]["mountPath"]: claim},
-            health_commands=[
-                request(f"{host.ip}:{ports[each['port']]}", each["path"]) for each in probes
-            ],
-        )
-        return Container(host, spec)
-
-    pods = [start_pod(f"{name}-{ordinal}") for ordinal in range(workload["replicas"])]
-    prometheus = start_prometheus(lan, lan.add_host("prometheus"), operator_job(manifests, pods))
+    kubernetes = Kubernetes(lan, SECRET, "--set-json", f"podSecurityContext={json.dumps(ids)}")
+    pods = [kubernetes.start(name) for name in kubernetes.names]
+    job = operator_job(kubernetes.manifests, pods)
+    prometheus = start_prometheus(lan, lan.add_host("prometheus"), job)
     [application] = files.load("helm/application.yaml")["spec"]["template"]["spec"]["containers"]
     host = lan.add_host("shop")
-    client = start_client(lan, host, pod_environment(application, host.name, host.ip))
+    client = start_client(lan, host, kubernetes.environment(application, host.name, host.ip))
 
-    def restart(old: Container) -> Container:
-        old.host.run("ip link set eth0 down")
-        return start_pod(old.spec.environment["MICROOS_NAME"], *old.spec.volumes.values())
-
-    check_dedicated(pods, client, prometheus, restart)
+    check_dedicated(pods, client, prometheus, kubernetes.restart)
+    check_quorum_recovery(kubernetes, client, "On Kubernetes")
 
 
 def test_the_embedded_application_survives_a_rolling_restart(lan: Lan) -> None:

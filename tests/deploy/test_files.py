@@ -22,6 +22,7 @@ from tests.deploy.files import CHART, DEPLOY, PAGE, ROOT, run
 CUSTOMIZED = {
     "image": {"tag": "1", "pullSecrets": [{"name": "registry"}]},
     "replicas": 5,
+    "maintenance": [3],
     "cluster": "123",
     "secret": {"name": "shared", "key": "microos"},
     "env": [{"name": "MICROOS_RAFT__VOTERS", "value": "5"}],
@@ -135,7 +136,7 @@ def test_the_chart_renders_valid_manifests(values: dict[str, Any], tmp_path: Pat
 
     del manifests["ServiceMonitor"], manifests["PrometheusRule"]  # These are custom resources.
     kinds = {"ConfigMap", "NetworkPolicy", "PodDisruptionBudget", "Service", "StatefulSet"}
-    assert set(manifests) == kinds
+    assert set(manifests) == (kinds | {"Pod"} if "maintenance" in values else kinds)
     for manifest in [*manifests.values(), files.load("helm/application.yaml")]:
         kubernetes_validate.validate(manifest, kubernetes_validate.latest_version(), strict=True)
     assert all(rule["from"] for rule in manifests["NetworkPolicy"]["spec"]["ingress"])

@@ -32,8 +32,9 @@ UNAVAILABLE = 3
 
 
 def commands(runbook: str) -> list[str]:
-    """Return a runbook's shell commands."""
+    """Return a runbook's shell commands, except those for containers, which `tests/deploy` runs."""
     text = (DOCS / "runbooks" / runbook).read_text(encoding="utf-8")
+    text = text.partition("\n## With Compose\n")[0]
     blocks = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
     assert blocks, runbook
     return [line.strip() for block in blocks for line in block.strip().splitlines()]

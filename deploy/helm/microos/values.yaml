@@ -9,6 +9,10 @@ image:
 # docs/runbooks/scaling.md to lower this.
 replicas: 3
 
+# Listing any ordinals here stops all nodes, and mounts the volumes of these in idle pods, such as
+# microos-volume-0. See docs/runbooks/quorum-recovery.md.
+maintenance: []
+
 # The cluster label, which your applications must use too.
 cluster: shop
 

@@ -5,8 +5,8 @@ metadata:
   {{- include "microos.metadata" . | nindent 2 }}
 spec:
   serviceName: {{ $name }}
-  replicas: {{ .Values.replicas }}
-  # The first pod only becomes ready once a second one runs. Updates still replace one at a time.
+  replicas: {{ if .Values.maintenance }}0{{ else }}{{ .Values.replicas }}{{ end }}
+  # The first pod only becomes ready once the others run. Updates still replace one at a time.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -20,21 +20,8 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
-      automountServiceAccountToken: false
-      enableServiceLinks: false
+      {{- include "microos.podSpec" . | nindent 6 }}
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
-      securityContext:
-        {{- toYaml .Values.podSecurityContext | nindent 8 }}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- range $key, $value := pick .Values "affinity" "nodeSelector" "tolerations" }}
-      {{- with $value }}
-      {{ $key }}:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- end }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -44,8 +31,7 @@ spec:
               {{- include "microos.selector" . | nindent 14 }}
       containers:
         - name: node
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "microos.container" . | nindent 10 }}
           args: [--http, "0.0.0.0:7980", --json-log]
           env:
             - name: POD_IP
@@ -59,6 +45,8 @@ spec:
             # The seeds don't depend on `replicas`, so scaling restarts no pod.
             - name: MICROOS_SEEDS
               value: {{ $name }}-0.{{ $name }}:7946,{{ $name }}-1.{{ $name }}:7946,{{ $name }}-2.{{ $name }}:7946
+            # Two pods that have lost their volumes must not start a second cluster.
+            - {name: MICROOS_BOOTSTRAP_EXPECT, value: "3"}
             - name: MICROOS_SECRET
               valueFrom:
                 secretKeyRef:
@@ -90,12 +78,6 @@ spec:
             preStop:
               exec:
                 command: [sh, -c, "test ! -e /data/leave || microos leave --yes"]
-          resources:
-            {{- toYaml .Values.resources | nindent 12 }}
-          securityContext:
-            {{- toYaml .Values.securityContext | nindent 12 }}
-          volumeMounts:
-            - {name: data, mountPath: /data}
   volumeClaimTemplates:
     - metadata:
         name: data
