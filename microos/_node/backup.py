@@ -28,6 +28,7 @@ from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._cluster.kernel import Kernel
 from microos._security.keyring import DecryptionError, Keyring
+from microos._storage.files import FORMAT
 from microos._storage.snapshot import MAGIC, decode_snapshot, encode_snapshot
 from microos._telemetry.log_record import log_event
 from microos.auth import _state_machine as accounts
@@ -82,6 +83,8 @@ class BackupHeader(msgspec.Struct, frozen=True, array_like=True):
     """The cluster epoch in which the backup was taken."""
     state: Annotated[int, msgspec.Meta(ge=0)]
     """The number of state machine chunks. The remaining chunks are event files."""
+    format: int = 2
+    """The format version, which backups share with data directories. 0.3.0 didn't record it."""
 
 
 class EventFile(msgspec.Struct, frozen=True, array_like=True):
@@ -125,7 +128,8 @@ async def backup(
         # An observer can't tell whether there are tasks. A restore leaves them as they are.
         log_event(kernel.telemetry.emit, "warning", "node.backup_lacks_tasks")
 
-    chunks = [encode(BackupHeader(epoch=epoch, state=len(state_chunks))), *state_chunks]
+    header = BackupHeader(epoch=epoch, state=len(state_chunks), format=FORMAT)
+    chunks = [encode(header), *state_chunks]
     if events is not None:
         room = limits.SNAPSHOT_MAX - sum(map(len, chunks))
         chunks += await _event_files(events, room=room)
@@ -239,4 +243,11 @@ def _decode_backup(
         except DecryptionError as error:
             raise DecryptionError(_PROBLEMS[error.reason]) from error
     mark, (first, *chunks) = decode_snapshot(data, "the backup")
-    return mark, _decode_header(first), tuple(chunks)
+    header = _decode_header(first)
+    if header.format != FORMAT:
+        raise StorageError(
+            f"the file uses format version {header.format}, but this release of microos only "
+            f"supports version {FORMAT}; restore it with the release that created it",
+            reason="foreign",
+        )
+    return mark, header, tuple(chunks)

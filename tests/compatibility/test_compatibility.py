@@ -20,11 +20,16 @@ from microos._base.codec import encode_in_order
 from microos._base.types import BootId
 from microos._net import wire
 from microos.blocking import Node
-from microos.errors import RemoteProtocolError
+from microos.errors import RejectedError, RemoteProtocolError, StorageError
 from tests.compatibility import shop
 from tests.compatibility.messages import describe, message_types
 
-RELEASES = sorted(path for path in Path(__file__).parent.glob("[0-9]*") if path.is_dir())
+SAVED = sorted(path for path in Path(__file__).parent.glob("[0-9]*") if path.is_dir())
+
+CANDIDATE = Path(__file__).with_name("0.3.0")
+"""The release candidate, which the policy doesn't cover, and whose files must be rejected."""
+
+RELEASES = [path for path in SAVED if path != CANDIDATE]
 
 
 @pytest.fixture(params=RELEASES, ids=lambda path: path.name)
@@ -35,6 +40,11 @@ def release(request: pytest.FixtureRequest) -> Path:
 
 def load(path: Path) -> Any:
     return json.loads(path.read_text(encoding="utf-8"))
+
+
+def unpack(release: Path, directory: Path) -> None:
+    with tarfile.open(release / "data.tar.xz") as archive:
+        archive.extractall(directory, filter="data")
 
 
 def assert_has_the_saved_data(node: Node, fencing_token: int) -> None:
@@ -74,8 +84,7 @@ def test_this_version_has_been_saved() -> None:
 @pytest.mark.slow
 def test_a_node_starts_from_a_saved_data_directory(release: Path, tmp_path: Path) -> None:
     saved = load(release / "cluster.json")
-    with tarfile.open(release / "data.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(release, tmp_path)
 
     with shop.open_node(tmp_path, shop.mailer) as node:
         assert node.id == saved["node_id"]  # A node that quarantines its log gets a new ID.
@@ -90,6 +99,35 @@ def test_a_new_cluster_restores_a_saved_backup(release: Path, tmp_path: Path) ->
         node.restore((release / "backup").read_bytes(), timeout=shop.TIMEOUT)
 
         assert_has_the_saved_data(node, load(release / "cluster.json")["fencing_token"])
+
+
+@pytest.mark.slow
+def test_the_release_candidates_data_directory_is_rejected_and_left_untouched(
+    tmp_path: Path,
+) -> None:
+    def contents() -> dict[str, bytes]:
+        # The lock file only says who has last tried to use the directory.
+        paths = [path for path in tmp_path.rglob("*") if path.is_file() and path.name != "lock"]
+        return {path.name: path.read_bytes() for path in paths}
+
+    unpack(CANDIDATE, tmp_path)
+    before = contents()
+
+    with pytest.raises(StorageError, match="format version 2"), shop.open_node(tmp_path):
+        pass
+
+    assert contents() == before
+
+
+@pytest.mark.slow
+def test_the_release_candidates_backup_is_rejected_and_changes_nothing(tmp_path: Path) -> None:
+    with shop.open_node(tmp_path) as node:
+        node.config.set("log", "ours")
+
+        with pytest.raises(RejectedError, match="format version 2"):
+            node.restore((CANDIDATE / "backup").read_bytes(), timeout=shop.TIMEOUT)
+
+        assert node.config.read_latest("log").value == "ours"
 
 
 def extends(new: Any, old: Any) -> bool:
@@ -132,6 +170,7 @@ def test_saved_messages_keep_their_meaning_and_their_encoding(release: Path) -> 
     assert problems == []
 
 
+@pytest.mark.parametrize("release", SAVED, ids=lambda path: path.name)
 def test_saved_packets_are_accepted_unless_the_protocol_version_has_changed(release: Path) -> None:
     saved = {name: bytes.fromhex(data) for name, data in load(release / "packets.json").items()}
     datagram = wire.Datagram(BootId(8), 9, shop.DATAGRAM_PAYLOAD)
