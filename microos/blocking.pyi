@@ -607,7 +607,7 @@ class Topic(Generic[T]):
         content_type: str = ...,
         delay: Duration | None = ...,
         at: Instant | None = ...,
-        timeout: float = ...,
+        timeout: float | None = ...,
     ) -> str: ...
     def publish_many(
         self,
@@ -619,7 +619,7 @@ class Topic(Generic[T]):
         content_type: str = ...,
         delay: Duration | None = ...,
         at: Instant | None = ...,
-        timeout: float = ...,
+        timeout: float | None = ...,
     ) -> list[str]: ...
     def subscribe(
         self,
@@ -874,7 +874,7 @@ class Tasks:
         expires: Duration | Instant | None = ...,
         after: Iterable[TaskHandle[Any] | str] = ...,
         replace: bool = ...,
-        timeout: float = ...,
+        timeout: float | None = ...,
     ) -> TaskHandle[R]: ...
     @overload
     def enqueue(
@@ -889,7 +889,7 @@ class Tasks:
         expires: Duration | Instant | None = ...,
         after: Iterable[TaskHandle[Any] | str] = ...,
         replace: bool = ...,
-        timeout: float = ...,
+        timeout: float | None = ...,
     ) -> TaskHandle[R]: ...
     @overload
     def enqueue(
@@ -905,7 +905,7 @@ class Tasks:
         expires: Duration | Instant | None = ...,
         after: Iterable[TaskHandle[Any] | str] = ...,
         replace: bool = ...,
-        timeout: float = ...,
+        timeout: float | None = ...,
     ) -> TaskEnqueuer: ...
     @overload
     def get(self, id: str, task: Callable[..., Coroutine[Any, Any, R]]) -> TaskHandle[R]: ...

@@ -141,6 +141,11 @@ def test_the_numbers_in_the_guarantees_match_the_code() -> None:
         f"| {limits.STREAMS_MAX:,} per connection",
         f"| {limits.KV_OPERATIONS_MAX:,}, or "
         f"{limits.KV_OPERATIONS_MAX * limits.KV_OPERATION_BYTES // mib} MiB",
+        f"`put` of more than {limits.SMALL_WRITE_MAX // limits.KIB} KiB",
+        f"Beyond {limits.WAITING_WRITE_BYTES_MAX // mib} MiB, the queue",
+        f"| {limits.LOG_WRITE_WINDOW // mib} MiB, and less",
+        f"| {limits.KV_WRITE_WINDOW_MAX // mib} MiB, and less",
+        f"when {limits.WAITING_WRITES_MAX:,} large writes",
         f"| {limits.LOG_REQUESTS_MAX:,}, or `raft.uncommitted_bytes_max`",
         f"up to {WORDS[limits.THREAD_PATHS_MAX]} of its threads",
         f"{limits.DATA_CONNECTIONS_MAX} per process",

@@ -125,6 +125,21 @@ Reads have a separate limit of the same size. The other half of the inbox is res
 keep-alives.
 """
 
+SMALL_WRITE_MAX = 4 * KIB
+"""A larger event, task or value waits its turn in a `LargeWriteQueue`."""
+
+LOG_WRITE_WINDOW = 2 * MIB
+"""The most that a node has in flight of large events, tasks and durable values.
+
+That fills several Raft log entries, and a leader can take it from many nodes at once.
+"""
+
+WAITING_WRITES_MAX = 65_536
+"""The capacity of a `LargeWriteQueue`. Further writes are rejected."""
+
+WAITING_WRITE_BYTES_MAX = 8 * MIB
+"""The encoded values that a `LargeWriteQueue` holds. Later ones are encoded again in their turn."""
+
 WATCH_QUEUE = 1
 """A watch holds only the latest state."""
 
@@ -551,6 +566,13 @@ KV_OPERATIONS_MAX = 8192
 
 KV_OPERATION_BYTES = 4 * KIB
 """Large writes are weighted by size: each block of this many bytes counts as an extra operation."""
+
+KV_WRITE_WINDOW_MIN = 512 * KIB
+KV_WRITE_WINDOW_MAX = 8 * MIB
+"""The range of what a node has in flight of large values for the ring or an external engine.
+
+The minimum keeps a few writes to unavailable keys from holding up those to other keys.
+"""
 
 KV_COORDINATED_MAX = 65_536
 """The maximum number of conditional writes that a node coordinates on behalf of its peers."""

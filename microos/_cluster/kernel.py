@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from microos._base import limits
 from microos._base.types import NodeId
 from microos._cluster.access_control import AccessControl
 from microos._cluster.consensus.current_group import CurrentGroup
@@ -35,6 +36,7 @@ from microos._cluster.engines import EngineMonitor
 from microos._cluster.formation.epochs import EpochMonitor
 from microos._cluster.formation.join import ClusterFinder
 from microos._cluster.gateway import ClientGateway
+from microos._cluster.large_writes import LargeWriteQueue
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.ring import RingOwnership
 from microos._cluster.membership.roster import MEMBERS, ClientRoster, MemberTableServer
@@ -116,12 +118,21 @@ class Kernel:
         self.readiness = NodeReadiness(
             local, self.telemetry, self.members, current, self.finder, self.registered
         )
+        large_writes = LargeWriteQueue(
+            "consensus.large_writes",
+            self.calls.scheduler,
+            self.tasks.portal,
+            self.paths,
+            window_max=limits.LOG_WRITE_WINDOW,
+        )
+        self.telemetry.add_queues(large_writes.statistics)
         self.log = ReplicatedLog(
             local=local,
             telemetry=self.telemetry,
             members=self.members,
             state_machines=self.state_machines,
             paths=self.paths,
+            large_writes=large_writes,
             current=current,
             explain=self.readiness.reason,
         )

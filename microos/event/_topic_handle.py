@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
@@ -15,7 +16,7 @@ from microos._values.times import Duration, Instant
 from microos.event._chunk import EventFilter
 from microos.event._reader import EventReader, StoreReads
 from microos.event._record import EventRecord
-from microos.event._writer import TIMEOUT, EventWriter
+from microos.event._writer import EventWriter
 
 T = TypeVar("T")
 
@@ -66,7 +67,7 @@ class Topic(Handle, Generic[T]):
         content_type: str = "",
         delay: Duration | None = None,
         at: Instant | None = None,
-        timeout: float = TIMEOUT,
+        timeout: float | None = None,
     ) -> str:
         """Publish an event, and wait until a majority of the voters has stored it.
 
@@ -83,13 +84,15 @@ class Topic(Handle, Generic[T]):
             delay: How long to hold the event back, in seconds or as a `timedelta`. A delayed event
                 is stored durably, counts against `task.quota`, and enters the log once it is due.
             at: When to publish the event, as Unix time or an aware `datetime`, instead of `delay`.
-            timeout: Seconds to wait for the event to be stored. Defaults to 5.
+            timeout: Seconds to wait for the event to be stored. By default, an event of more than
+                4 KiB waits for as long as earlier ones are being stored, and then gets 5 seconds.
 
         Returns:
             The ID of the event.
 
         Raises:
             NoQuorumError: If there is no leader, so the event wasn't stored.
+            OverloadedError: If it timed out behind other large writes, and so wasn't stored.
             UncertainError: If the event may or may not have been stored. If you passed an `id`, it
                 is safe to retry.
             LimitError: If the event is too large, or the topic has reached its quota.
@@ -107,18 +110,15 @@ class Topic(Handle, Generic[T]):
             1
         """
         self._writer.check_publishable(self.name)
-        record = self._writer.record(
-            self.name, value, key, id, metadata or {}, content_type, codec=self._codec
-        )
-        require_seconds("timeout", timeout)
-        due = self._due_time(delay, at)
-        self._writer.require_write(self.name)
 
-        if due is not None:
-            ids = await in_node(self._delays.store([record], due, timeout))
-            return ids[0]
-        appended = await self._writer.append(self.name, [record], timeout)
-        return appended.ids[0]
+        def make_records() -> list[EventRecord]:
+            record = self._writer.record(
+                self.name, value, key, id, metadata or {}, content_type, codec=self._codec
+            )
+            return [record]
+
+        ids = await self._publish(make_records, (key,), delay, at, timeout)
+        return ids[0]
 
     @in_caller
     async def publish_many(
@@ -131,7 +131,7 @@ class Topic(Handle, Generic[T]):
         content_type: str = "",
         delay: Duration | None = None,
         at: Instant | None = None,
-        timeout: float = TIMEOUT,
+        timeout: float | None = None,
     ) -> list[str]:
         """Publish several events in order. This is much faster than calling `publish` for each.
 
@@ -147,7 +147,7 @@ class Topic(Handle, Generic[T]):
             content_type: The media type of all values, if you have already encoded them.
             delay: How long to hold the events back, as for `publish`.
             at: When to publish the events, as for `publish`.
-            timeout: Seconds to wait for each batch to be stored. Defaults to 5.
+            timeout: Seconds to wait for each batch to be stored. The default is as for `publish`.
 
         Returns:
             The IDs of the events, in the order of `values`.
@@ -156,7 +156,8 @@ class Topic(Handle, Generic[T]):
             UncertainError: If the outcome is unknown. If earlier batches succeeded,
                 `error.facts["stored"]` is the number of events that were definitely stored.
             ValueError: If `keys`, `ids` or `metadata` doesn't have one item per value.
-            NoQuorumError, LimitError, UnauthorizedError, TypeError: As for `publish`.
+            NoQuorumError, OverloadedError, LimitError, UnauthorizedError, TypeError: As for
+                `publish`.
         """
         self._writer.check_publishable(self.name)
 
@@ -173,22 +174,44 @@ class Topic(Handle, Generic[T]):
                     f"`values` (expected {len(values)}, got {len(items)})"
                 )
 
-        records = [
-            self._writer.record(
-                self.name,
-                value,
-                key=keys[i] if keys else "",
-                id=ids[i] if ids else "",
-                metadata=all_metadata[i] if all_metadata else {},
-                content_type=content_type,
-                codec=self._codec,
-            )
-            for i, value in enumerate(values)
-        ]
-        require_seconds("timeout", timeout)
+        def make_records() -> list[EventRecord]:
+            return [
+                self._writer.record(
+                    self.name,
+                    value,
+                    key=keys[i] if keys else "",
+                    id=ids[i] if ids else "",
+                    metadata=all_metadata[i] if all_metadata else {},
+                    content_type=content_type,
+                    codec=self._codec,
+                )
+                for i, value in enumerate(values)
+            ]
+
+        return await self._publish(make_records, keys, delay, at, timeout)
+
+    def _publish(
+        self,
+        make_records: Callable[[], list[EventRecord]],
+        keys: Sequence[str],
+        delay: Duration | None,
+        at: Instant | None,
+        timeout: float | None,
+    ) -> Awaitable[list[str]]:
+        """Check what `publish` and `publish_many` share, and return an awaitable for the IDs."""
+        if timeout is not None:
+            require_seconds("timeout", timeout)
         due = self._due_time(delay, at)
         self._writer.require_write(self.name)
 
+        store = partial(self._store, due)
+        ordered_keys = [key for key in keys if key]  # Events without a key are unordered.
+        return self._writer.write_in_turn(self.name, make_records, store, timeout, ordered_keys)
+
+    @in_caller
+    async def _store(
+        self, due: float | None, records: list[EventRecord], timeout: float
+    ) -> list[str]:
         if due is not None and records:
             return await in_node(self._delays.store(records, due, timeout))
         appended = await self._writer.append(self.name, records, timeout)

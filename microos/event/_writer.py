@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import groupby
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -37,6 +37,8 @@ from microos.event._topic import (
     require_write,
 )
 from microos.event._transient import MessageBus
+
+R = TypeVar("R")
 
 TIMEOUT = 5.0
 """The default timeout for writes, in seconds."""
@@ -96,6 +98,20 @@ class EventWriter:
     def require_write(self, topic: str) -> None:
         """Raise `UnauthorizedError` unless the caller may publish to `topic`."""
         require_write(self._kernel.access, topic)
+
+    def write_in_turn(
+        self,
+        topic: str,
+        make_records: Callable[[], list[EventRecord]],
+        write: Callable[[list[EventRecord], float], Awaitable[R]],
+        timeout: float | None,
+        keys: Collection[str],
+    ) -> Awaitable[R]:
+        """Pass an application's events to `write`. See `LargeWriteQueue.run` for the arguments."""
+        if self._is_in_broker(topic):  # Its producer has a bounded queue of its own.
+            return write(make_records(), TIMEOUT if timeout is None else timeout)
+        queue = self._kernel.log.large_writes
+        return queue.run(make_records, _size_of, write, timeout, TIMEOUT, keys)
 
     @in_caller
     async def append(
@@ -197,19 +213,22 @@ class EventWriter:
             record.topic, payload, record.span, is_republished=is_republished
         )
 
-    def _batches(self, records: list[EventRecord]) -> list[list[Any]]:
+    def _batches(self, records: list[EventRecord]) -> Iterable[list[Any]]:
         """Split records into batches: of records for the broker, or of bytes for the store."""
-        if len(records) == 1:  # This is by far the most common case, and needs no measuring.
-            if self._is_in_broker(records[0].topic):
-                return [records]
-            return [[encode(records[0])]]
-        batches: list[list[Any]] = []
+        if len(records) != 1:
+            return self._split(records)
+        # This is by far the most common case, and needs no measuring.
+        if self._is_in_broker(records[0].topic):
+            return [records]
+        return [[encode(records[0])]]
+
+    def _split(self, records: list[EventRecord]) -> Iterator[list[Any]]:
+        """Yield one batch at a time, so that the records aren't all copied at once."""
         for is_in_broker, run in groupby(records, lambda record: self._is_in_broker(record.topic)):
             if is_in_broker:
-                batches += in_batches(run, lambda record: (record.data,))
+                yield from in_batches(run, lambda record: (record.data,))
             else:
-                batches += in_batches(map(encode, run), lambda record: (record,))
-        return batches
+                yield from in_batches(map(encode, run), lambda record: (record,))
 
     async def append_dead_letter(self, record: EventRecord) -> int:
         """Store a dead letter, and return its position.
@@ -269,6 +288,10 @@ class EventWriter:
         origin = origin or self._origin
         time = 0  # `append` sets it.
         return EventRecord(topic, key, id, time, origin, data, content_type, dict(metadata))
+
+
+def _size_of(records: list[EventRecord]) -> int:
+    return sum([len(record.data) for record in records])
 
 
 def _partly_stored(topic: str, stored: int, total: int, error: MicroosError) -> UncertainError:

@@ -30,6 +30,7 @@ from microos._base import limits
 from microos._base.arguments import require_seconds
 from microos._base.codec import type_name
 from microos._base.types import Version
+from microos._cluster.large_writes import LargeWriteQueue
 from microos._execution.handle import (
     Executor,
     Handle,
@@ -133,7 +134,7 @@ class Bucket(Handle, Generic[T]):
         False
     """
 
-    def __init__(self, options: BucketOptions) -> None:
+    def __init__(self, options: BucketOptions, large_writes: LargeWriteQueue) -> None:
         name, type, ttl, consistency, timeout = options
         require_bucket_name(name)
         self.name: str = name
@@ -141,6 +142,7 @@ class Bucket(Handle, Generic[T]):
         self._ttl = validate_ttl(ttl)
         self._consistency = _validate_consistency(consistency)
         self._timeout = min(timeout, TIMEOUT_MAX)
+        self._large_writes = large_writes
         self._codec: Codec[T] = storage_codec_of(type, f"bucket {name!r}")
 
     # Reading.
@@ -431,7 +433,8 @@ class Bucket(Handle, Generic[T]):
                 to untrusted clients.
             consistency: `"quorum"` or `"one"`. Defaults to the bucket's consistency level.
                 Conditional writes always use a quorum, and passing `"one"` raises `TypeError`.
-            timeout: Seconds to wait. Defaults to the `kv.timeout` setting.
+            timeout: Seconds to wait. By default, a value of more than 4 KiB waits for as long as
+                earlier ones are being stored, and then gets the `kv.timeout` setting.
 
         Raises:
             ConflictError: If the condition failed. The reason is `exists`, `version` or `absent`.
@@ -452,10 +455,15 @@ class Bucket(Handle, Generic[T]):
             Traceback (most recent call last):
             microos.errors.ConflictError: the key already exists...
         """
-        data = self._encode_value(key, value)
         ttl_ms = ttl_to_ms(validate_ttl(ttl) or self._ttl)
         condition = condition_of(if_absent, if_version)
-        return await self._put(key, data, ttl_ms, condition, version, consistency, timeout)
+
+        def write(data: bytes, wait: float) -> Awaitable[Version]:
+            return self._put(key, data, ttl_ms, condition, version, consistency, wait)
+
+        encode = partial(self._encode_value, key, value)
+        own_timeout = None if timeout is None else self._resolve_timeout(timeout)
+        return await self._large_writes.run(encode, len, write, own_timeout, self._timeout)
 
     @in_caller
     async def put_many(
@@ -488,11 +496,22 @@ class Bucket(Handle, Generic[T]):
             OverloadedError: If the writes timed out while queued. Nothing was written.
             TypeError: If a value doesn't match the bucket's type. Nothing was written.
         """
-        entries = {
-            key: (encode_key(key), self._encode_value(key, value)) for key, value in values.items()
-        }
         ttl_ms = ttl_to_ms(validate_ttl(ttl) or self._ttl)
-        return await self._write_many(entries, ttl_ms, consistency, timeout)
+
+        def encode() -> dict[K, tuple[bytes, bytes]]:
+            return {
+                key: (encode_key(key), self._encode_value(key, value))
+                for key, value in values.items()
+            }
+
+        def size_of(entries: dict[K, tuple[bytes, bytes]]) -> int:
+            return sum([len(data) for _, data in entries.values()])
+
+        def write(entries: Mapping[K, BulkWrite], wait: float) -> Awaitable[dict[K, Version]]:
+            return self._write_many(entries, ttl_ms, consistency, wait)
+
+        own_timeout = None if timeout is None else self._resolve_timeout(timeout)
+        return await self._large_writes.run(encode, size_of, write, own_timeout, self._timeout)
 
     @in_caller
     async def _write_many(
@@ -500,7 +519,7 @@ class Bucket(Handle, Generic[T]):
         entries: Mapping[K, BulkWrite],
         ttl_ms: int,
         consistency: ConsistencyLevel | None,
-        timeout: float | None,
+        wait: float,
     ) -> dict[K, Version]:
         """Write or delete keys, and raise one error that accounts for all the failures.
 
@@ -510,7 +529,6 @@ class Bucket(Handle, Generic[T]):
             ttl_ms: The TTL of the values, or 0 for no expiry.
         """
         consistency_one = self._is_consistency_one(consistency)
-        wait = self._resolve_timeout(timeout)
         writes = list(entries.values())
         results = await in_node(self._write_all(writes, ttl_ms, consistency_one, wait))
 
@@ -559,7 +577,7 @@ class Bucket(Handle, Generic[T]):
             condition=condition,
             version=None,
             consistency=consistency,
-            timeout=timeout,
+            wait=self._resolve_timeout(timeout),
         )
 
     @in_caller
@@ -598,7 +616,8 @@ class Bucket(Handle, Generic[T]):
         if isinstance(keys, str | bytes):
             raise TypeError(f"expected a list of keys, got {keys!r}; use delete() for a single key")
         entries = {key: (encode_key(key), None) for key in keys}
-        return await self._write_many(entries, ttl_ms=0, consistency=consistency, timeout=timeout)
+        wait = self._resolve_timeout(timeout)
+        return await self._write_many(entries, ttl_ms=0, consistency=consistency, wait=wait)
 
     @in_caller
     async def update(
@@ -761,7 +780,7 @@ class Bucket(Handle, Generic[T]):
         condition: Version | None,
         version: Version | int | None,
         consistency: ConsistencyLevel | None,
-        timeout: float | None,
+        wait: float,
     ) -> Awaitable[Version]:
         """Validate the arguments that `put` and `delete` share, and return the write to await.
 
@@ -774,7 +793,6 @@ class Bucket(Handle, Generic[T]):
         """
         encoded_key = encode_key(key)
         consistency_one = self._is_consistency_one(consistency)
-        wait = self._resolve_timeout(timeout)
         retried_version = None if version is None else validate_version(version, least=1)
         if condition is not None and version is not None:
             raise TypeError("version cannot be combined with if_absent or if_version")

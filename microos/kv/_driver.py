@@ -19,12 +19,14 @@ from typing import Any, TypeVar
 import trio
 from msgspec.structs import replace
 
+from microos._base import limits
 from microos._base.alarm import Alarm
 from microos._base.types import NodeId, is_untrusted
 from microos._cluster.calls.data_path import DataPath
 from microos._cluster.calls.store_connection import REQUESTS_MAX
 from microos._cluster.combiner import UpdateCombiner
 from microos._cluster.kernel import Kernel
+from microos._cluster.large_writes import LargeWriteQueue
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._cluster.statistics import QueueStatistics, names_of
 from microos._execution.handle import in_node
@@ -69,6 +71,20 @@ REPORT_REPEAT_INTERVAL = 1.0
 
 PROGRESS_INTERVAL = 1.0
 """Minimum seconds between announcements of this node's progress in filling its replicas."""
+
+
+def create_large_write_queue(kernel: Kernel, name: str) -> LargeWriteQueue:
+    """Return a new queue for the large values of the ring, or of one external engine."""
+    queue = LargeWriteQueue(
+        name,
+        kernel.calls.scheduler,
+        kernel.tasks.portal,
+        kernel.paths,
+        window_min=limits.KV_WRITE_WINDOW_MIN,
+        window_max=limits.KV_WRITE_WINDOW_MAX,
+    )
+    kernel.telemetry.add_queues(queue.statistics)
+    return queue
 
 
 class _InSyncReporting:
@@ -171,6 +187,7 @@ class StoreDriver(StoreCoordinator):
         self.updates: UpdateCombiner[bytes | None] = UpdateCombiner(
             "kv.updates", runtime.random("kv.updates"), kernel.calls.request_token
         )
+        self.large_writes = create_large_write_queue(kernel, "kv.large_writes")
         self._watches = KeyWatches(self.scheduler, lambda: self.core, self._channel.send)
         self._register_hooks()
 

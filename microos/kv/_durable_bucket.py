@@ -57,7 +57,7 @@ class DurableBucket(Bucket[T]):
     def __init__(
         self, options: BucketOptions, kernel: Kernel, driver: StoreDriver, store: DurableStore
     ) -> None:
-        super().__init__(options)
+        super().__init__(options, kernel.log.large_writes)
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._driver = driver

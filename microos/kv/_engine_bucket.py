@@ -30,6 +30,7 @@ from microos._base.types import Version
 from microos._cluster.calls.data_path import DataPath
 from microos._cluster.consensus.ask_member.operations import MemberOperation
 from microos._cluster.kernel import Kernel
+from microos._cluster.large_writes import LargeWriteQueue
 from microos._execution.handle import Executor, in_caller, run_inline
 from microos._security.access import RESERVED_PREFIXES, actor
 from microos.errors import (
@@ -45,7 +46,7 @@ from microos.errors import (
 from microos.kv._backend import COUNTER_MAX, BackendResult
 from microos.kv._bucket import Bucket, BucketOptions, is_visible, require_access
 from microos.kv._bulk import BulkWrite, batches, bulk_operation_of
-from microos.kv._driver import StoreDriver
+from microos.kv._driver import StoreDriver, create_large_write_queue
 from microos.kv._engine_client import (
     EngineClient,
     EngineRead,
@@ -102,6 +103,8 @@ class BucketEngines:
         self._clients_by_url: dict[str, EngineClient] = {}
         self._routes: list[tuple[str, EngineClient | GatewayEngineClient | None]] = []
         """Each `fnmatch` pattern and its engine client, with the most specific pattern first."""
+        self.large_writes: dict[EngineClient | GatewayEngineClient, LargeWriteQueue] = {}
+        """Each engine has a queue of its own, so that its outage doesn't hold up the others."""
 
         settings = kernel.settings.kv
         for assignment in sorted(settings.backends, key=_precedence):
@@ -112,7 +115,11 @@ class BucketEngines:
     def _add_route(self, setting: str, pattern: str, url: str) -> None:
         # Only `*` is a wildcard in the settings, so escape the others that `fnmatch` knows.
         escaped = pattern.replace("[", "[[]").replace("?", "[?]")
-        self._routes.append((escaped, self._client_for_url(setting, url)))
+        engine_client = self._client_for_url(setting, url)
+        self._routes.append((escaped, engine_client))
+        if engine_client is not None and engine_client not in self.large_writes:
+            queue = create_large_write_queue(self.kernel, f"{setting}.large_writes")
+            self.large_writes[engine_client] = queue
 
     def _client_for_url(self, setting: str, url: str) -> EngineClient | GatewayEngineClient | None:
         if url == "cluster":
@@ -311,7 +318,7 @@ class EngineBucket(Bucket[T]):
         durable: bool,
         evict: bool,
     ) -> None:
-        super().__init__(options)
+        super().__init__(options, engines.large_writes[engine_client])
         self._kernel = engines.kernel
         self._driver = engines.driver
         self._engine_client = engine_client
@@ -407,10 +414,11 @@ class EngineBucket(Bucket[T]):
     ) -> Sequence[Version | MicroosError]:
         self._check("kv.write")
         results: list[Any] = []
-        for batch, _ in batches(values, limits.KV_BULK_BYTES):
+        for batch, size in batches(values, limits.KV_BULK_BYTES):
             request = self._write_request(batch, ttl_ms)
             try:
                 results += await self._run(bulk_operation_of(batch), request, wait)
+                self._large_writes.report_progress(size)
             except MicroosError as error:
                 results += [error] * len(batch)
         return [version_to_int(each) if isinstance(each, bytes) else each for each in results]

@@ -116,7 +116,7 @@ class Tasks(Handle):
         expires: Duration | Instant | None = ...,
         after: Iterable[TaskHandle[Any] | str] = ...,
         replace: bool = ...,
-        timeout: float = ...,
+        timeout: float | None = ...,
     ) -> TaskHandle[R]: ...
     @overload
     async def enqueue(
@@ -131,7 +131,7 @@ class Tasks(Handle):
         expires: Duration | Instant | None = ...,
         after: Iterable[TaskHandle[Any] | str] = ...,
         replace: bool = ...,
-        timeout: float = ...,
+        timeout: float | None = ...,
     ) -> TaskHandle[R]: ...
     @overload
     async def enqueue(
@@ -160,6 +160,7 @@ class Tasks(Handle):
 
         Raises:
             NoQuorumError: If there is no leader, so the task wasn't stored.
+            OverloadedError: If it timed out behind other large writes, and so wasn't stored.
             NoMemberError: If this is a script that has joined no cluster, where nothing would ever
                 run the task.
             UncertainError: If the task may or may not have been stored. It is safe to retry with
@@ -175,8 +176,8 @@ class Tasks(Handle):
         """
         contract = _contract_of(task)
         options, assumed_options = take_options(contract, len(arguments), keywords, OPTION_NAMES)
-        body = contract.encode_call(arguments, keywords, assumed_options)
-        return await self._enqueue_encoded(contract, body, **options)
+        encode_call = partial(contract.encode_call, arguments, keywords, assumed_options)
+        return await self._enqueue_with(contract, encode_call, **options)
 
     @any_thread
     def with_options(
@@ -189,7 +190,7 @@ class Tasks(Handle):
         expires: Duration | Instant | None = None,
         after: Iterable[TaskHandle[Any] | str] = (),
         replace: bool = False,
-        timeout: float = TIMEOUT,
+        timeout: float | None = None,
     ) -> TaskEnqueuer:
         """Return a `TaskEnqueuer`, whose `enqueue` method applies these options.
 
@@ -209,10 +210,12 @@ class Tasks(Handle):
                 fails or is cancelled, this task fails without running. There are none by default.
             replace: Whether to replace the arguments and options of a task with the same `id` that
                 is still waiting. Defaults to False.
-            timeout: Seconds to wait for the task to be stored. Defaults to 5.
+            timeout: Seconds to wait for the task to be stored. By default, one with more than 4 KiB
+                of arguments waits for as long as earlier ones are being stored, and then gets 5
+                seconds.
         """
         enqueue = partial(
-            self._enqueue_encoded,
+            self._enqueue_with,
             id=id,
             delay=delay,
             at=at,
@@ -226,10 +229,10 @@ class Tasks(Handle):
         return TaskEnqueuer(enqueue)
 
     @in_caller
-    async def _enqueue_encoded(
+    async def _enqueue_with(
         self,
         contract: TypedContract,
-        body: bytes,
+        encode_call: Callable[[], bytes],
         id: str = "",
         delay: Duration | None = None,
         at: Instant | None = None,
@@ -237,17 +240,17 @@ class Tasks(Handle):
         expires: Duration | Instant | None = None,
         after: Iterable[TaskHandle[Any] | str] = (),
         replace: bool = False,
-        timeout: float = TIMEOUT,
+        timeout: float | None = None,
     ) -> TaskHandle[Any]:
-        """Validate the options of `with_options`, and enqueue a task with encoded arguments."""
+        """Validate the options of `with_options`, and enqueue a task once it is its turn."""
         if id != "":  # Any other false value, such as None, is a mistake.
             _check_id(id)
-        require_seconds("timeout", timeout)
+        if timeout is not None:
+            require_seconds("timeout", timeout)
         require_bool("replace", replace)
         if replace and not id:
             raise ValueError("`replace` requires the `id` of the task to replace")
         _check_priority(priority)
-        _check_arguments(contract, body)
 
         due = due_time(self._clock, delay, at)
         is_delayed = due > 0
@@ -256,18 +259,24 @@ class Tasks(Handle):
         if is_delayed and expiry is not None and expiry <= due:
             raise ValueError("the task would expire before it is due; raise `expires`")
 
-        request = EnqueueTask(
-            id=id,
-            name=contract.name,
-            arguments=body,
-            due=due if is_delayed else None,
-            has_own_id=bool(id),
-            priority=priority,
-            expires=expiry,
-            after=dependencies,
-            replace=replace,
+        def enqueue(body: bytes, time_left: float) -> Awaitable[TaskHandle[Any]]:
+            _check_arguments(contract, body)
+            request = EnqueueTask(
+                id=id,
+                name=contract.name,
+                arguments=body,
+                due=due if is_delayed else None,
+                has_own_id=bool(id),
+                priority=priority,
+                expires=expiry,
+                after=dependencies,
+                replace=replace,
+            )
+            return self._enqueue(contract, request, time_left)
+
+        handle = await self._kernel.log.large_writes.run(
+            encode_call, len, enqueue, timeout, TIMEOUT, keys=(id,) if id else ()
         )
-        handle = await self._enqueue(contract, request, timeout)
         if self._store.after_enqueue is not None:
             await in_node(self._store.after_enqueue(handle))
 
@@ -503,7 +512,7 @@ class TaskEnqueuer(Handle):
     """
 
     def __init__(
-        self, enqueue: Callable[[TypedContract, bytes], Awaitable[TaskHandle[Any]]]
+        self, enqueue: Callable[[TypedContract, Callable[[], bytes]], Awaitable[TaskHandle[Any]]]
     ) -> None:
         self._enqueue = enqueue
 
@@ -527,7 +536,7 @@ class TaskEnqueuer(Handle):
             keywords: The function's keyword arguments. None of them is treated as an option.
         """
         contract = _contract_of(task)
-        return await self._enqueue(contract, contract.encode_call(arguments, keywords))
+        return await self._enqueue(contract, partial(contract.encode_call, arguments, keywords))
 
 
 def _next_page_request(request: SelectTasks, page: TaskReading) -> SelectTasks:

@@ -252,3 +252,78 @@ def test_an_idle_watch_ends_when_its_node_stops() -> None:
         assert error.reason == "stopped"
 
     run(scenario)
+
+
+BLOB = b"x" * 200_000
+BURST = 30
+STORE_FILE = microos.remote("files.store", returns=None)
+
+LargeWrite = Callable[[microos.Node, str], Awaitable[object]]
+
+LARGE_WRITES: dict[str, LargeWrite] = {
+    "publish": lambda node, key: node.events.topic("files", bytes).publish(BLOB, key=key),
+    "publish_many": lambda node, _: node.events.topic("files", bytes).publish_many([BLOB[::2]] * 2),
+    "enqueue": lambda node, _: node.tasks.enqueue(STORE_FILE, BLOB),
+    "durable put": lambda node, key: node.kv.bucket("kept", bytes, durable=True).put(key, BLOB),
+    "put": lambda node, key: node.kv.bucket("files", bytes).put(key, BLOB),
+    "put_many": lambda node, key: node.kv.bucket("files", bytes).put_many({key: BLOB}),
+}
+
+
+@pytest.mark.guarantee("backpressure", "Large writes")
+@pytest.mark.parametrize("kinds", ["publish,publish_many", "enqueue,durable put", "put,put_many"])
+def test_bursts_of_large_writes_wait_their_turn_on_slow_links_and_disks(kinds: str) -> None:
+    writes = [LARGE_WRITES[kind] for kind in kinds.split(",")]
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        leader = cluster.leader()
+        callers = [await start_client(cluster, CLIENT), cluster[(leader + 1) % 3]]
+        for number in range(3):
+            cluster.throttle(number, 1_000_000)
+            cluster.disk(number, sync=0.02)
+
+        async def write_small_values() -> None:
+            for _ in range(5):
+                await cluster.sleep(1.0)
+                with trio.fail_after(3.0):
+                    await callers[0].events.topic("files", bytes).publish(b"small")
+                    await callers[0].config.set("a.b", 1)
+
+        bursts = [
+            partial(writes[number % 2], node, f"{node.name}-{number}")
+            for node in callers
+            for number in range(BURST)
+        ]
+        started_at = cluster.now
+        results = await gather([*bursts, write_small_values])
+
+        assert [result for result in results if isinstance(result, Exception)] == []
+        assert cluster.now - started_at > 10.0, "the burst must outlast the default timeout"
+        assert cluster.leader() == leader
+
+    run_cluster(scenario, 4, first=3, settings=microos.Settings.lan(), data_paths=True)
+
+
+@pytest.mark.guarantee("backpressure", "Large writes")
+def test_large_writes_that_wait_during_an_outage_fail_and_are_never_sent() -> None:
+    async def scenario(cluster: Cluster, client: microos.Node) -> None:
+        topic = client.events.topic("files", bytes)
+        await topic.publish(b"")
+        for number in range(3):
+            cluster.disk(number, stalled=True)
+
+        ids = [str(number) for number in range(BURST)]
+        with trio.fail_after(11.0):
+            results = await gather([partial(topic.publish, BLOB, id=id) for id in ids])
+        for number in range(3):
+            cluster.disk(number, stalled=False)
+        await cluster.sleep(10.0)
+
+        outcomes = dict(zip(ids, map(type, results), strict=True))
+        unsent = {id for id in ids if outcomes[id] is microos.OverloadedError}
+        assert len(unsent) >= BURST - 4
+        assert unsent.isdisjoint(event.id for event in await client.events.search("files"))
+        await topic.publish(BLOB)
+
+    run(scenario)

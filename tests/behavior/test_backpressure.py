@@ -12,6 +12,7 @@ from pydantic import BaseModel
 
 from microos import Node, Service, blocking
 from tests.behavior.app import PATIENCE, App
+from tests.tuning import set_limits
 
 RPC_CALLS_MAX = 1024
 """The number of calls that a node can have in flight."""
@@ -45,6 +46,22 @@ async def test_500_concurrent_calls_all_get_their_large_response(app: App) -> No
     pages = await app.gather(*(partial(node.call, page, number) for number in range(500)))
 
     assert pages == [(number, PAGE) for number in range(500)]
+
+
+@pytest.mark.guarantee("backpressure", "Large writes")
+async def test_large_writes_wait_their_turn_in_every_front_end(
+    app: App, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Only two writes have room, and the others are encoded again when it is their turn.
+    set_limits(monkeypatch, LOG_WRITE_WINDOW=len(PAGE), WAITING_WRITE_BYTES_MAX=0)
+    node = await app.open()
+    topic = node.events.topic("pages", tuple[int, str])
+    pages = [(number, PAGE) for number in range(30)]
+
+    await app.gather(*(partial(topic.publish, page, timeout=PATIENCE) for page in pages))
+
+    async with topic.subscribe(since=0) as events:
+        assert sorted([(await anext(events)).value for _ in pages]) == pages
 
 
 async def test_500_concurrent_table_reads_all_get_their_large_record(app: App) -> None:

@@ -26,6 +26,7 @@ from microos._base.clock import SystemClock
 from microos._base.types import Version
 from microos._cluster.combiner import UpdateCombiner
 from microos._cluster.kernel import Kernel
+from microos._cluster.large_writes import LargeWriteQueue
 from microos._execution.scheduler import TrioScheduler
 from microos._security.access import Authorizer
 from microos.errors import (
@@ -76,6 +77,10 @@ class Local:
             Any, SimpleNamespace(start_soon=trio.lowlevel.spawn_system_task)
         )
         self.updates: UpdateCombiner[bytes | None] = UpdateCombiner("kv.updates", random.Random(1))
+        unused: Any = None  # No write has to wait, because each one completes immediately.
+        self.large_writes = LargeWriteQueue(
+            "kv.large_writes", self.scheduler, unused, unused, window_max=limits.KV_WRITE_WINDOW_MAX
+        )
 
     def deadline_after(self, seconds: float) -> float:
         return self.now + seconds

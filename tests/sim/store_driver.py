@@ -60,7 +60,7 @@ class _HeapKernel:
         # This object stands in for all other parts of the kernel.
         self.members = self.adverts = self.ring = self.state_machines = self.paths = self
         self.open = ()
-        self.tasks = self.telemetry = self.readiness = self.shutdown = self
+        self.tasks = self.portal = self.telemetry = self.readiness = self.shutdown = self
         self.views = views
         self.metrics = Registry()
         self.recorder = None  # Operations are started with `post`, which records no spans.

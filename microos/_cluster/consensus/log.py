@@ -22,6 +22,7 @@ from microos._cluster.consensus.current_group import CurrentGroup
 from microos._cluster.consensus.sessions.driver import SessionManager
 from microos._cluster.consensus.sessions.session import HISTORY_REPLACED, NodeSession
 from microos._cluster.consensus.state_machines import StateMachineRegistry
+from microos._cluster.large_writes import LargeWriteQueue
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.statistics import names_of
@@ -66,6 +67,7 @@ class ReplicatedLog:
         members: MemberDirectory,
         state_machines: StateMachineRegistry,
         paths: DataPaths[DataPath],
+        large_writes: LargeWriteQueue,
         current: CurrentGroup,
         explain: Callable[[], str],
     ) -> None:
@@ -75,6 +77,8 @@ class ReplicatedLog:
         self._members = members
         self._state_machines = state_machines
         self._paths = paths
+        self.large_writes = large_writes
+        """Where the application's events, tasks and durable values wait before they get here."""
         self._current = current
         self._explain = explain
 
@@ -175,11 +179,14 @@ class ReplicatedLog:
         with self._recorder.span("commit", "commit", durations=self._commits):
             while True:
                 try:
-                    return await self._submit(state_machine, command, deadline, session, at_leader)
+                    data = await self._submit(state_machine, command, deadline, session, at_leader)
                 except NoQuorumError as error:
                     # The command was never sent, so a shared session can simply be replaced.
                     if error.reason != HISTORY_REPLACED or session is not None:
                         raise
+                else:
+                    self.large_writes.report_progress(len(command))
+                    return data
 
     @in_caller
     async def _submit(

@@ -130,3 +130,26 @@ def test_a_first_command_on_a_path_that_has_just_closed_is_not_sent() -> None:
             await kernel.log.require_member().sessions.sender_on(path).submit(0, b"", None, inf)
 
     run_cluster(scenario, 1)
+
+
+@pytest.mark.parametrize(("is_leader", "size"), [(True, 1), (False, 200_000)])
+def test_a_slow_command_is_not_appended_again(is_leader: bool, size: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        leader = cluster.leader()
+        followers = [(leader + 1) % 3, (leader + 2) % 3]
+        topic = cluster[leader if is_leader else followers[0]].events.topic("files", bytes)
+        await topic.publish(b"")
+        await cluster.sleep(5.0)
+        last_index = cluster[leader].statistics().raft_last_index
+
+        for number in followers:
+            cluster.disk(number, stalled=True)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(topic.publish, b"x" * size)
+            await cluster.sleep(2.5 * cluster.settings.raft.election_timeout_max)
+            assert cluster[leader].statistics().raft_last_index == last_index + 1
+            for number in followers:
+                cluster.disk(number, stalled=False)
+
+    run_cluster(scenario, 3)

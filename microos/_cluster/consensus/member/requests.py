@@ -33,10 +33,14 @@ from microos.errors import (
 )
 from microos.raft.composite import CompositeStateMachine
 from microos.raft.core import Raft
-from microos.raft.effects import ProposalDropped, RaftEffects
+from microos.raft.effects import ProposalAppended, ProposalDropped, RaftEffects
 from microos.raft.election import ElectionRole
 from microos.raft.entry import Configuration, LogCommand
+from microos.raft.replication import APPEND_BYTES_MAX
 from microos.settings import RaftSettings
+
+FORWARD_PATIENCE_MAX = 3
+"""The number of election timeouts after which even the largest forwarded commands are repeated."""
 
 CommandKey = tuple[int, int]
 """A command's session and sequence number."""
@@ -279,8 +283,15 @@ class RaftRequests:
                 pending.is_overloaded = outcome.reason == "uncommitted"
             return
 
-        # Raft may still lose the commands silently, so repeat them unless they are applied soon.
-        retry_at = now + self._raft.election_timeout
+        if isinstance(outcome, ProposalAppended):
+            # Only a change of leader can lose these entries, and `retry_now` follows that.
+            # Repeating them would add to the backlog that is delaying them.
+            retry_at = inf
+        else:
+            # Forwarded commands may be lost silently, so repeat them unless they are applied soon.
+            # Large ones get longer, because they are more likely to be slow than lost.
+            patience = min(1 + sum(map(len, commands)) // APPEND_BYTES_MAX, FORWARD_PATIENCE_MAX)
+            retry_at = now + patience * self._raft.election_timeout
         for pending in due:
             pending.retry_at = retry_at
             pending.is_sent = True  # From now on, a timeout leaves the outcome uncertain.
