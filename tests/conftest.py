@@ -14,6 +14,8 @@ from typing import Any
 
 import pytest
 from hypothesis import settings
+from hypothesis.internal.conjecture import providers
+from hypothesis.internal.constants_ast import Constants
 
 from microos import log
 from microos._base.platform import raise_descriptor_limit
@@ -23,6 +25,10 @@ from tests.servers.caches import CACHES, cache_url
 from tests.servers.databases import DATABASES, Server, running
 from tests.servers.kafka import KafkaServer, running_kafka
 from tests.servers.programs import extend_path
+
+# By default, a collection starts after every 700 new objects, which makes collecting the tests and
+# parsing source files much slower.
+gc.set_threshold(20_000)
 
 extend_path()
 
@@ -46,6 +52,20 @@ def pytest_configure(config: pytest.Config) -> None:
     folder = tempfile.TemporaryDirectory(prefix="microos-run-", ignore_cleanup_errors=True)
     os.environ["XDG_RUNTIME_DIR"] = folder.name
     config.add_cleanup(folder.cleanup)
+
+
+@pytest.fixture(autouse=True, scope="session")
+def examples_without_constants() -> Iterator[None]:
+    """Keep Hypothesis from drawing the literals in our source code, except when it explores.
+
+    It parses every imported module to find them, which takes seconds in each process, and the
+    examples would depend on which modules the earlier tests happened to import.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        if settings().derandomize:
+            none = Constants()
+            patch.setattr(providers, "_get_local_constants", lambda: none)
+        yield
 
 
 def pytest_collection_finish() -> None:

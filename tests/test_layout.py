@@ -24,6 +24,21 @@ REQUIRED = {"cryptography", "msgspec", "sortedcontainers", "tblib", "trio", "xxh
 
 MODULES = sorted(p for p in ROOT.rglob("*.py") if p != ROOT / "__init__.py")
 
+# The tests share the parsed modules, so they have to run in the same process.
+pytestmark = pytest.mark.xdist_group("layout")
+
+
+@cache
+def nodes_of(path: Path) -> list[ast.AST]:
+    """Return all nodes of a file's syntax tree."""
+    return list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+
+
+@pytest.fixture(autouse=True, scope="module")
+def free_syntax_trees() -> Iterator[None]:
+    yield
+    nodes_of.cache_clear()
+
 
 def unit(path: Path) -> str:
     """Return the top-level unit of a file: `raft` for raft/log.py, `aio` for aio.py."""
@@ -39,18 +54,18 @@ def module(path: Path) -> str:
 def imports(path: Path) -> list[str]:
     """Return every name that the file imports, including deferred and typing-only imports."""
     names: list[str] = []
-    tree = ast.parse(path.read_text(encoding="utf-8"))
+    nodes = nodes_of(path)
     # Packages export their names lazily. Anywhere else, an import cycle isn't allowed for types
     # either.
     if path.stem == "__init__":
-        tree.body = [
-            statement
-            for statement in tree.body
-            if not (
-                isinstance(statement, ast.If) and ast.unparse(statement.test) == "TYPE_CHECKING"
-            )
-        ]
-    for node in ast.walk(tree):
+        for_types = {
+            inner
+            for node in nodes
+            if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
+            for inner in ast.walk(node)
+        }
+        nodes = [node for node in nodes if node not in for_types]
+    for node in nodes:
         if isinstance(node, ast.Import):
             names += (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -130,7 +145,7 @@ def test_platform_differences_are_confined_to_one_module() -> None:
 
     def names(path: Path) -> Iterator[str]:
         yield from imports(path)
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        for node in nodes_of(path):
             if isinstance(node, ast.Attribute):
                 yield f"{getattr(node.value, 'id', '')}.{node.attr}"
             elif isinstance(node, ast.Constant) and str(node.value).startswith("/"):
@@ -177,8 +192,7 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 def classes(paths: list[Path]) -> Iterator[ast.ClassDef]:
     for path in paths:
-        tree = ast.parse(path.read_text(encoding="utf-8"))
-        yield from (node for node in ast.walk(tree) if isinstance(node, ast.ClassDef))
+        yield from (node for node in nodes_of(path) if isinstance(node, ast.ClassDef))
 
 
 def constructors(cls: ast.ClassDef) -> list[Function]:
@@ -225,12 +239,15 @@ def is_private(name: str) -> bool:
 
 
 def is_own_attribute(node: ast.AST) -> TypeGuard[ast.Attribute]:
-    return isinstance(node, ast.Attribute) and ast.unparse(node.value) in ("self", "cls", "super()")
+    match node:
+        case ast.Attribute(ast.Name("self" | "cls") | ast.Call(ast.Name("super"))):
+            return True
+    return False
 
 
-def declared_attributes(tree: ast.Module) -> Iterator[str]:
+def declared_attributes(path: Path) -> Iterator[str]:
     """Yield the names of the methods and attributes that a module's classes declare."""
-    for node in ast.walk(tree):
+    for node in nodes_of(path):
         if isinstance(node, ast.ClassDef):
             yield from (each.name for each in node.body if isinstance(each, Function))
             yield from (name for name, _ in assignments(node.body))
@@ -238,9 +255,9 @@ def declared_attributes(tree: ast.Module) -> Iterator[str]:
             yield node.attr
 
 
-def private_accesses(tree: ast.Module) -> Iterator[str]:
+def private_accesses(path: Path) -> Iterator[str]:
     """Yield the private attributes that a module uses on objects other than `self`."""
-    for node in ast.walk(tree):
+    for node in nodes_of(path):
         if isinstance(node, ast.Attribute) and is_private(node.attr) and not is_own_attribute(node):
             yield node.attr
 
@@ -248,17 +265,16 @@ def private_accesses(tree: ast.Module) -> Iterator[str]:
 def test_private_attributes_stay_within_their_package() -> None:
     # This goes by names rather than types, so it misses an attribute whose name the accessing
     # package also uses for one of its own.
-    trees = {path: ast.parse(path.read_text(encoding="utf-8")) for path in MODULES}
     owners: dict[str, set[str]] = {}
-    for path, tree in trees.items():
-        for name in declared_attributes(tree):
+    for path in MODULES:
+        for name in declared_attributes(path):
             owners.setdefault(name, set()).add(unit(path))
     for name in FOREIGN_ATTRIBUTES:
         owners.pop(name, None)
 
     found: dict[str, set[str]] = {}
-    for path, tree in trees.items():
-        for name in private_accesses(tree):
+    for path in MODULES:
+        for name in private_accesses(path):
             if name in owners and unit(path) not in owners[name]:
                 found.setdefault(module(path), set()).add(name)
 
@@ -273,9 +289,8 @@ def uses_of_internals(path: Path) -> Iterator[str]:
     for name in imports(path):
         if name.partition(".")[0] == "microos" and name not in public:
             yield name
-    tree = ast.parse(path.read_text(encoding="utf-8"))
-    yield from private_accesses(tree)
-    for node in ast.walk(tree):
+    yield from private_accesses(path)
+    for node in nodes_of(path):
         # `monkeypatch` also accepts a dotted name.
         if isinstance(node, ast.Constant) and re.match(r"microos[\w.]*\._", str(node.value)):
             yield str(node.value)

@@ -43,25 +43,21 @@ def followed(cluster: Cluster, number: int) -> int:
     return member
 
 
-def cases() -> list[object]:
-    """Return every combination; those beyond a representative few only run in `make test-all`."""
-    quick = {("client", "leader", "reset"), ("client", "followed", "inbound")}
-    return [
-        pytest.param(
-            role, peer, how, marks=() if (role, peer, how) in quick else pytest.mark.system
-        )
-        for role, peer in [
-            ("client", "leader"),
-            ("client", "followed"),
-            ("observer", "leader"),
-            ("follower", "leader"),
-        ]
-        for how in get_args(LinkFault)
+LINKS = [
+    (role, peer, how)
+    for role, peer in [
+        ("client", "leader"),
+        ("client", "followed"),
+        ("observer", "leader"),
+        ("follower", "leader"),
     ]
+    for how in get_args(LinkFault)
+]
+"""Every third of these combinations still includes each link and each fault."""
 
 
 @pytest.mark.guarantee("one-broken-link", "Forwarding and failover")
-@pytest.mark.parametrize(("role", "peer", "how"), cases())
+@pytest.mark.sampled(("role", "peer", "how"), LINKS, 3)
 def test_leases_and_conditional_writes_survive(role: str, peer: str, how: LinkFault) -> None:
     counted: Counter[str] = Counter()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from itertools import product
 from typing import Any
 
 import pytest
@@ -23,7 +24,7 @@ CALLER, CALLEE, SPARE = 2, 3, 1
 SILENCE_MAX = 15.0
 """Seconds of silence after which a connection counts as lost."""
 
-PAUSE = 3 * SILENCE_MAX
+PAUSE = 2 * SILENCE_MAX
 
 
 class Solver:
@@ -92,8 +93,7 @@ async def expect(expected: object, call: Callable[[], Awaitable[object]]) -> Non
 
 
 @pytest.mark.guarantee("calls", "Busy processes")
-@pytest.mark.parametrize("client", [False, True], ids=["member", "client"])
-@pytest.mark.parametrize("paused", [CALLEE, CALLER], ids=["callee", "caller"])
+@pytest.mark.sampled(("paused", "client"), list(product([CALLEE, CALLER], [False, True])), 3)
 def test_calls_and_streams_in_flight_survive_a_long_pause(paused: int, client: bool) -> None:
     solver = Solver()
 

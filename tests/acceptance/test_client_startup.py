@@ -99,6 +99,7 @@ def test_a_client_finds_the_services_of_machines_that_joined_while_it_was_stoppe
     run(scenario)
 
 
+@pytest.mark.slow
 def test_an_outage_does_not_make_a_valid_token_invalid() -> None:
     async def scenario(cluster: Cluster) -> None:
         await start(cluster)

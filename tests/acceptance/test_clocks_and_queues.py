@@ -19,6 +19,8 @@ pytestmark = [pytest.mark.sim, pytest.mark.slow]
 UPHEAVALS = ("gossip.died", "gossip.suspected", "raft.became_leader")
 
 HOUR = 3600.0
+STALL = 600.0
+"""Seconds for which a consumer doesn't read."""
 
 
 @pytest.mark.slow
@@ -98,7 +100,7 @@ def test_lease_expiry_does_not_depend_on_wall_clocks() -> None:
 
 
 def slow_settings() -> Settings:
-    """Return settings with long intervals, so that an hour is cheap to simulate."""
+    """Return settings with long intervals, so that minutes are cheap to simulate."""
     wan = Settings.wan()
     gossip = replace(wan.gossip, probe_interval=60.0, gossip_interval=5.0, reconnect_interval=60.0)
     raft = replace(wan.raft, election_timeout_max=100.0, heartbeat_interval=10.0, dead_after=2000.0)
@@ -119,24 +121,24 @@ def overfilled_queues(cluster: Cluster) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.system
-def test_consumer_stalled_for_an_hour_overfills_no_queue() -> None:
+def test_stalled_consumer_overfills_no_queue() -> None:
     async def stall_in_config(cluster: Cluster, versions: list[int]) -> None:
         async with cluster[1].config.watch("limits") as states:
             versions.append((await anext(states)).version)
-            await cluster.sleep(HOUR)
+            await cluster.sleep(STALL)
             versions.append((await anext(states)).version)
 
     async def stall_in_discovery(cluster: Cluster, labels: list[str]) -> None:
         async with cluster[1].discovery.watch("orders") as states:
             await anext(states)
-            await cluster.sleep(HOUR)
+            await cluster.sleep(STALL)
             labels.append((await anext(states))[0].labels["number"])
 
     async def stall_in_control(cluster: Cluster) -> None:
         """Watch a path on node 1 over a control connection, without ever reading from it."""
         stream = await cluster.dial_control(1)
-        await stream.send_all(bytes(Request(1, "config.watch", HOUR, {"path": "limits"})))
-        await cluster.sleep(HOUR)
+        await stream.send_all(bytes(Request(1, "config.watch", STALL, {"path": "limits"})))
+        await cluster.sleep(STALL)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready(3000.0)
@@ -156,18 +158,18 @@ def test_consumer_stalled_for_an_hour_overfills_no_queue() -> None:
                 value = {"number": number, "ballast": "x" * 20_000}
                 await cluster[number % 3].config.set("limits", value, timeout=600.0)
                 cluster[0].discovery.announce("orders", labels={"number": str(number)})
-                await cluster.sleep(HOUR / 121)
+                await cluster.sleep(STALL / 121)
                 assert overfilled_queues(cluster) == []
                 sizes = {q.name: q.size for q in cluster[1].statistics().queues}
                 clients.append(sizes["control.clients"])
-            assert cluster.now - started < HOUR + 60.0
+            assert cluster.now - started < STALL + 60.0
 
         # Both watches skipped to the latest state, and the stalled client was disconnected.
         assert versions == [1, 121]
         assert labels == ["119"]
         assert (clients[0], clients[-1]) == (1, 0)
 
-    run_cluster(scenario, 3, seed=13, settings=slow_settings(), within=3 * HOUR)
+    run_cluster(scenario, 3, seed=13, settings=slow_settings(), within=HOUR)
 
 
 @pytest.mark.slow

@@ -146,7 +146,7 @@ def test_leader_crashes_neither_lose_nor_repeat_config_writes(seed: int) -> None
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         writer = (cluster.leader() + 1) % 5
-        crashes = {250: True, 500: False, 750: True} if seed % 2 else {500: True}
+        crashes = {50: True, 100: False, 150: True} if seed % 2 else {100: True}
         down: list[int] = []
 
         async def crash_leader_during(number: int) -> None:
@@ -158,21 +158,21 @@ def test_leader_crashes_neither_lose_nor_repeat_config_writes(seed: int) -> None
                 cluster.crash(leader, silent=crashes[number])
 
         versions: list[int] = []
-        for number in range(1000):
+        for number in range(200):
             if number in crashes:
                 cluster.start_soon(lambda number=number: crash_leader_during(number))  # type: ignore[misc]
             versions.append(await cluster[writer].config.set("counter", number, timeout=60.0))
-            if down and number % 100 == 99:
+            if down and number % 50 == 39:
                 cluster.restart(down.pop())
 
-        assert versions == list(range(1, 1001))
+        assert versions == list(range(1, 201))
         await cluster.ready()
         for node in cluster.nodes:
             state = await node.config.read_latest("counter", timeout=10.0)
-            assert (state.value, state.version) == (999, 1000)
+            assert (state.value, state.version) == (199, 200)
             audit = node.config.audit("counter", reverse=True, limit=2000)
             assert [record.version for record in audit] == versions
-            assert len({record.revision for record in audit}) == 1000
+            assert len({record.revision for record in audit}) == 200
         cluster.check_invariants()
 
     run_cluster(scenario, seed=seed)

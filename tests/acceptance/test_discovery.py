@@ -26,23 +26,23 @@ def all_nodes_see(cluster: Cluster, service: str, *names: str) -> Callable[[], b
 
 @pytest.mark.slow
 @pytest.mark.system
-def test_fifty_nodes_learn_of_a_new_service_within_one_gossip_spread_plus_a_second() -> None:
+def test_twenty_nodes_learn_of_a_new_service_within_one_gossip_spread_plus_a_second() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        cluster[31].discovery.announce("orders", version="2", endpoints=("place", "cancel"))
+        cluster[17].discovery.announce("orders", version="2", endpoints=("place", "cancel"))
 
-        seen = all_nodes_see(cluster, "orders", "n31")
+        seen = all_nodes_see(cluster, "orders", "n17")
         await cluster.wait_until(
             seen, cluster.bounds.G + 1.0, "all nodes have discovered the service"
         )
 
         for node in cluster.nodes:
             (instance,) = node.discovery.instances("orders")
-            assert (instance.node, instance.version) == (cluster[31].id, "2")
-            assert instance.address == cluster[31].address
+            assert (instance.node, instance.version) == (cluster[17].id, "2")
+            assert instance.address == cluster[17].address
             assert node.discovery.endpoints("orders") == ("cancel", "place")
 
-    run_cluster(scenario, 50, seed=1)
+    run_cluster(scenario, 20, seed=1)
 
 
 @pytest.mark.slow

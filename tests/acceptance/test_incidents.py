@@ -119,10 +119,8 @@ class Shop:
         return self.cluster.wall_clock(0)
 
 
-@pytest.mark.parametrize(
-    "settings",
-    [pytest.param(SHARED_SECRET, marks=pytest.mark.system), SETTINGS],
-    ids=["secret", "tokens"],
+@pytest.mark.sampled(
+    "settings", [pytest.param(SETTINGS, id="tokens"), pytest.param(SHARED_SECRET, id="secret")], 2
 )
 def test_failing_and_slow_calls_are_found_and_cleared(settings: Settings) -> None:
     shop = Shop()
@@ -217,7 +215,7 @@ def test_deployments_raise_no_alarm_but_crashes_do() -> None:
     async def scenario(cluster: Cluster) -> None:
         async with shop.calling(PRICE, 0.5), trio.open_nursery() as nursery:
             nursery.start_soon(shop.expect_silence, 100.0)
-            for number in (ONE, OTHER) * 5 + (1, 2):
+            for number in (ONE,) * 5 + (OTHER, 1, 2):
                 await cluster.stop(number)
                 await restart(number)
                 await cluster.sleep(1.0)

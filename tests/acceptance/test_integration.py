@@ -98,7 +98,9 @@ async def use_all_packages(cluster: Cluster, machines: list[int], database: str)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("silent", [False, True], ids=["reset", "silent"])
+@pytest.mark.sampled(
+    "silent", [pytest.param(True, id="silent"), pytest.param(False, id="reset")], 2
+)
 def test_all_features_work_after_any_one_node_crashes(silent: bool) -> None:
     work = Work(2, 4)
 

@@ -200,7 +200,7 @@ def test_joining_node_fetches_its_share_under_load_and_every_key_stays_readable(
                 index = (index + 7919) % count
                 assert await bucket(cluster, number).get(keys[index]) in (index, index + count)
                 reads += 1
-                await cluster.sleep(0.002)
+                await cluster.sleep(0.008)
 
         async def write(number: int) -> None:
             index = number

@@ -51,10 +51,14 @@ async def announce_to_all(cluster: Cluster, number: int, service: str, within: f
     )
 
 
-@pytest.mark.parametrize(
+@pytest.mark.sampled(
     ("senders", "receivers"),
-    [(range(7), range(7)), ([4, 6], range(7)), (range(7), [4, 6])],
-    ids=["everywhere", "outbound", "inbound"],
+    [
+        pytest.param([4, 6], range(7), id="outbound"),
+        pytest.param(range(7), range(7), id="everywhere"),
+        pytest.param(range(7), [4, 6], id="inbound"),
+    ],
+    2,
 )
 def test_changes_spread_without_udp_and_gossip_returns_to_it(
     senders: Iterable[int], receivers: Iterable[int]
@@ -94,9 +98,10 @@ def test_changes_spread_without_udp_and_gossip_returns_to_it(
     run_cluster(scenario, 7, seed=1, first=6)
 
 
-@pytest.mark.parametrize(
+@pytest.mark.sampled(
     ("kind", "how"),
-    [("shared secret", "drop"), ("shared secret", "reject"), ("join token", "drop")],
+    [("shared secret", "reject"), ("shared secret", "drop"), ("join token", "drop")],
+    2,
 )
 def test_clients_that_serve_nothing_work_behind_nat(
     kind: str, how: Literal["drop", "reject"]
@@ -168,7 +173,7 @@ def test_clients_that_serve_nothing_work_behind_nat(
     run_cluster(scenario, 6, seed=2, first=0, settings=settings, services=services)
 
 
-@pytest.mark.parametrize("kind", ["shared secret", "join token"])
+@pytest.mark.sampled("kind", ["join token", "shared secret"], 2)
 def test_every_feature_works_behind_a_nat_that_keeps_forgetting(kind: str) -> None:
     feed, handled = Feed(), list[int]()
     traces: list[str] = []

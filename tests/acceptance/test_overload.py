@@ -41,6 +41,7 @@ def test_linearizable_reads_complete_on_every_member() -> None:
     run_cluster(scenario, 3)
 
 
+@pytest.mark.slow
 def test_leases_are_renewed_without_a_flood_of_keep_alives_and_handshakes() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

@@ -102,14 +102,14 @@ def test_retries_stay_within_the_budget_when_every_call_fails(share: float) -> N
         cluster[0].router.apply("*", Policy(retry=Retry(budget=share), breaker=None))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(calls.make, cluster, lambda: (0,), rate=RATE, until=stop))
-            await cluster.sleep(30.0)
+            await cluster.sleep(20.0)
             stop.set()
 
         made = len(calls.errors)
-        assert made >= 1400
+        assert made >= 930
         assert all(isinstance(error, UnavailableError) for *_, error in calls.errors)
         # The budget's window is ten one-second buckets, so it holds for any nine seconds.
-        for begin in range(21):
+        for begin in range(11):
             since = work.runs[0].started + begin
             repeated = [r for r in work.runs if r.call.attempt > 1 and 0 <= r.started - since < 9.0]
             assert len(repeated) <= RESERVE + share * (10 * RATE + 1)

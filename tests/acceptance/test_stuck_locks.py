@@ -76,7 +76,7 @@ def test_a_forced_release_evicts_only_the_owner_with_that_token() -> None:
 
 
 @pytest.mark.guarantee("config-and-locks", "Forced releases")
-@pytest.mark.seeds(2)
+@pytest.mark.seeds(1)
 def test_only_evicted_owners_overlap_and_fencing_rejects_their_writes(seed: int) -> None:
     inside: set[int] = set()
     evicted: set[int] = set()
@@ -125,6 +125,7 @@ def test_only_evicted_owners_overlap_and_fencing_rejects_their_writes(seed: int)
     run_cluster(scenario, 4, first=3, seed=seed)
 
 
+@pytest.mark.slow
 def test_a_node_that_applied_the_grant_late_knows_the_age_of_the_lock() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

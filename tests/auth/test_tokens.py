@@ -154,6 +154,7 @@ def test_a_token_with_one_changed_bit_is_rejected(number: int, bit: int) -> None
     | st.recursive(
         st.none() | st.integers() | st.text(max_size=5),
         lambda inner: st.lists(inner) | st.dictionaries(st.sampled_from(["alg", "kid"]), inner),
+        max_leaves=10,
     ).map(lambda header: f"{text(json.dumps(header).encode())}.{ISSUED.partition('.')[2]}")
 )
 def test_malformed_tokens_are_rejected(token: str) -> None:

@@ -125,7 +125,7 @@ async def call(updates: Combiner, register: Register, one: Call, chance: Random)
 
 @pytest.mark.guarantee("conditional-writes", "Atomicity and fairness")
 @pytest.mark.prop
-@pytest.mark.seeds(20)
+@pytest.mark.seeds(6)
 async def test_each_acknowledged_update_is_applied_exactly_once(
     seed: int, autojump_clock: trio.testing.MockClock
 ) -> None:

@@ -112,6 +112,7 @@ def test_a_lock_request_that_arrives_after_its_cancellation_is_undone(
 
 
 @pytest.mark.guarantee("errors", "Definite errors")
+@pytest.mark.slow
 def test_a_forwarded_revocation_without_a_response_is_uncertain(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -129,6 +130,7 @@ def test_a_forwarded_revocation_without_a_response_is_uncertain(
 
 
 @pytest.mark.guarantee("errors", "Definite errors")
+@pytest.mark.slow
 def test_interrupted_remedies_for_dead_letters_are_uncertain(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

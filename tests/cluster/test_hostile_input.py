@@ -121,6 +121,8 @@ def test_a_member_cannot_close_the_session_of_another_member() -> None:
     run_cluster(scenario, nodes=3)
 
 
+@pytest.mark.sim
+@pytest.mark.slow
 def test_only_a_voter_can_end_a_healthy_epoch() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -219,6 +221,8 @@ def test_changes_of_many_fabricated_members_are_delivered_in_batches() -> None:
     run_cluster(scenario, nodes=2)
 
 
+@pytest.mark.sim
+@pytest.mark.slow
 def test_only_the_log_decides_who_owns_keys_even_if_it_cannot_be_read() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -274,7 +278,9 @@ def test_a_publisher_continues_after_a_malformed_confirmation() -> None:
     run_cluster(scenario, nodes=2)
 
 
-@pytest.mark.seeds(2)
+@pytest.mark.seeds(1)
+@pytest.mark.sim
+@pytest.mark.slow
 def test_a_node_survives_malformed_input_on_every_channel(seed: int) -> None:
     rng = random.Random(seed)
     stranger, boot = NodeId("f" * 32), BootId(77)

@@ -138,6 +138,7 @@ def test_node_on_loopback_does_not_join_a_cluster_on_the_network() -> None:
 
 
 @pytest.mark.parametrize("seeds", [(), ("n0:7946",)])
+@pytest.mark.slow
 def test_member_that_restarts_on_loopback_does_not_rejoin(seeds: tuple[str, ...]) -> None:
     async def resolve(name: str) -> list[str]:
         return ["10.0.0.1"]

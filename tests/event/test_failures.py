@@ -41,6 +41,7 @@ async def alerts(cluster: Cluster) -> set[str]:
 
 
 @pytest.mark.guarantee("durable-events", "Skipping and retrying")
+@pytest.mark.slow
 def test_only_a_poison_event_alerts_and_its_remedies_outlive_the_consumer() -> None:
     mailer = Mailer(limits.EVENT_ATTEMPTS_MAX, {0: 1, 1: 1000, 2: 1000})
 
@@ -79,6 +80,7 @@ def test_only_a_poison_event_alerts_and_its_remedies_outlive_the_consumer() -> N
     run_cluster(scenario, 3, services=lambda number: [mailer.service] * (number == 2))
 
 
+@pytest.mark.slow
 def test_dead_letters_count_until_they_are_resolved_or_expire(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

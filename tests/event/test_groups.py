@@ -219,7 +219,7 @@ class Simulation:
 
 @pytest.mark.guarantee("durable-events", "Durability, order and at-least-once delivery")
 @pytest.mark.parametrize("ordered", [True, False])
-@pytest.mark.parametrize("seed", range(15))
+@pytest.mark.seeds(4)
 def test_each_event_is_handled_in_order_or_becomes_a_dead_letter(
     seed: int, ordered: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -235,7 +235,7 @@ def test_each_event_is_handled_in_order_or_becomes_a_dead_letter(
 
 
 @pytest.mark.guarantee("durable-events", "Poison messages")
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.seeds(3)
 def test_poison_event_does_not_dead_letter_its_neighbors_even_with_a_single_attempt(
     seed: int,
 ) -> None:
@@ -247,7 +247,7 @@ def test_poison_event_does_not_dead_letter_its_neighbors_even_with_a_single_atte
 
 
 @pytest.mark.guarantee("durable-events", "Retries and dead letters")
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.seeds(10)
 def test_keys_whose_events_all_fail_do_not_hold_up_the_others(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

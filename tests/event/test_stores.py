@@ -175,6 +175,7 @@ async def read_many(nodes: Sequence[Node]) -> None:
 
 
 @pytest.mark.sim
+@pytest.mark.slow
 def test_events_in_the_log_conform() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.wait_until(lambda: len(cluster.nodes) == 3, 30.0)
@@ -329,7 +330,8 @@ async def resolve_failures(nodes: Sequence[Node], refunds: Refunds) -> None:
 
 @pytest.mark.guarantee("durable-events", "Skipping and retrying")
 @pytest.mark.sim
-@pytest.mark.seeds(2)
+@pytest.mark.seeds(1)
+@pytest.mark.slow
 def test_failures_in_the_log_can_be_resolved(seed: int) -> None:
     refunds = Refunds()
 

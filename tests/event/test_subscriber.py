@@ -22,6 +22,7 @@ from tests.sim.scenario import Cluster, run_cluster
 
 
 @pytest.mark.sim
+@pytest.mark.slow
 def test_consumer_takes_over_partitions_after_its_store_has_failed() -> None:
     handled: list[int] = []
     mailer = Service("mailer")
@@ -178,6 +179,7 @@ def test_subscriber_of_messages_gets_json_as_values() -> None:
 
 
 @pytest.mark.sim
+@pytest.mark.slow
 def test_unresponsive_consumer_delays_few_events_of_its_group() -> None:
     found: list[int] = []
     mailer = Service("mailer")
@@ -293,6 +295,7 @@ async def test_retry_starts_only_after_the_thread_of_the_previous_attempt_has_fi
 
 @pytest.mark.guarantee("durable-events", "Failures")
 @pytest.mark.sim
+@pytest.mark.slow
 def test_handlers_resume_immediately_after_all_nodes_were_killed() -> None:
     mailer = Service("mailer")
     handled: list[int] = []
@@ -358,6 +361,7 @@ def test_consumers_and_workers_that_outlive_an_outage_resume_before_their_old_le
 
 @pytest.mark.guarantee("leases", "Outages")
 @pytest.mark.sim
+@pytest.mark.slow
 def test_partitions_of_a_lost_session_are_not_released_while_its_handler_is_running() -> None:
     mailer = Service("mailer")
     activities: list[Activity] = []

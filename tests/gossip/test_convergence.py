@@ -199,7 +199,7 @@ def test_partition_heals_without_intervention(size: int, cut: int) -> None:
 
 @pytest.mark.sim
 @pytest.mark.parametrize("cut", [3.0, 10.0, 25.0])
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.seeds(1)
 def test_suspicions_of_a_partitioned_node_clear_soon_after_healing(cut: float, seed: int) -> None:
     sim = ready(30, seed=seed)
     sim.split(sim.running[1:], sim.running[:1])

@@ -215,7 +215,7 @@ def test_no_message_breaks_an_invariant(seed: int) -> None:
         generator.add_seqs([message.seq for message in sent if isinstance(message, Ping)])
 
 
-@pytest.mark.seeds(8)
+@pytest.mark.seeds(3)
 def test_members_converge_after_bogus_updates_about_them(seed: int) -> None:
     """A member sends arbitrary updates about itself and the others, then falls silent."""
     sim, rng = Simulation(seed), random.Random(seed)

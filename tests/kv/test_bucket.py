@@ -278,11 +278,11 @@ REPEAT = (None, "newer", "older")
 
 @pytest.mark.parametrize("stored", STORED)
 async def test_all_combinations_of_options_work(stored: str | None) -> None:
+    local = Local()  # Each combination begins by overwriting the key.
     for ttl, if_absent, if_version, level, repeat in product(
         TTL, IF_ABSENT, IF_VERSION, LEVEL, REPEAT
     ):
         for bucket_ttl, bucket_level in ((None, "quorum"), (2.0, "one")):
-            local = Local()
             things = local.bucket(int, ttl=bucket_ttl, consistency=bucket_level)
             older = await things.put("k", 0)
             local.now += 0.01

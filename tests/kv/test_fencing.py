@@ -77,6 +77,7 @@ def test_two_of_three_machines_go_on_and_the_third_brings_nothing_back(absence: 
 
 
 @pytest.mark.guarantee("failures", "Fencing")
+@pytest.mark.slow
 def test_owners_that_are_merely_unreachable_are_never_fenced() -> None:
     """Machines 3 and 4 are cut off while 0 and 1 restart, and machine 2 keeps running."""
 

@@ -174,9 +174,9 @@ async def put_with(things: Bucket[int], key: str, value: int, ttl: float) -> Non
 @pytest.mark.guarantee("ttls-durability-and-memory", "TTLs")
 @pytest.mark.slow
 def test_ttl_does_not_depend_on_wall_clocks() -> None:
-    hour, ttl = 3600.0, 1200.0
+    hour, ttl = 3600.0, 300.0
     wan = Settings.wan()
-    settings = replace(wan, kv=replace(wan.kv, compare_interval=60.0))
+    settings = replace(wan, kv=replace(wan.kv, compare_interval=15.0))
 
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)

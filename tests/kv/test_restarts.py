@@ -17,6 +17,7 @@ KEYS = [f"key {number}" for number in range(200)]
 
 
 @pytest.mark.seeds(2)
+@pytest.mark.slow
 def test_killing_a_node_after_wait_ready_returned_loses_no_data(seed: int) -> None:
     """Without a disk the node comes back under a new ID while its old ID still owns slots."""
 

@@ -113,7 +113,12 @@ def test_each_level_and_type_produces_the_expected_line(
     }
 
 
-@given(st.text(), st.dictionaries(st.text(), st.recursive(st.text() | st.floats(), st.lists)))
+@given(
+    st.text(),
+    st.dictionaries(
+        st.text(), st.recursive(st.text() | st.floats(), st.lists, max_leaves=5), max_size=4
+    ),
+)
 def test_any_field_produces_one_line_of_json_and_of_text(text: str, fields: dict[str, Any]) -> None:
     record = logging.LogRecord(
         "shop", 20, "", 0, log._logger.StructuredMessage(text, fields), (), None

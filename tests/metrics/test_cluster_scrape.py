@@ -60,10 +60,7 @@ def is_gone(cluster: Cluster, node_id: str) -> bool:
 
 @pytest.mark.guarantee("monitoring", "Counters")
 @pytest.mark.seeds(1)
-@pytest.mark.parametrize(
-    "role",
-    ["client", *(pytest.param(each, marks=pytest.mark.system) for each in ("member", "untrusted"))],
-)
+@pytest.mark.sampled("role", ["member", "client", "untrusted"], 2)
 def test_increase_counts_every_order_once_while_workers_are_recycled(role: str, seed: int) -> None:
     random = Random(seed)
     history: dict[Series, list[float]] = {}

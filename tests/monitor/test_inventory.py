@@ -105,6 +105,7 @@ def test_a_lost_service_stays_down_until_it_is_forgotten(way: str) -> None:
     run_cluster(scenario, 5, services=services, first=3)
 
 
+@pytest.mark.slow
 def test_recycling_is_silent_and_a_loss_without_a_quorum_is_not() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

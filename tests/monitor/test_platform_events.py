@@ -24,6 +24,7 @@ CHARGE = microos.remote("payments.charge", returns=type(None))
 
 
 @pytest.mark.parametrize("is_untrusted", [False, True])
+@pytest.mark.slow
 def test_clients_produce_each_event_once(is_untrusted: bool) -> None:
     is_sick: list[bool] = []
     names: dict[int, str] = {}

@@ -25,6 +25,7 @@ async def found(node: Node) -> list[str]:
     return [f"{each.check} {each.subject}".strip() for each in findings if each.kind != "node"]
 
 
+@pytest.mark.slow
 def test_waiting_tasks_are_a_backlog_but_running_ones_are_not() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

@@ -9,6 +9,7 @@ import re
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextvars import ContextVar
+from functools import cache
 from typing import Any
 
 import pytest
@@ -27,11 +28,13 @@ LOCAL = microos.Settings.local()
 tenant: ContextVar[str] = ContextVar("tenant", default="")
 
 
+@cache
 def handle_classes() -> dict[str, type[Handle]]:
     """Return all application-facing classes by name."""
     return {each.__name__: each for each in blocking_stub.handles()}
 
 
+@cache
 def stub_signatures() -> dict[tuple[str, str], list[str]]:
     """Return the parameters of each method in the stub, using only the last of any overloads."""
     tree = ast.parse((blocking_stub.ROOT / "microos" / "blocking.pyi").read_text())

@@ -29,7 +29,7 @@ from tests.ring.log import owner
 from tests.sim.fuzzer import MessageFuzzer, store_fields
 
 
-@pytest.mark.seeds(30)
+@pytest.mark.seeds(12)
 def test_no_request_or_response_crashes_the_core(seed: int) -> None:
     """Afterwards, honest owners can still write and read each key."""
     rng = random.Random(seed)

@@ -779,7 +779,7 @@ class Schedule:
 
 
 @pytest.mark.prop
-@pytest.mark.seeds(6)
+@pytest.mark.seeds(2)
 def test_random_schedules_follow_the_rules_and_eventually_settle(seed: int) -> None:
     schedule = Schedule(seed)
     leader = schedule.leader

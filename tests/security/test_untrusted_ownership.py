@@ -187,6 +187,7 @@ def test_signing_users_up_grants_nothing_beyond_the_own_application_scopes(
 
 @pytest.mark.guarantee("untrusted-clients", "Ownership")
 @pytest.mark.parametrize("needed", ["refunds", "returns"])
+@pytest.mark.slow
 def test_a_client_holds_groups_within_limits_and_only_until_it_is_revoked(
     needed: str,
     monkeypatch: pytest.MonkeyPatch,

@@ -107,6 +107,7 @@ def state_of(client: Node) -> bytes:
     return b"".join([*(state_machine.snapshot() for state_machine in state_machines), *plaintexts])
 
 
+@pytest.mark.slow
 def test_config_is_readable_and_writable_only_where_the_rules_allow() -> None:
     async def scenario(cluster: Cluster, orders: Node, intruder: Node) -> None:
         member = cluster[0]
@@ -192,6 +193,7 @@ def test_only_clients_that_may_read_a_document_see_and_veto_proposals() -> None:
     run(scenario, ["config.read/shop"])
 
 
+@pytest.mark.slow
 def test_locks_work_from_projections_and_only_where_the_rules_allow() -> None:
     terms: list[int] = []
     service = Service("orders")
@@ -262,6 +264,7 @@ def test_locks_work_from_projections_and_only_where_the_rules_allow() -> None:
     run(scenario, ["lock.write/ledger", "lock.read/scheduler", "lock.write/orders.*"], service)
 
 
+@pytest.mark.slow
 def test_a_client_resolves_only_the_failures_that_it_may_read() -> None:
     handled: list[str] = []
     service = Service("orders")
@@ -302,6 +305,7 @@ def test_a_client_resolves_only_the_failures_that_it_may_read() -> None:
     run(scenario, ["event.read/order.*"], service)
 
 
+@pytest.mark.slow
 def test_durable_events_and_groups_follow_the_rules() -> None:
     handled: list[int] = []
     service = Service("orders")
@@ -392,6 +396,7 @@ def test_durable_events_and_groups_follow_the_rules() -> None:
 
 
 @pytest.mark.guarantee("untrusted-clients", "Tokens, messages and telemetry")
+@pytest.mark.slow
 def test_messages_reach_and_leave_clients_only_where_the_rules_allow() -> None:
     handled: dict[str, list[int]] = {"orders": [], "intruder": []}
     services = [Service(name) for name in handled]

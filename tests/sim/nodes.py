@@ -373,6 +373,8 @@ class NodesSimulation(Layer):
                     nursery.start_soon(LinkUsers(node, process, self._link_checker, is_over).run)
                 if store is not None:
                     nursery.start_soon(StoreWorkload(self, store, node, process).run)
+                # Near caches poll their keys several times a second, and a rollout takes minutes.
+                if store is not None and not self.config.ballast:
                     nursery.start_soon(NearCacheUsers(self, store, node, process).run)
                 if events is not None:
                     nursery.start_soon(events.run, node)

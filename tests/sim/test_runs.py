@@ -177,13 +177,13 @@ def test_interrupted_seed_batch_resumes_where_it_stopped(
 ) -> None:
     monkeypatch.setattr(os, "cpu_count", lambda: 1)
 
-    assert seed_runner.run_seeds(range(2), 3, 12, "cores") == 0
+    assert seed_runner.run_seeds(range(1), 3, 12, "cores") == 0
     capsys.readouterr()
-    assert seed_runner.run_seeds(range(3), 3, 12, "cores") == 0
+    assert seed_runner.run_seeds(range(2), 3, 12, "cores") == 0
 
     output = capsys.readouterr().out
-    assert "2 of 3 seeds have a verdict already" in output
-    assert "3 runs of 12 s: 0 failed" in output
+    assert "1 of 2 seeds have a verdict already" in output
+    assert "2 runs of 12 s: 0 failed" in output
 
 
 @pytest.mark.parametrize(

@@ -21,6 +21,7 @@ from tests.sim.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim]
 
 
+@pytest.mark.slow
 def test_an_untrusted_client_can_be_evicted_but_cannot_evict() -> None:
     async def scenario(cluster: Cluster, orders: Node, intruder: Node) -> None:
         await evict_a_hung_holder(cluster, orders, orders, cluster[0])
@@ -66,6 +67,7 @@ def test_a_holder_that_misses_the_forced_release_fails_when_it_leaves_the_block(
     run_cluster(scenario, 3)
 
 
+@pytest.mark.slow
 def test_only_a_lock_that_makes_no_progress_is_reported() -> None:
     def busy(cluster: Cluster, name: str, **options: Any) -> Callable[[], Awaitable[None]]:
         async def use() -> None:

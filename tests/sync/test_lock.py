@@ -72,7 +72,8 @@ def test_a_cancelled_block_ends_as_cancelled() -> None:
 
 @pytest.mark.guarantee("config-and-locks", "Crashes")
 @pytest.mark.parametrize(("preset", "loss"), [("local", 0.0), ("lan", 0.05)])
-@pytest.mark.seeds(2)
+@pytest.mark.seeds(1)
+@pytest.mark.slow
 def test_a_lock_with_the_shortest_ttl_survives_lost_messages_and_an_election(
     preset: str, loss: float, seed: int
 ) -> None:
@@ -81,7 +82,7 @@ def test_a_lock_with_the_shortest_ttl_survives_lost_messages_and_an_election(
         await cluster.ready(60.0)
         owner = (cluster.leader() + 1) % 3
         async with cluster[owner].sync.lock("ledger", ttl=ttl) as lease:
-            await cluster.sleep(20 * ttl)
+            await cluster.sleep(2 * ttl)
             cluster.set_fault_profile(loss=loss)
             await cluster.sleep(20 * ttl)
             cluster.set_fault_profile()

@@ -95,6 +95,7 @@ def test_each_tick_is_enqueued_once_despite_failover_and_clock_skew(
     assert set(shop.gaps()) <= {0, 30}
 
 
+@pytest.mark.slow
 def test_an_untrusted_client_with_a_wrong_clock_follows_the_leader_through_deployments() -> None:
     shop = Shop(3)
 

@@ -88,6 +88,7 @@ async def whoami() -> str:
 
 
 @pytest.mark.usefixtures("traced_clusters")
+@pytest.mark.slow
 def test_an_asyncio_application_replays_exactly() -> None:
     runs = []
 

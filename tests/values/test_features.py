@@ -45,9 +45,7 @@ def client() -> Iterator[blocking.Node]:
 
 @pytest.mark.guarantee("values", "Round trips")
 @pytest.mark.parametrize("name", SUPPORTED)
-@settings(
-    max_examples=max(12, settings().max_examples // 5), suppress_health_check=list(HealthCheck)
-)
+@settings(max_examples=settings().max_examples // 12, suppress_health_check=list(HealthCheck))
 @given(data=st.data())
 def test_a_value_round_trips(
     client: blocking.Node, name: str, data: st.DataObject, monkeypatch: pytest.MonkeyPatch

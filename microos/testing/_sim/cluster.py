@@ -47,6 +47,12 @@ DISTANCE = 40 * MILLISECOND
 POLL_INTERVAL = 0.005
 """The poll interval for conditions, in seconds."""
 
+LONG_WAIT = 3.0
+LONG_WAIT_POLL_INTERVAL = 0.05
+"""The poll interval after `LONG_WAIT` seconds. A condition that reads statistics every 5 ms would
+cost several times as much CPU time as the idle nodes that it is waiting for.
+"""
+
 SCENARIO_TIMEOUT = 600.0
 """Seconds of virtual time after which a scenario fails."""
 
@@ -324,7 +330,9 @@ class Cluster(AccountAccess):
     async def wait_until(
         self, condition: Callable[[], bool], within: float, what: str = "the condition"
     ) -> float:
-        """Poll a condition every 5 ms until it is true, and return the seconds that it took.
+        """Poll a condition until it is true, and return the seconds that it took.
+
+        The condition is checked every 5 ms, and every 50 ms once three seconds have passed.
 
         Args:
             condition: A function that takes no arguments.
@@ -336,9 +344,12 @@ class Cluster(AccountAccess):
         """
         started = self.now
         while not condition():
-            if self.now - started > within:
+            waited = self.now - started
+            if waited > within:
                 raise AssertionError(f"{what} did not hold within {within:g} s (seed {self.seed})")
-            await self.sleep(POLL_INTERVAL)
+            # A long interval must not carry us past the deadline, which would extend it.
+            is_long_wait = LONG_WAIT <= waited < within - LONG_WAIT_POLL_INTERVAL
+            await self.sleep(LONG_WAIT_POLL_INTERVAL if is_long_wait else POLL_INTERVAL)
         return self.now - started
 
     async def ready(self, within: float = 30.0) -> None:

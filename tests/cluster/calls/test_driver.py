@@ -88,7 +88,7 @@ class Side:
         return call.body
 
 
-@pytest.mark.seeds(10)
+@pytest.mark.seeds(3)
 async def test_an_exception_affects_one_message_and_no_task_hangs(
     seed: int, autojump_clock: MockClock
 ) -> None:

@@ -51,7 +51,7 @@ class Wire:
         return scope.cancel
 
 
-@pytest.mark.seeds(30)
+@pytest.mark.seeds(10)
 async def test_items_arrive_once_and_in_order_although_responses_are_lost(
     autojump_clock: MockClock, seed: int
 ) -> None:

@@ -20,6 +20,8 @@ from tests.sim.disk_faults import set_disk_fault
 from tests.sim.scenario import Cluster, run_cluster
 
 
+@pytest.mark.sim
+@pytest.mark.slow
 def test_the_next_command_carries_the_commit_index_to_followers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

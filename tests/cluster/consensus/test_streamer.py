@@ -17,6 +17,7 @@ from tests.sim.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim]
 
 
+@pytest.mark.slow
 def test_a_contended_lock_is_handed_over_immediately_but_batched_for_other_clients() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster)

@@ -21,7 +21,7 @@ SILENT = f"10.0.0.3:{PORT}"
 NEWCOMER = f"10.0.0.2:{PORT}"
 
 
-@pytest.mark.parametrize("preset", [Settings.local, Settings.wan])
+@pytest.mark.sampled("preset", [Settings.wan, Settings.local], 2)
 @pytest.mark.parametrize(
     ("secret", "changes", "problem"),
     [
@@ -130,6 +130,8 @@ def test_a_cluster_without_problems_logs_none() -> None:
     run_cluster(scenario, 3, seed=4, settings=Settings.lan())
 
 
+@pytest.mark.sim
+@pytest.mark.slow
 def test_a_node_that_returns_without_its_disk_is_listed_once() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

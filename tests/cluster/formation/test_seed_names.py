@@ -108,6 +108,8 @@ def test_multi_homed_names_form_a_cluster_although_one_network_is_private() -> N
     run_cluster(scenario, 3, first=0, settings=settings)
 
 
+@pytest.mark.sim
+@pytest.mark.slow
 def test_a_headless_service_with_twice_the_expected_nodes_does_not_split() -> None:
     async def scenario(cluster: Cluster) -> None:
         cluster.partition([0, 1], [2, 3])
@@ -125,7 +127,9 @@ def test_a_headless_service_with_twice_the_expected_nodes_does_not_split() -> No
     run_cluster(scenario, 4, first=0)
 
 
-@pytest.mark.seeds(6)
+@pytest.mark.seeds(3)
+@pytest.mark.sim
+@pytest.mark.slow
 def test_nodes_with_different_dns_responses_never_form_two_clusters(seed: int) -> None:
     """Every response is arbitrary and keeps changing, on both sides of a partition."""
     chance = random.Random(seed)
@@ -169,6 +173,8 @@ def test_nodes_with_different_dns_responses_never_form_two_clusters(seed: int) -
     run_cluster(scenario, count, seed=seed, first=0)
 
 
+@pytest.mark.sim
+@pytest.mark.slow
 def test_nodes_start_from_literal_seeds_and_remembered_peers_while_dns_hangs() -> None:
     async def hang(name: str) -> Sequence[str]:
         await trio.Event().wait()

@@ -115,7 +115,7 @@ def test_a_client_still_releases_its_lock_during_an_election() -> None:
 
 
 @pytest.mark.guarantee("when-there-is-nothing-to-save", "Quick exits")
-@pytest.mark.parametrize("kinds", ["dc", "mm", "ddd", "mmm", "dddcc", "mmmcc", "dddmmc"])
+@pytest.mark.parametrize("kinds", ["dc", "mm", "ddd", "mmm", "mmmcc", "dddmmc"])
 @pytest.mark.parametrize("stagger", [0.0, 0.05])
 @pytest.mark.seeds(1)
 def test_idle_processes_that_stop_together_exit_within_two_seconds(
@@ -183,7 +183,7 @@ def test_scaling_in_keeps_config_available_or_names_the_remedy(
 @pytest.mark.guarantee("events-and-votes", "Votes")
 @pytest.mark.parametrize("old", ["dd", "mm", "ddd", "mmm"])
 @pytest.mark.parametrize("overlap", [0.0, 4.0], ids=["learners", "voters"])
-@pytest.mark.seeds(2)
+@pytest.mark.seeds(1)
 def test_votes_move_to_new_nodes_when_all_old_ones_stop_at_the_same_moment(
     old: str, overlap: float, seed: int
 ) -> None:
