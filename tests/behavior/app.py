@@ -1,4 +1,4 @@
-"""Run one test as an asyncio, a threaded and a trio application, each as a member and a client.
+"""Run one test as an asyncio, a threaded and a trio application, and as a member and a client.
 
     async def test_a_call_returns_the_result(app: App) -> None:
         shop = microos.Service("shop")
@@ -22,6 +22,13 @@ again. Therefore:
 
 Every test gets a cluster of its own, so names need not be unique. It starts as the single member
 `hub`, which runs no application code.
+
+A test runs with every front end and in both roles, but in all six combinations only if `SCALE` is
+set. The marker `app` changes that:
+
+    @pytest.mark.app(exhaustive=True)         it matters which front end has which role
+    @pytest.mark.app(front_ends=["asyncio"])  the test makes no sense for the others
+    @pytest.mark.app(roles=["client"])        the test chooses the role of each node itself
 """
 
 from __future__ import annotations
@@ -134,15 +141,17 @@ class App:
 
     async def eventually(self, condition: Callable[[], Any]) -> Any:
         """Poll a function, which may be async, until its result is true; return that result."""
-        deadline = time.monotonic() + PATIENCE
+        started = time.monotonic()
         while True:
             result = condition()
             if isawaitable(result):
                 result = await result
             if result:
                 return result
-            assert time.monotonic() < deadline, f"the condition is still {result!r}"
-            await self.sleep(0.005)
+            waited = time.monotonic() - started
+            assert waited < PATIENCE, f"the condition is still {result!r}"
+            # Back off, so that polling doesn't compete with the nodes for the GIL.
+            await self.sleep(min(0.005 + waited / 10, 0.05))
 
     async def sleep(self, seconds: float) -> None:
         """Suspend the current task or thread. To wait for something, use `eventually`."""

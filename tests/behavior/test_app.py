@@ -12,6 +12,7 @@ import trio
 
 import microos
 from tests.behavior.app import App
+from tests.behavior.conftest import QUICK, combinations_for
 
 
 def running_under() -> str:
@@ -26,6 +27,7 @@ def running_under() -> str:
 
 
 @pytest.mark.guarantee("how-this-is-tested", "Front ends")
+@pytest.mark.app(exhaustive=True)
 async def test_application_code_runs_in_its_front_end(app: App) -> None:
     sample = microos.Service("sample")
     seen = {"test": running_under()}
@@ -77,3 +79,13 @@ async def test_application_code_runs_in_its_front_end(app: App) -> None:
 
     assert seen == dict.fromkeys(seen, app.front_end)
     assert (node.statistics().role == "client") == (app.role == "client")
+
+
+def test_each_test_gets_every_front_end_and_role_and_the_tests_together_every_combination() -> None:
+    designs = [combinations_for(f"test_{number}") for number in range(20)]
+
+    for design in designs:
+        assert {front_end for front_end, _ in design} == {"asyncio", "threads", "trio"}
+        assert {role for _, role in design} == {"client", "member"}
+        assert QUICK in design
+    assert len(set().union(*designs)) == len(combinations_for("test", exhaustive=True)) == 6

@@ -77,13 +77,13 @@ async def test_500_concurrent_table_reads_all_get_their_large_record(app: App) -
 
 @pytest.mark.guarantee("backpressure", "Idle watches")
 @pytest.mark.slow
-@pytest.mark.system
-async def test_10_000_idle_watches_leave_the_store_config_and_locks_unaffected(app: App) -> None:
-    if app.front_end == "threads":
-        pytest.skip("each waiting watch would need a thread")
+@pytest.mark.app(front_ends=["asyncio", "trio"])  # Each waiting watch would need a thread.
+async def test_idle_watches_leave_the_store_config_and_locks_unaffected(
+    app: App, scale: int
+) -> None:
     node = await app.open()
     carts = node.kv.bucket("carts", int)
-    keys = [str(number) for number in range(10_000)]
+    keys = [str(number) for number in range(RPC_CALLS_MAX + 100 if scale == 1 else 10_000)]
     idle: list[str] = []
 
     async def wait_for_write(key: str) -> None:
@@ -104,9 +104,8 @@ async def test_10_000_idle_watches_leave_the_store_config_and_locks_unaffected(a
 
 
 @pytest.mark.slow
+@pytest.mark.app(front_ends=["asyncio", "trio"])  # Each waiting reader would need a thread.
 async def test_idle_event_readers_leave_the_store_config_and_locks_unaffected(app: App) -> None:
-    if app.front_end == "threads":
-        pytest.skip("each waiting reader would need a thread")
     node = await app.open()
     topic = node.events.topic("order.placed", int)
     count = RPC_CALLS_MAX + 100

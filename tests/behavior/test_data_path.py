@@ -16,6 +16,12 @@ import microos
 from tests.behavior.app import PATIENCE, App
 from tests.data_paths import data_connections, in_node_thread
 
+OWN_THREAD = ["asyncio", "threads"]
+"""The front ends whose node has a thread of its own. Under trio, it shares the application's."""
+
+ASYNCIO = ["asyncio"]
+"""The only front end that runs operations in an event loop that isn't the node's."""
+
 
 @contextmanager
 def stalled(*nodes: Any) -> Iterator[None]:
@@ -31,11 +37,6 @@ def stalled(*nodes: Any) -> Iterator[None]:
         yield
 
 
-def skip_trio(app: App) -> None:
-    if app.front_end == "trio":
-        pytest.skip("a trio application shares its event loop with the node")
-
-
 async def connect(app: App, node: Any, operation: Any, count: int = 1) -> None:
     """Repeat an operation until the node has opened `count` data connections for it."""
 
@@ -46,8 +47,8 @@ async def connect(app: App, node: Any, operation: Any, count: int = 1) -> None:
     await app.eventually(is_connected)
 
 
+@pytest.mark.app(front_ends=OWN_THREAD, exhaustive=True)
 async def test_calls_complete_while_the_threads_of_the_nodes_are_stalled(app: App) -> None:
-    skip_trio(app)
     shop = microos.Service("shop")
 
     @shop.rpc
@@ -63,8 +64,8 @@ async def test_calls_complete_while_the_threads_of_the_nodes_are_stalled(app: Ap
             assert await node.call(echo, b"x" * size, timeout=PATIENCE / 2) == b"x" * size
 
 
+@pytest.mark.app(front_ends=OWN_THREAD, roles=["client"])
 async def test_store_operations_complete_while_a_clients_node_is_stalled(app: App) -> None:
-    skip_trio(app)
     node = await app.open(client=True)
     counts = node.kv.bucket("counts", int)
     await connect(app, node, partial(counts.put, "a", 0))
@@ -81,6 +82,7 @@ async def test_store_operations_complete_while_a_clients_node_is_stalled(app: Ap
         assert await counts.get_many(["a", "b", "c"]) == {"a": 2, "c": 3}
 
 
+@pytest.mark.app(roles=["client"])
 async def test_concurrent_increments_of_a_float_all_count(app: App) -> None:
     """These are updates with a function of our own, which a thread retries on its data path."""
     node = await app.open(client=True)
@@ -96,8 +98,8 @@ async def test_concurrent_increments_of_a_float_all_count(app: App) -> None:
     assert await totals.get("a") == 40.0
 
 
+@pytest.mark.app(front_ends=OWN_THREAD)
 async def test_calls_and_store_operations_survive_dropped_data_connections(app: App) -> None:
-    skip_trio(app)
     shop, calls = microos.Service("shop"), []
 
     @shop.rpc
@@ -121,13 +123,17 @@ async def test_calls_and_store_operations_survive_dropped_data_connections(app: 
     assert calls.count(3_000_000) == 1
 
 
-async def test_concurrent_writers_never_share_a_version_or_lose_an_update(app: App) -> None:
+@pytest.mark.app(exhaustive=True)
+async def test_concurrent_writers_never_share_a_version_or_lose_an_update(
+    app: App, scale: int
+) -> None:
+    rounds = 3 * scale
     await app.open(client=False)
     counts = (await app.open()).kv.bucket("counts", int)
 
     async def write(number: int) -> list[int]:
         versions: list[int] = []
-        for value in range(10):
+        for value in range(rounds):
             versions.append(await counts.put("shared", value))
             await counts.put(f"own-{number}", -1, consistency="one")
             await counts.put(f"own-{number}", value)
@@ -138,11 +144,12 @@ async def test_concurrent_writers_never_share_a_version_or_lose_an_update(app: A
     # There are more writers than threads can borrow data paths.
     written = await app.gather(*(partial(write, number) for number in range(12)))
 
-    assert len({version for versions in written for version in versions}) == 120
+    assert len({version for versions in written for version in versions}) == 12 * rounds
     assert all(versions == sorted(versions) for versions in written)
-    assert await counts.get("sum") == 120
+    assert await counts.get("sum") == 12 * rounds
 
 
+@pytest.mark.app(roles=["client"])
 async def test_concurrent_publishers_share_log_entries(app: App) -> None:
     node = await app.open(client=False)
     topic = node.events.topic("order.placed", int)
@@ -159,9 +166,8 @@ async def test_concurrent_publishers_share_log_entries(app: App) -> None:
 
 
 @pytest.mark.guarantee("backpressure", "Blocked event loops")
+@pytest.mark.app(front_ends=ASYNCIO)
 async def test_a_response_that_arrived_in_time_survives_a_blocked_event_loop(app: App) -> None:
-    if app.front_end != "asyncio":
-        pytest.skip("only asyncio tasks can block a loop that isn't the node's")
     shop, has_run = microos.Service("shop"), threading.Event()
 
     @shop.rpc
@@ -186,11 +192,10 @@ async def test_a_response_that_arrived_in_time_survives_a_blocked_event_loop(app
 
 @pytest.mark.guarantee("backpressure", "Blocked event loops")
 @pytest.mark.parametrize("durable", [False, True])
+@pytest.mark.app(front_ends=ASYNCIO, roles=["client"])
 async def test_an_update_acknowledged_in_time_survives_a_blocked_event_loop(
     app: App, durable: bool
 ) -> None:
-    if app.front_end != "asyncio":
-        pytest.skip("only asyncio tasks can block a loop that isn't the node's")
     await app.open(client=False)
     node = await app.open(client=True)
     counts = node.kv.bucket("counts", int, durable=durable)
@@ -205,11 +210,10 @@ async def test_an_update_acknowledged_in_time_survives_a_blocked_event_loop(
 
 
 @pytest.mark.parametrize("kind", [asyncio.CancelledError, SystemExit])
+@pytest.mark.app(front_ends=ASYNCIO, roles=["client"])
 async def test_a_base_exception_in_an_update_fails_only_its_own_caller(
     app: App, kind: type[BaseException]
 ) -> None:
-    if app.front_end != "asyncio":
-        pytest.skip("only an asyncio application runs update functions in its own loop")
     await app.open(client=False)
     node = await app.open(client=True)
     counts = node.kv.bucket("counts", int)
