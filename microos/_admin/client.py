@@ -83,6 +83,11 @@ TIMEOUT_GRACE = 1.0
 TAKEOVER_POLL_INTERVAL = 0.05
 """Seconds between attempts to connect to a data directory whose member is restarting."""
 
+_SILENT_NODE_ADVICE = (
+    "try another node with --node, or increase --timeout; it may be starved of CPU time, so check "
+    "the load and the CPU limit on its host"
+)
+
 
 class ControlClient(AbstractContextManager["ControlClient"]):
     """A control connection to one node, usable as a context manager."""
@@ -258,8 +263,8 @@ class ControlClient(AbstractContextManager["ControlClient"]):
             remaining = deadline - time.monotonic()
             if remaining <= 0:
                 raise UnavailableError(
-                    f"the node at {self.address} did not respond within {self.timeout:g} s; try "
-                    "another node with --node, or increase --timeout"
+                    f"the node at {self.address} did not respond within {self.timeout:g} s; "
+                    f"{_SILENT_NODE_ADVICE}"
                 )
             # Cap the timeout, because the operating system rejects very large values.
             self._socket.settimeout(min(remaining, 3600.0))
@@ -496,6 +501,11 @@ def _start_tls(plain: socket.socket, address: str, cluster: str, secret: str) ->
             "secret; specify the cluster label with --cluster LABEL or the cluster secret with "
             "--secret-file FILE",
             reason="unauthenticated",
+        ) from error
+    except TimeoutError as error:
+        raise UnavailableError(
+            f"the node at {address} accepted the connection but did not respond; "
+            f"{_SILENT_NODE_ADVICE}"
         ) from error
     except OSError as error:
         raise UnavailableError(

@@ -44,6 +44,7 @@ from microos._cluster.membership.untrusted import UntrustedClient
 from microos._cluster.readiness import NodeReadiness
 from microos._cluster.reencryption import Reencryption
 from microos._cluster.shutdown.sequence import ShutdownSequence
+from microos._cluster.starvation import StarvationDetector
 from microos._cluster.statistics import (
     NodeStatistics,
     QueueStatistics,
@@ -110,6 +111,10 @@ class Kernel:
         self.members = self.transport.members
         self.gateway = ClientGateway(self.calls, self.access)
         self.finder = ClusterFinder(local, self.transport, self.members)
+        self.starvation = StarvationDetector(
+            self.runtime, self.telemetry, self.members.health, self.transport.links
+        )
+        self.tasks.on_start(self.starvation.run)
 
         # The Raft log, and what is built on it.
         #

@@ -28,6 +28,7 @@ from microos._net.network import Network
 from microos._net.system import SystemNetwork
 from microos._security.user_credential import UserCredential
 from microos._storage.disk import Disk
+from microos._telemetry.process_metrics import cpu_time
 
 if TYPE_CHECKING:
     from microos._cluster.workers.registry import WorkerRegistry  # Clients never load it.
@@ -55,6 +56,9 @@ class Runtime(msgspec.Struct, frozen=True):
 
     work: Callable[[Callable[[], Any]], Awaitable[Any]] = run_inline
     """Offloads a function that would block the event loop, such as password hashing."""
+
+    cpu_time: Callable[[], float] = lambda: 0.0
+    """Returns the seconds of CPU time that the process has used. A simulated one uses none."""
 
     loop: LoopMonitor = msgspec.field(default_factory=LoopMonitor)
     """Monitors the application's event loop."""
@@ -124,6 +128,7 @@ def system(
         observe=observe_safely,
         counters=counters,
         work=trio.to_thread.run_sync,
+        cpu_time=cpu_time,
         is_shared=is_shared,
         workers=workers,
         is_worker=is_worker,

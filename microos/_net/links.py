@@ -78,8 +78,14 @@ from microos.errors import RemoteProtocolError
 HANDSHAKE_TIMEOUT = 2.0
 """Seconds allowed between accepting a connection and receiving its `UseLink`."""
 
+STARVED_HANDSHAKE_TIMEOUT = 20.0
+"""Replaces `HANDSHAKE_TIMEOUT` while the delay is this node's own, for lack of CPU time.
+
+It would otherwise spend that time on handshakes that it then abandons, and shut `doctor` out.
+"""
+
 DIAL_TIMEOUT = 1.0
-"""Timeout in seconds for a dial triggered by `send`. Both timeouts grow for distant nodes."""
+"""Seconds for a dial triggered by `send`. Like `HANDSHAKE_TIMEOUT`, it grows for distant nodes."""
 
 MUTUAL_REJECTIONS = ("self", "other_cluster")
 """Rejection reasons for which the acceptor still responds with its own `Hello`.
@@ -160,6 +166,8 @@ class LinkManager:
         self.after_frames: Callable[[], None] = do_nothing
         """Called once the frames of a read have been delivered, to process them as a batch."""
         self.counters: Counter[str] = Counter()
+        self.is_starved = False
+        """Whether this process is starved of CPU time. The kernel keeps this up to date."""
         self.reports = RejectionReporter(self.clock, self.counters, self.on_diagnostic)
         self.watchdogs = Watchdogs(self, DIAL_TIMEOUT * self.timeouts.latency_factor)
         self.data = DataConnections(self.watchdogs)
@@ -433,6 +441,8 @@ class LinkManager:
     async def _serve_accepted(self, connection: HandshakeConnection) -> None:
         """Perform the handshake, then serve the connection as whatever it has turned out to be."""
         timeout = HANDSHAKE_TIMEOUT * self.timeouts.latency_factor
+        if self.is_starved:
+            timeout = max(timeout, STARVED_HANDSHAKE_TIMEOUT)
         with self.clock.timeout_at(self.clock.now() + timeout) as scope:
             after_handshake = await self._accept_handshake(connection)
         if scope.cancelled_caught:

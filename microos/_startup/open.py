@@ -843,7 +843,8 @@ def _watch_for_blocked_loop(node: Node) -> None:
     features = features_of(node)
     handlers = features.host.async_handler_names()
     if handlers and _shares_event_loop(node):
-        detector = BlockedLoopDetector(handlers, features.kernel.runtime.observe)
+        runtime = features.kernel.runtime
+        detector = BlockedLoopDetector(handlers, runtime.observe, runtime.loop)
         features.kernel.tasks.spawn(detector.run)
 
 

@@ -85,6 +85,8 @@ class ServiceCatalog:
         """The application's watches, by service name."""
         self.history: deque[InstanceChange] = deque(maxlen=limits.INSTANCE_CHANGES_MAX)
         """Recent instance changes, oldest first."""
+        self._presumed_crashes: dict[tuple[str, int], float] = {}
+        """The time in `history` of each dead process's first crash, by node ID and boot ID."""
         self.self_preservation = SelfPreservation(kernel.settings.gossip)
         self._cancel_timer: Callable[[], None] = do_nothing
         """Cancels the timer that calls `_rebuild` when the next unreachable member expires."""
@@ -169,6 +171,7 @@ class ServiceCatalog:
         self._update_services(listed_members)
         self._replace_snapshot(self._admit_listings())
         self._report_changes(old_snapshot, old_services, members)
+        self._retract_crashes(members)
 
     def _schedule_rebuild(self, expiries: Collection[float]) -> None:
         """Rebuild when the first retention ends, because the member table won't change then."""
@@ -236,9 +239,33 @@ class ServiceCatalog:
             for change in changes_between(old, new, time):
                 crashed = change.after is None and _has_crashed(change, old_services, members)
                 self.history.append(msgspec.structs.replace(change, crashed=crashed))
+                if crashed and change.before is not None:
+                    process = old_services[change.before.node].member
+                    # Self-preservation can list a dead instance again, and remove it again.
+                    self._presumed_crashes.setdefault((process.node_id, process.boot), time)
             self.watches.notify(name)
             for callback in self._callbacks:
                 callback(name, old)
+
+    def _retract_crashes(self, members: Sequence[GossipMember]) -> None:
+        """Correct the history of the processes that were declared dead, but have returned.
+
+        Otherwise, a starved or partitioned service would seem to be in a crash loop.
+        """
+        presumed = self._presumed_crashes
+        if not presumed:
+            return
+        self._presumed_crashes = {}
+        for member in members:
+            process = (member.node_id, member.boot)
+            if process not in presumed or health_of(member).has_failed:
+                continue
+            if member.state is MemberState.DEAD:
+                self._presumed_crashes[process] = presumed[process]
+                continue
+            for index, change in enumerate(list(self.history)):
+                if change.name == member.name and change.time >= presumed[process]:
+                    self.history[index] = msgspec.structs.replace(change, crashed=False)
 
     def _admit(self, member: GossipMember, service: str) -> bool:
         """Return whether a member may announce a service, and report a violation."""

@@ -18,7 +18,6 @@ from microos._execution.handle import Handle
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.durations import FAILED, OK
 from microos._telemetry.log_record import log_event
-from microos._telemetry.metric import Histogram
 from microos._telemetry.metric_registry import MetricFamily, Sample, process_registry
 from microos._telemetry.span import CANCELLED
 from microos.errors import UnavailableError
@@ -143,24 +142,11 @@ class Metrics(Handle):
         self._clock = kernel.runtime.clock
         self._registry = kernel.telemetry.metrics
         self._registry.add_source(self._node_metrics)
-        self._delay = Histogram(
-            "microos_loop_delay_seconds",
-            "Lag of the node's event loop, in seconds. Above 0.1, something is blocking it.",
-            registry=self._registry,
-        )
-        kernel.tasks.on_start(self._measure_delay)
         self._kernel = kernel
         self._reporter = reporter
         self._checkpointed: list[float] = []
         kernel.tasks.on_start(self._checkpoint_while_busy)
         kernel.shutdown.on_leave(self._store_final_counts)
-
-    async def _measure_delay(self) -> None:
-        """Measure event loop lag once a second."""
-        while True:
-            due = next_second(self._clock.now())
-            await self._clock.sleep_until(due)
-            self._delay.observe(max(0.0, self._clock.now() - due))
 
     def _activity(self) -> list[float]:
         """Return the counts that only change while the application is doing something."""

@@ -19,12 +19,13 @@ import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
-from microos._cluster.membership.health import health_of
+from microos._cluster.membership.health import CpuSupply, health_of
 from microos._security.access import Actor, on_behalf_of
 from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos.errors import MicroosError
 from microos.gossip.members import MemberState, listed_members
 from microos.monitor._cluster_rules import NODE_RULES, QUORUM_RULES, RISK_RULES
+from microos.monitor._cpu_rules import blame_cpu, cpu_shortages, is_excused, without_delayed_tests
 from microos.monitor._event_rules import EVENT_RULES
 from microos.monitor._findings import LEVELS, UNKNOWN_TIME, Finding, subject_link
 from microos.monitor._lock_rules import check_locks
@@ -70,6 +71,7 @@ SETTLE_TIME = 2.0
 """The age, in seconds, up to which a node that is still starting delays its evaluations."""
 
 TRANSIENT_CHECKS = (
+    "cpu_starved",
     "quorum_at_risk",
     "under_replicated",
     "node_not_ready",
@@ -95,7 +97,8 @@ NETWORK_TEST_WAIT_FACTOR = 3
 def diagnose(snapshot: ClusterSnapshot) -> list[Finding]:
     """Return the problems in a snapshot, most urgent first."""
     unexplained = without_explained_symptoms(snapshot)
-    findings = fold_consequences([each for rule in RULES for each in rule(unexplained)], snapshot)
+    found = [each for rule in RULES for each in rule(unexplained)]
+    findings = blame_cpu(list(fold_consequences(found, snapshot)), snapshot)
     return sorted(findings, key=lambda finding: LEVELS.index(finding.level))
 
 
@@ -192,7 +195,8 @@ class HealthEvaluator:
     def _diagnose(self) -> None:
         """Update the findings from the latest snapshot and the latest network test."""
         assert self._snapshot is not None
-        snapshot = self._snapshot
+        # Read the shortages only now, because the network test itself may have revealed them.
+        snapshot = replace(self._snapshot, shortages=self._shortages())
 
         # The network is tested less often than snapshots are taken, so add the last test's results,
         # unless they are so old that they may no longer be true.
@@ -200,12 +204,18 @@ class HealthEvaluator:
         if self._clock.now() - network.started < 2 * NETWORK_TEST_INTERVAL:
             reports = current_reports(network.reports, self._kernel.members.all())
             snapshot = replace(
-                snapshot, reachability=reports, expected_testers=network.expected_testers
+                snapshot,
+                reachability=reports,
+                expected_testers=network.expected_testers,
+                was_test_delayed=network.was_delayed,
             )
 
         findings = diagnose(replace(snapshot, seen=self._seen))
         self._findings = self._with_dates_and_links(findings, snapshot.time)
         self._remember_outages(snapshot.time)
+
+    def _shortages(self) -> dict[str, CpuSupply]:
+        return cpu_shortages(self._kernel.members.all(), self._clock.now())
 
     def _with_dates_and_links(self, findings: list[Finding], now: float) -> list[Finding]:
         """Return the findings with the start times and the links that their rules left open."""
@@ -237,7 +247,11 @@ class HealthEvaluator:
         """Test sooner when a path may have just broken, or to notice that one was repaired."""
         has_new_symptoms = _network_symptoms(snapshot) != self._network_results.symptoms
         has_broken_path = any(finding.check in NETWORK_CHECKS for finding in self._findings)
-        is_suspicious = has_new_symptoms or has_broken_path
+        is_suspicious = has_new_symptoms or has_broken_path or self._network_results.was_delayed
+        if "starved" in self._shortages().values():
+            is_suspicious = (
+                False  # Handshakes would only take more of the CPU time that is lacking.
+            )
         age = self._clock.now() - self._network_results.started
         return age > (NETWORK_TEST_INTERVAL_MIN if is_suspicious else NETWORK_TEST_INTERVAL)
 
@@ -250,6 +264,8 @@ class HealthEvaluator:
 
     async def _test_network(self, snapshot: ClusterSnapshot, timeout: float) -> None:
         """Have every node test its paths, and update the findings with the results."""
+        if self._shortages().get(self._kernel.name) == "starved":
+            return  # The results wouldn't arrive in time, and then neither would our response.
         results = await self._collect_network_results(snapshot, timeout)
         # Tests can overlap, and a slow one must not overwrite the results of a later one.
         if results.started >= self._network_results.started:
@@ -281,10 +297,20 @@ class HealthEvaluator:
         expected_testers = frozenset(
             node.name for node in snapshot.nodes if node.state != "dead" and node.name in unchanged
         )
+        reports = without_targets(reports, changed)
+
+        # These results outlive a CPU shortage, so discard now what that may have caused.
+        shortages = self._shortages()
+        conclusive = without_delayed_tests(reports, shortages)
+        silent = expected_testers - reports.keys()
+        excused = {
+            name for name in sorted(silent) if is_excused(name, self._kernel.name, shortages)
+        }
         return _NetworkResults(
             started=started,
-            reports=without_targets(reports, changed),
-            expected_testers=expected_testers,
+            reports=conclusive,
+            expected_testers=expected_testers - excused,
+            was_delayed=conclusive != reports or bool(excused),
             symptoms=_network_symptoms(snapshot),
         )
 
@@ -302,6 +328,8 @@ class _NetworkResults(Struct, frozen=True):
     reports: dict[str, ReachabilityReport] = {}
     expected_testers: frozenset[str] = frozenset()
     """The nodes that were up throughout the test, and so should have reported."""
+    was_delayed: bool = False
+    """Whether results were discarded or missing because nodes lacked CPU time."""
     symptoms: frozenset[str] = frozenset()
     """The result of `_network_symptoms` when the test started."""
 

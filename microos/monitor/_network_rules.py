@@ -45,8 +45,10 @@ CAUSES = {
     ),
     "mtu": ("the path MTU: small frames pass, but large ones stall", _CORRECT_MTU),
     "stalled": (
-        "a hung process, or a path MTU too small for the handshake: connections open, then stall",
-        f"restart the node if it is stuck; otherwise, {_CORRECT_MTU}",
+        "a process that is hung or gets no CPU time at all, or a path MTU too small for the "
+        "handshake: connections open, then stall",
+        "check the load and the CPU limit on its host, and restart the node if it is stuck; "
+        f"otherwise, {_CORRECT_MTU}",
     ),
     "slow": (
         "high latency or an overloaded host: connections work, but the test ran out of time",

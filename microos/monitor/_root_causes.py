@@ -7,7 +7,8 @@
 | `service_down` | `error_rate`, `no_instance`, backlogs, a `node_down` that is a warning |
 | a process that has stopped | `network_path` |
 
-A finding is only omitted while its cause is reported, or is known to have just ended.
+A finding is only omitted while its cause is reported, or is known to have just ended. CPU
+starvation is a cause of a different kind, which makes other rules misfire (`_cpu_rules.py`).
 """
 
 from __future__ import annotations
@@ -66,7 +67,8 @@ def _stopped(snapshot: ClusterSnapshot) -> set[str]:
     """Return the tested nodes that show no sign of life, and so are no evidence of a firewall."""
     paths = [path for report in snapshot.reachability.values() for path in report.paths]
     running = {node.name for node in snapshot.nodes if node.state != "dead"}
-    running &= snapshot.reachability.keys()
+    # A node that lacks CPU time has an excuse for not reporting.
+    running &= snapshot.reachability.keys() | snapshot.shortages.keys()
     running |= {
         path.name for path in paths if path.seen_from or path.tcp.outcome not in _NO_PROCESS
     }

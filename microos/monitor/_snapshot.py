@@ -22,7 +22,7 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.types import NodeId, is_untrusted
 from microos._cluster.kernel import Kernel
-from microos._cluster.membership.health import health_of
+from microos._cluster.membership.health import CpuSupply, health_of
 from microos._cluster.membership.ring_membership import RingAdvert, advert_of, may_hold_log
 from microos._cluster.statistics import NodeStatistics
 from microos.auth._auth import Auth
@@ -153,6 +153,10 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """The reachability test results of each node that reported them in time, keyed by node name."""
     expected_testers: frozenset[str] = frozenset()
     """The names of the nodes that were up throughout the network test, and should have reported."""
+    was_test_delayed: bool = False
+    """Whether results of the network test were discarded, because nodes lacked CPU time."""
+    shortages: dict[str, CpuSupply] = {}
+    """The CPU supply of each node that lacks CPU time, keyed by node name."""
     time: float = 0.0
     """When the snapshot was taken, as Unix time."""
     outages: tuple[Outage, ...] = ()

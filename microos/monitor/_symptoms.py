@@ -85,7 +85,8 @@ def collect_symptoms(kernel: Kernel, routing: Routing, kv: Kv) -> Symptoms:
         sync_latency = 0.0
         sync_pending = 0.0
     else:
-        sync_latency, sync_pending = group.disk_latency
+        # The time that a write spent waiting for a CPU says nothing about the disk.
+        sync_latency, sync_pending = group.disk_latency(since=kernel.starvation.last_short_at)
 
     return Symptoms(
         circuits=tuple(routing.open_circuits()[:ITEMS_MAX]),

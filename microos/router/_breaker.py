@@ -8,7 +8,7 @@ excludes the instance for longer:
      closed ───────────────────────────────────────────────────▶ open
         ▲                                                        │  ▲
         │ 3 successes, then              after cooldown·2^k      │  │ one failure:
-        │ 10 s of slow start             (≤ 30 s, ± 50%)         ▼  │ k + 1
+        │ 10 s of slow start             (≤ 10 s, ± 50%)         ▼  │ k + 1
         └──────────────────────────────────────────────────── half-open
                                                                `trial_calls` at a time
 
@@ -38,10 +38,13 @@ import msgspec
 from microos._base.backoff import Backoff
 from microos._base.types import RandomSource
 from microos.router._pick import Candidate
-from microos.router._policy import COOLDOWN_MAX, Breaker
+from microos.router._policy import Breaker
 
 SUCCESSES_TO_CLOSE = 3
 """The number of consecutive successes that closes a half-open circuit."""
+
+DOUBLED_COOLDOWN_MAX = 10.0
+"""Seconds at which the cooldown stops doubling. Calls may fail that long after an outage ends."""
 
 SLOW_START = 10.0
 """Seconds over which traffic to an instance ramps back up after its circuit closes."""
@@ -184,7 +187,8 @@ class Circuit:
         return False
 
     def _open(self, now: float, random: RandomSource) -> None:
-        cooldown = Backoff(self._settings.cooldown, COOLDOWN_MAX, jitter=(0.5, 1.5))
+        initial = self._settings.cooldown
+        cooldown = Backoff(initial, max(initial, DOUBLED_COOLDOWN_MAX), jitter=(0.5, 1.5))
         self.until = now + cooldown.jittered_delay(self._openings, random)
         if not self._openings:
             self.opened_at = now

@@ -76,8 +76,12 @@ LATE_MIN = 0.1
 LATE_FACTOR = 10.0
 """An instance becomes suspect if a call takes longer than 0.1 s + 10 × the expected latency."""
 
-SUSPICION_BACKOFF = Backoff(1.0, 30.0, jitter=(0.5, 1.5))
-"""The backoff that determines how long an instance remains suspect after a failure."""
+SUSPICION_BACKOFF = Backoff(1.0, 10.0, jitter=(0.5, 1.5))
+"""The backoff that determines how long an instance remains suspect after a failure.
+
+A suspect gets no calls that could clear it, so the maximum is also how long it idles once it has
+recovered.
+"""
 
 SUSPECTED_BY_US = 1
 SUSPECTED_BY_GOSSIP = 2

@@ -118,9 +118,9 @@ class Breaker(msgspec.Struct, frozen=True):
     """The length of the sliding window in seconds, up to 3600. Defaults to 10."""
 
     cooldown: float = 1.0
-    """Seconds that the circuit initially stays open. Defaults to 1. The cooldown doubles after each
-    failed trial call and is subject to ±50% jitter. Both the initial and the doubled cooldown are
-    limited to 30 seconds.
+    """Seconds that the circuit initially stays open. Defaults to 1, and may be at most 30. The
+    cooldown doubles after each failed trial call until it reaches 10 seconds, and is subject to
+    ±50% jitter.
     """
 
     minimum: int = 20

@@ -16,6 +16,7 @@ import trio
 
 import microos
 from microos import aio, blocking
+from microos._execution.portal.activity import LoopMonitor
 from microos._execution.portal.blocked_loop import BlockedLoopDetector
 
 LOCAL = microos.Settings.local()
@@ -283,10 +284,12 @@ def test_the_handler_that_blocks_the_event_loop_is_logged(caplog: pytest.LogCapt
 
 async def test_a_lagging_event_loop_without_a_handler_is_not_reported() -> None:
     diagnostics: list[object] = []
+    loop = LoopMonitor()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(BlockedLoopDetector({}, lambda _, event: diagnostics.append(event)).run)
+        nursery.start_soon(BlockedLoopDetector({}, lambda _, e: diagnostics.append(e), loop).run)
         await trio.sleep(0.01)
         time.sleep(0.8)  # noqa: ASYNC251 - this is what the test is about
         await trio.sleep(0.3)
         nursery.cancel_scope.cancel()
     assert diagnostics == []
+    assert loop.blocked_seconds > 0  # So that the lag isn't mistaken for CPU starvation.

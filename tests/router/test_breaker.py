@@ -197,7 +197,7 @@ def test_three_successes_close_a_circuit_and_begin_a_slow_start() -> None:
     ]
 
 
-def test_each_failed_trial_call_doubles_the_cooldown_up_to_30_seconds() -> None:
+def test_each_failed_trial_call_doubles_the_cooldown_up_to_10_seconds() -> None:
     service = Service()
     service.fail(5)
     waits = [service.diagnostics[-1].wait]
@@ -207,7 +207,7 @@ def test_each_failed_trial_call_doubles_the_cooldown_up_to_30_seconds() -> None:
         service.fail(1)
         waits.append(service.diagnostics[-1].wait)
 
-    assert waits == pytest.approx([1.0, 2.0, 4.0, 8.0, 16.0, 30.0, 30.0])
+    assert waits == pytest.approx([1.0, 2.0, 4.0, 8.0, 10.0, 10.0, 10.0])
 
 
 def test_closing_a_circuit_resets_its_cooldown() -> None:

@@ -261,7 +261,7 @@ def test_each_suspicion_lasts_twice_as_long() -> None:
         instances.now = instances[0].suspect_until
 
     for suspicions, wait in enumerate(waits):
-        usual = min(30.0, 2.0**suspicions)
+        usual = min(10.0, 2.0**suspicions)
         assert 0.5 * usual - 1e-9 <= wait <= 1.5 * usual + 1e-9
 
 

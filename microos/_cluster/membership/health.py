@@ -40,6 +40,9 @@ Health = Literal["passing", "warning", "critical"]
 HEALTH: tuple[Health, ...] = ("passing", "warning", "critical")
 """The health states, from best to worst."""
 
+CpuSupply = Literal["", "short", "starved"]
+"""How badly a process has recently lacked CPU time, if at all (`_cluster/starvation.py`)."""
+
 _Names = Annotated[tuple[int, ...], msgspec.Meta(max_length=UNHEALTHY_MAX)]
 
 
@@ -58,6 +61,7 @@ class HealthAdvert(msgspec.Struct, frozen=True, array_like=True):
     """Whether a client has reported that it joined, so that its departure is an event too."""
     has_failed: bool = False
     """Whether the node is stopping because an exception escaped from its `open` block."""
+    cpu: CpuSupply = ""
 
     def for_service(self, service: str) -> Health:
         """Return the health of one of the node's services."""
@@ -128,6 +132,10 @@ class HealthAnnouncer:
     def set_has_events(self) -> None:
         """Announce that this client takes part in platform events (`monitor/_own_events.py`)."""
         self._announce(has_events=True)
+
+    def set_cpu(self, supply: CpuSupply) -> None:
+        """Announce whether this process lacks CPU time."""
+        self._announce(cpu=supply)
 
     def record_exit(self, error: BaseException | None) -> None:
         """Record how the application left its block, for the announcement that it is draining.

@@ -79,6 +79,9 @@ class LoopMonitor:
     def __init__(self) -> None:
         self._ping_loop: Callable[[Callable[[], None]], None] = lambda respond: respond()
         self._response: trio.Event | None = None
+        self.blocked_seconds = 0.0
+        """For how long the application has been seen to block a loop that it shares with the node.
+        """
 
     def watch(self, ping: Callable[[Callable[[], None]], None]) -> None:
         """Watch the loop behind an `Adapter.ping`. Until then, every ping succeeds immediately."""

@@ -5,7 +5,7 @@
     event loop   wakes up late ─▶ reports how long it was blocked, and by which handler
 
 A node with a blocked event loop can't respond to probes, so its peers declare it dead after a few
-seconds.
+seconds. A process that gets no CPU has a stale heartbeat too, but its watchdog doesn't run either.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ from types import CodeType, FrameType
 
 import trio
 
+from microos._execution.portal.activity import LoopMonitor
 from microos._telemetry.log_record import log_event
+from microos._telemetry.process_metrics import cpu_time
 
 HEARTBEAT_INTERVAL = 0.2
 """Seconds between the event loop's heartbeats."""
@@ -37,15 +39,22 @@ class BlockedLoopDetector:
     Args:
         handlers: Maps the code object of each handler in that loop to its name.
         observe: Receives the log event `node.loop_blocked`.
+        loop: Its `blocked_seconds` are counted up.
     """
 
     def __init__(
-        self, handlers: Mapping[CodeType, str], observe: Callable[[str, object], None]
+        self,
+        handlers: Mapping[CodeType, str],
+        observe: Callable[[str, object], None],
+        loop: LoopMonitor,
     ) -> None:
+        self._loop = loop
         self._observe = observe
         self._handlers = handlers
         self._beat = 0.0
         """The time of the event loop's last heartbeat."""
+        self._active_at_beat = 0.0
+        """The result of `_active_seconds` at that time."""
         self._culprit: tuple[str, str] | None = None
         """The name and source line of the handler blocking the loop since the last heartbeat."""
 
@@ -53,6 +62,7 @@ class BlockedLoopDetector:
         """Monitor the current event loop until cancelled."""
         ended = threading.Event()
         self._beat = time.monotonic()
+        self._active_at_beat = self._active_seconds()
         loop_thread_id = threading.get_ident()
         threading.Thread(target=self._monitor, args=(loop_thread_id, ended), daemon=True).start()
         try:
@@ -66,11 +76,16 @@ class BlockedLoopDetector:
         """Start a new interval, and report the last one if a handler has prolonged it."""
         now = time.monotonic()
         blocked_for = now - self._beat - HEARTBEAT_INTERVAL
+        active_seconds = self._active_seconds()
+        active_for = active_seconds - self._active_at_beat
         culprit = self._culprit
         self._beat = now
+        self._active_at_beat = active_seconds
         self._culprit = None
         if blocked_for <= REPORT_THRESHOLD or culprit is None:
             return
+        if active_for < blocked_for / 4:
+            return  # The handler just happened to be running when the process lost its CPU.
         handler, line = culprit
         log_event(
             self._observe,
@@ -82,10 +97,14 @@ class BlockedLoopDetector:
             advice="define the handler with `def` so that it runs in a worker thread",
         )
 
+    def _active_seconds(self) -> float:
+        return cpu_time() + self._loop.blocked_seconds
+
     def _monitor(self, loop_thread_id: int, ended: threading.Event) -> None:
         """Record which handler is blocking the loop. Runs in the watchdog thread."""
         while not ended.wait(POLL_INTERVAL):
             if time.monotonic() - self._beat > HEARTBEAT_INTERVAL + POLL_INTERVAL:
+                self._loop.blocked_seconds += POLL_INTERVAL
                 frame = sys._current_frames().get(loop_thread_id)
                 if frame is not None:
                     # If the loop resumes meanwhile, Python 3.11 can return junk for `f_back`.

@@ -226,7 +226,6 @@ class ClientGroup:
     """
 
     storage = "ok"
-    disk_latency = 0.0, 0.0
     waiting_reads = 0
 
     def __init__(
@@ -752,6 +751,10 @@ class ClientGroup:
         self._members_changed.set()
 
     # The interface used by `SessionManager` and `ReplicatedLog`.
+
+    def disk_latency(self, since: float) -> tuple[float, float]:
+        """Return zeros, because this node writes no log."""
+        return 0.0, 0.0
 
     @property
     def election_timeout(self) -> float:

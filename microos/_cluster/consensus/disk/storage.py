@@ -100,10 +100,15 @@ class RaftStorage:
         bound = self._settings.uncommitted_bytes_max + INFLIGHT_BYTES_MAX
         return QueueStatistics("consensus.unwritten_bytes", size, bound, "reject", 0)
 
-    def latency(self) -> tuple[float, float]:
-        """Return the median duration of recent log writes and the age of the running one, or 0."""
+    def latency(self, since: float) -> tuple[float, float]:
+        """Return the median duration of recent log writes and the age of the running one, or 0.
+
+        Args:
+            since: Writes that ended before this time are ignored.
+        """
         now = self._clock.now()
-        recent = sorted(took for ended, took in self._latencies if now - ended < LATENCY_WINDOW)
+        oldest = max(since, now - LATENCY_WINDOW)
+        recent = sorted(took for ended, took in self._latencies if ended > oldest)
         median = 0.0
         if 2 * len(recent) > LATENCY_SAMPLES:  # With fewer, one slow write could be the median.
             median = recent[(len(recent) - 1) // 2]

@@ -235,10 +235,9 @@ class MemberGroup:
         """Whether this node's disk is writable, full or failed."""
         return self.consensus.storage.status
 
-    @property
-    def disk_latency(self) -> tuple[float, float]:
+    def disk_latency(self, since: float) -> tuple[float, float]:
         """See `RaftStorage.latency`."""
-        return self.consensus.storage.latency()
+        return self.consensus.storage.latency(since)
 
     def leads(self) -> bool:
         """Return whether this node is the leader."""
