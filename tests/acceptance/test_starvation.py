@@ -133,6 +133,8 @@ def test_a_brief_shortage_is_only_reported_if_it_causes_a_timeout() -> None:
 def test_writes_that_waited_for_a_cpu_are_not_held_against_the_disk() -> None:
     async def scenario(cluster: Cluster) -> None:
         await start(cluster)
+        for number in range(3):
+            cluster.disk(number, sync=0.01)  # No write fits between two pauses.
         end = cluster.now + 10.0
         starve(cluster, range(3), 10.0, wait=0.3)
         while cluster.now < end - 3.0:
