@@ -37,7 +37,8 @@ def starve(cluster: Cluster, numbers: Iterable[int], seconds: float, *, wait: fl
 async def doctor(cluster: Cluster, number: int = 0) -> dict[str, Any]:
     """Return the findings that need action, by check and most urgent first."""
     findings = await cluster.ask(number, "doctor", level="warning")
-    return {each["check"]: each for each in findings}
+    # The log is shared with the other tests in this process.
+    return {each["check"]: each for each in findings if each["check"] != "logged_problem"}
 
 
 async def start(cluster: Cluster) -> None:
