@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
-from inspect import Parameter, signature
+from inspect import Parameter
 from math import inf
 from typing import Any, TypeVar
 
@@ -36,6 +36,7 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.exceptions import mark_as_request_error
 from microos._base.hashing import secure_u64
+from microos._base.signatures import signature_of
 from microos._cluster.calls.incoming import Handler, IncomingCall
 from microos._endpoints.types import HandlerParameter, is_async
 from microos._telemetry.log_record import log_event
@@ -138,7 +139,7 @@ def _key_source(
         return (lambda **values: values[key]), [key]
     if not callable(key) or is_async(key):
         raise TypeError(f"{endpoint}: rate_key must be a string or a `def` function, got {key!r}")
-    declared = signature(key).parameters
+    declared = signature_of(key).parameters
     kinds = {parameter.kind for parameter in declared.values()}
     if Parameter.POSITIONAL_ONLY in kinds or Parameter.VAR_POSITIONAL in kinds:
         raise TypeError(f"{endpoint}: the rate_key function must accept arguments by keyword")

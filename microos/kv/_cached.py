@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 
 from microos._base.arguments import require_bool, require_seconds
 from microos._base.exceptions import importable_name
+from microos._base.signatures import signature_of
 from microos._execution.current_node import current_node
 from microos._execution.portal.front_ends import front_ends_of
 from microos._execution.portal.portal import CANCELLED, interruption_error
@@ -314,7 +315,7 @@ class _CachedResults:
         """The common prefix of this function's keys."""
 
         self._function = inspect.unwrap(function)
-        self._signature = inspect.signature(function)
+        self._signature = signature_of(function)
         self._ttl = ttl
         self._timeout = timeout
         self._near_cache = near_cache

@@ -21,7 +21,7 @@ RPC handler's `Endpoint`, such as `payments.charge`, is stored as an attribute o
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
-from inspect import isasyncgenfunction, isgeneratorfunction, signature
+from inspect import isasyncgenfunction, isgeneratorfunction
 from math import inf
 from numbers import Real
 from types import MappingProxyType
@@ -29,6 +29,7 @@ from typing import Any, Literal, TypeVar, overload
 
 from microos._base import limits
 from microos._base.arguments import require_count, require_seconds, require_str
+from microos._base.signatures import signature_of
 from microos._base.types import Address
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.protection import RateLimit
@@ -717,7 +718,7 @@ class Service:
 
         def declare(function: Callable[[], Any]) -> Callable[[], Any]:
             name = function.__name__
-            if signature(function).parameters:
+            if signature_of(function).parameters:
                 raise TypeError(f"health check {self.name}.{name} must not take any parameters")
             if name in self._checks:
                 raise ValueError(
@@ -777,7 +778,7 @@ class Service:
             raise TypeError(
                 f"the leader task {self.name}.{name} must not be a generator; remove `yield`"
             )
-        if len(signature(function).parameters) > 1:
+        if len(signature_of(function).parameters) > 1:
             raise TypeError(
                 f"the leader task {self.name}.{name} has too many parameters; expected at most "
                 "one (the lease)"
@@ -835,7 +836,7 @@ class Service:
                 f"the lifespan hook {name} must be a generator function; put `yield` between its "
                 "startup and shutdown code, and don't decorate it with `contextmanager`"
             )
-        if signature(function).parameters:
+        if signature_of(function).parameters:
             raise TypeError(
                 f"the lifespan hook {name} must not take any parameters; call "
                 "microos.current_node() to get the node"

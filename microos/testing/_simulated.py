@@ -14,6 +14,7 @@ from typing import Any, Literal
 import trio
 
 from microos._base import limits
+from microos._base.signatures import signature_of
 from microos._endpoints.types import is_async
 from microos._security.keyring import format_key
 from microos.service._service import Service, declared_functions
@@ -116,7 +117,7 @@ class _ClusterPlan:
 
 
 def _decorate(plan: _ClusterPlan, test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    signature = inspect.signature(test)
+    signature = signature_of(test)
     parameters = list(signature.parameters.values())
     # The cluster is the test's first argument, or its second if the test is a method.
     is_method = bool(parameters) and parameters[0].name in ("self", "cls")
