@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
 import msgspec
@@ -174,12 +173,25 @@ async def test_deeply_nested_values_do_not_crash_the_node(
     arguments: dict[str, Any],
     name: str,
 ) -> None:
-    replies = set()
-    for depth in range(sys.getrecursionlimit() - 250, sys.getrecursionlimit()):
+    async def reply_to(depth: int) -> type:
         nested = msgspec.Raw(b"\x91" * depth + b"\x90")
         async with setup.clients(2) as [hostile, client]:
-            replies.add(type(await hostile.ask(operation, **arguments, **{name: nested})))
+            reply = await hostile.ask(operation, **arguments, **{name: nested})
             assert isinstance(await client.ask("status"), Response)
+        return type(reply)
+
+    # Python 3.11 limits a decoder by the recursion limit, and 3.14 by the size of the C stack.
+    accepted = 1
+    rejected = 400_000
+    while rejected - accepted > 1:
+        middle = (accepted + rejected) // 2
+        if await reply_to(middle) is Failure:
+            rejected = middle
+        else:
+            accepted = middle
+
+    # Each layer that handles the value overflows at a slightly different depth.
+    replies = {await reply_to(depth) for depth in range(rejected - 25, rejected + 100)}
 
     assert replies == {Item if operation == "call" else Response, Failure}
 

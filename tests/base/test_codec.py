@@ -72,7 +72,15 @@ def test_invalid_bytes_raise_only_remote_protocol_error(data: bytes) -> None:
             pass
 
 
-@pytest.mark.parametrize("data", [b"\x91" * 5000 + b"\x90", b"\xa2\xff\xfe", b"", b"\xdd\xff\xff"])
+@pytest.mark.parametrize(
+    "data",
+    [
+        pytest.param(b"\x91" * 1_000_000 + b"\x90", id="nested"),
+        b"\xa2\xff\xfe",
+        b"",
+        b"\xdd\xff\xff",
+    ],
+)
 def test_nested_truncated_and_empty_bytes_raise_remote_protocol_error(data: bytes) -> None:
     with pytest.raises(RemoteProtocolError, match="cannot decode"):
         decode_any(data)

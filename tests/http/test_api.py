@@ -31,6 +31,7 @@ from microos.auth._cluster import AdmittedMachine
 from microos.http import create_app
 from microos.metrics import _traffic as traffic
 from tests.proc.processes import CLUSTER, TIMEOUT, Process, Processes, eventually, free_port
+from tests.urls import open_url
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
@@ -353,7 +354,7 @@ def opened(url: str, path: str) -> Any:
     credentials, _, address = rest.partition("@")
     header = {"Authorization": f"Basic {b64encode(credentials.encode()).decode()}"}
     request = urllib.request.Request(f"{scheme}://{address}{path}", headers=header)
-    return urllib.request.urlopen(request, timeout=10.0)
+    return open_url(request, timeout=10.0)
 
 
 def test_the_printed_url_opens_the_api_and_its_token_is_in_no_log(

@@ -25,6 +25,7 @@ from microos._security.keyring import format_key
 from microos.http import create_app
 from tests.proc.processes import CLUSTER, TIMEOUT, Processes, eventually, free_port
 from tests.servers.programs import program
+from tests.urls import open_url
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
@@ -180,7 +181,7 @@ def test_prometheus_counts_everything_once_through_several_targets(tmp_path: Pat
     def query(expression: str) -> list[dict[str, list[list[str]]]]:
         url = f"http://{address}/api/v1/query?query={urllib.parse.quote(expression)}"
         try:
-            with urllib.request.urlopen(url) as response:
+            with open_url(url, timeout=60.0) as response:
                 return list(json.load(response)["data"]["result"])
         except urllib.error.URLError:  # Prometheus is still starting.
             return []

@@ -22,6 +22,7 @@ from microos._base.extras import missing_extra
 from microos.http import create_app
 from tests.proc.processes import Process, Processes, eventually, free_port
 from tests.servers.programs import program
+from tests.urls import open_url
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
@@ -41,7 +42,8 @@ def get(url: str) -> tuple[int, Any]:
         with urllib.request.urlopen(url, timeout=5.0) as response:
             return response.status, json.load(response)
     except urllib.error.HTTPError as error:
-        return error.code, json.load(error)
+        with error:
+            return error.code, json.load(error)
 
 
 @pytest.fixture
@@ -139,7 +141,7 @@ def test_prometheus_scrapes_a_node(node: tuple[Process, str], tmp_path: Path) ->
     )
 
     def results_of(query: str) -> Any:
-        with urllib.request.urlopen(f"http://{own}/api/v1/query?query={query}") as response:
+        with open_url(f"http://{own}/api/v1/query?query={query}", timeout=60.0) as response:
             return json.load(response)["data"]["result"]
 
     def value_of(query: str) -> str:

@@ -11,12 +11,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
-from urllib.request import ProxyHandler, build_opener
 
 import yaml
 
 from tests.proc.processes import eventually, free_port
 from tests.servers.programs import program
+from tests.urls import open_url
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 
@@ -58,7 +58,7 @@ class Prometheus:
         """Return the series of an instant query, or none while the server is starting."""
         url = f"http://{self._address}/api/v1/query?{urlencode({'query': expression})}"
         try:
-            with build_opener(ProxyHandler({})).open(url, timeout=60) as response:
+            with open_url(url, timeout=60) as response:
                 series: list[dict[str, Any]] = json.load(response)["data"]["result"]
         except OSError as error:
             if getattr(error, "code", 503) != 503:

@@ -6,13 +6,13 @@ import json
 import socket
 from pathlib import Path
 from typing import Any
-from urllib.request import urlopen
 
 import pytest
 
 from tests.proc.processes import free_port
 from tests.servers.databases import Server, java
 from tests.servers.programs import SERVERS
+from tests.urls import open_url
 
 TELEGRAF = SERVERS / "usr/bin/telegraf"
 
@@ -29,7 +29,7 @@ class Zipkin(Server):
 
     def get(self, path: str) -> Any:
         """Return the result of a query to the API."""
-        with urlopen(f"{self.url}/api/v2/{path}", timeout=30.0) as response:
+        with open_url(f"{self.url}/api/v2/{path}", timeout=30.0) as response:
             return json.load(response)
 
 

@@ -16,7 +16,6 @@ import os
 import signal
 import socket
 import subprocess
-import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -24,6 +23,7 @@ from tempfile import TemporaryDirectory
 
 from tests.proc.processes import eventually, free_port, suspend
 from tests.servers.programs import SERVERS, missing, program
+from tests.urls import open_url
 
 HERE = Path(__file__).parent
 
@@ -248,7 +248,7 @@ def _search_engine(scheme: str, command: list[str | Path], folder: Path, port: i
     health = f"http://127.0.0.1:{port}/_cluster/health?wait_for_status=yellow&timeout=30s"
 
     def check() -> None:
-        with urllib.request.urlopen(health, timeout=30.0) as response:
+        with open_url(health, timeout=30.0) as response:
             response.read()
 
     return Server(f"{scheme}://127.0.0.1:{port}", command, check, folder)
