@@ -11,13 +11,12 @@ permissions:
 
 jobs:
   # The tests that need only Python, on the oldest and the newest supported version.
-  test:
+  macos:
     strategy:
       fail-fast: false
       matrix:
-        os: [ubuntu-latest, macos-latest]
         python: ["3.11", "3.14"]
-    runs-on: ${{ matrix.os }}
+    runs-on: macos-latest
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v5
@@ -27,16 +26,18 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-          cache: pip
-          cache-dependency-path: constraints.txt
       # With the slow tests and those that start processes, which differ most between systems.
       - run: make test REST='$(HEAVY)'
 
-  # The rest of .ci/run. It unpacks Debian's servers and Chromium, and creates network namespaces.
-  test-all:
+  # Everything, on each version. It unpacks Debian's servers and Chromium, and creates network namespaces.
+  linux:
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"]
     runs-on: ubuntu-latest
     container:
-      image: python:3.11-bookworm
+      image: python:${{ matrix.python }}-bookworm
       options: --privileged --init
     timeout-minutes: 120
     steps:
@@ -57,7 +58,7 @@ jobs:
           apt-get update
           apt-get install --yes --no-install-recommends iproute2 maven openjdk-17-jdk-headless
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: make --keep-going lint site test-all
+      - run: PYTHON=python3 .ci/run
 
   dist:
     strategy:

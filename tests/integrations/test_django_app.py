@@ -13,10 +13,9 @@ from pathlib import Path
 import pytest
 from django import VERSION
 
-from tests.environments import ROOT, Environment, environment_with
+from tests.environments import environment_with
 from tests.integrations.sites import Site
 from tests.proc.processes import TIMEOUT, eventually
-from tests.servers.programs import SERVERS, missing
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
@@ -173,15 +172,7 @@ def test_requests_are_traced_and_views_get_the_api_that_suits_them(site: Site) -
         site.stop(process)
 
 
-@pytest.mark.parametrize("django", ["installed", pytest.param("newest", marks=pytest.mark.srv)])
-def test_django_tasks_run_in_child_processes(django: str, site: Site) -> None:
-    if django == "newest":
-        newest = Environment(SERVERS / "newest-django")
-        if not newest.python.exists():
-            missing("newest-django")
-        site.variables |= newest.variables | {"PYTHONPATH": str(ROOT)}
-        assert not site.run("python -m django --version").startswith("5.")
-        assert "\nOK\n" in site.run("python -m django test orders.tests")
+def test_django_tasks_run_in_child_processes(site: Site) -> None:
     site.variables["OPTIONS"] = '{"TASK": {"PROCESSES": 1}}'
     site.start("gunicorn mysite.wsgi")
     site.wait_ready()
