@@ -45,8 +45,8 @@ async def is_loaded() -> bool:
 
 @microos.testing.cluster(1, shop)
 async def load_twice(cluster):
-    assert await cluster[0].call("shop.is_loaded")
-    assert await cluster[0].call("shop.is_loaded")
+    assert await cluster[0].call(is_loaded)
+    assert await cluster[0].call(is_loaded)
 """
 
 
