@@ -17,13 +17,13 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import pytest
-from playwright.sync_api import Locator, Page, expect, sync_playwright
+from playwright.sync_api import Locator, Page, expect
 
 from tests.http.console.test_console import opened
 from tests.incidents.deployment import PATIENCE, Deployment, deployed, node_name
 from tests.incidents.prometheus import Prometheus, dashboard, dashboard_queries, prometheus
 from tests.proc.processes import eventually
-from tests.servers.programs import program
+from tests.servers.browser import running_browser
 
 pytestmark = [
     pytest.mark.proc,
@@ -140,14 +140,12 @@ def critical(findings: list[dict[str, Any]]) -> list[str]:
 def on_call(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[OnCall]:
-    folder, chromium = tmp_path_factory.mktemp("incidents"), program("chromium")
-    arguments = ["--no-sandbox"] if os.geteuid() == 0 else []
+    folder = tmp_path_factory.mktemp("incidents")
     expect.set_options(timeout=1000 * PATIENCE)
     with (
         deployed(folder, request.param) as shop,
         prometheus(folder, shop.http.values()) as server,
-        sync_playwright() as playwright,
-        playwright.chromium.launch(executable_path=chromium, args=arguments) as browser,
+        running_browser() as browser,
     ):
         token = shop.entry.ask("console")["token"]
         with opened(browser, f"http://{shop.http['a']}/#token={token}") as page:

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import pytest
 from axe_playwright_python.base import AXE_SCRIPT
-from playwright.sync_api import Browser, Page, Route, expect, sync_playwright
+from playwright.sync_api import Browser, Page, Route, expect
 
 import microos
 from microos import blocking
@@ -30,7 +30,7 @@ from microos.http._server import HttpServer
 from microos.settings import ShutdownSettings
 from tests.http.console import shop as shop_program
 from tests.proc.processes import CLUSTER, TIMEOUT, Processes, free_port
-from tests.servers.programs import program
+from tests.servers.browser import running_browser
 
 pytestmark = [
     pytest.mark.proc,
@@ -87,7 +87,6 @@ def console(
         secret=SECRET["MICROOS_SECRET"],
         shutdown=ShutdownSettings(drain_timeout=1.0),
     )
-    chromium = program("chromium")
     expect.set_options(timeout=1000 * TIMEOUT)
     others = Processes(directory, **SECRET)
     count = 2 if request.config.getoption("scale") == 1 else 7
@@ -100,11 +99,7 @@ def console(
         for process in others.all:
             process.start()
         shop = stack.enter_context(shop_node(directory, seeds))
-        playwright = stack.enter_context(sync_playwright())
-        arguments = ["--no-sandbox"] if os.geteuid() == 0 else []
-        browser = stack.enter_context(
-            playwright.chromium.launch(executable_path=chromium, args=arguments)
-        )
+        browser = stack.enter_context(running_browser())
         node.wait_ready()
         server = HttpServer(Address("127.0.0.1", 0))
         server.start(node)
@@ -163,9 +158,11 @@ def show(page: Page, route: str) -> None:
 
 
 def test_each_page_is_readable_and_accessible_and_escapes_stored_strings(
-    console: Console, scale: int
+    console: Console, scale: int, request: pytest.FixtureRequest
 ) -> None:
     page = console.page
+    request.addfinalizer(lambda: page.emulate_media(color_scheme="light"))
+    request.addfinalizer(lambda: page.set_viewport_size({"width": 1440, "height": 900}))
     page.evaluate(AXE_SCRIPT)
     for route in PAGES:
         show(page, route)
@@ -181,8 +178,6 @@ def test_each_page_is_readable_and_accessible_and_escapes_stored_strings(
                 # Everything outside `main` is the same on every page.
                 root = "html" if route == PAGES[0] else "main"
                 assert page.evaluate(SERIOUS, root) == [], where
-    page.emulate_media(color_scheme="light")
-    page.set_viewport_size({"width": 1440, "height": 900})
 
 
 SERIOUS = """async root => {

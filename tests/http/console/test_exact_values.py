@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from playwright.sync_api import Page, expect, sync_playwright
+from playwright.sync_api import Page, expect
 
 import microos
 from microos import blocking
@@ -23,7 +23,7 @@ from microos.log._recent import recent
 from microos.testing import eventually
 from tests.http.console.test_console import LAYOUT_PROBLEMS, SECRET, opened, show
 from tests.proc.processes import TIMEOUT
-from tests.servers.programs import program
+from tests.servers.browser import running_browser
 
 pytestmark = [pytest.mark.slow, pytest.mark.browser, pytest.mark.xdist_group("exact values")]
 
@@ -50,7 +50,6 @@ def console(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Any, Pag
         data_dir=tmp_path_factory.mktemp("console"),
         secret=SECRET["MICROOS_SECRET"],
     )
-    chromium = program("chromium")
     expect.set_options(timeout=1000 * TIMEOUT)
     with ExitStack() as stack:
         node = stack.enter_context(blocking.open(ledger, settings=settings))
@@ -60,9 +59,7 @@ def console(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Any, Pag
         stack.callback(server.stop)
         secret = node.auth.accounts.create("ann", scopes=["microos:admin"])
         token = node.auth.issue("ann", secret, ttl=3600).access_token
-        arguments = ["--no-sandbox"] if os.geteuid() == 0 else []
-        launch = stack.enter_context(sync_playwright()).chromium.launch
-        browser = stack.enter_context(launch(executable_path=chromium, args=arguments))
+        browser = stack.enter_context(running_browser())
         yield node, stack.enter_context(opened(browser, f"http://{server.address}/#token={token}"))
 
 

@@ -6,13 +6,13 @@ import re
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Page, expect, sync_playwright
+from playwright.sync_api import Page, expect
 
 import microos
 from microos import blocking
 from tests.http.console.test_console import LAYOUT_PROBLEMS, SECRET, opened, show
 from tests.proc.processes import CLUSTER, TIMEOUT, Processes, free_port
-from tests.servers.programs import program
+from tests.servers.browser import running_browser
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.browser]
 
@@ -26,7 +26,7 @@ def check_layout(page: Page) -> None:
 
 
 def test_an_operator_follows_a_service_from_a_failing_check_to_its_removal(tmp_path: Path) -> None:
-    chromium, address = program("chromium"), f"127.0.0.1:{free_port()}"
+    address = f"127.0.0.1:{free_port()}"
     expect.set_options(timeout=1000 * TIMEOUT)
     settings = microos.Settings.local(cluster=CLUSTER, secret=SECRET["MICROOS_SECRET"])
     payments = microos.Service("payments")
@@ -37,8 +37,7 @@ def test_an_operator_follows_a_service_from_a_failing_check_to_its_removal(tmp_p
 
     with (
         Processes(tmp_path, **SECRET) as nodes,
-        sync_playwright() as playwright,
-        playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"]) as browser,
+        running_browser() as browser,
     ):
         nodes.form(1, "--http", address)
         url, scopes = f"http://{address}/", ["microos:admin"]

@@ -7,19 +7,18 @@ import sys
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import expect
 
 import microos
 from microos import blocking
 from tests.http.console.test_console import opened
 from tests.proc.processes import TIMEOUT, eventually
-from tests.servers.programs import program
+from tests.servers.browser import running_browser
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.browser]
 
 
 def test_the_printed_url_retries_a_task_and_works_once(tmp_path: Path) -> None:
-    chromium = program("chromium")
     expect.set_options(timeout=1000 * TIMEOUT)
     shop = microos.Service("shop")
     runs: list[None] = []
@@ -32,8 +31,7 @@ def test_the_printed_url_retries_a_task_and_works_once(tmp_path: Path) -> None:
 
     with (
         blocking.open(shop, settings=microos.Settings.local(data_dir=tmp_path)) as node,
-        sync_playwright() as playwright,
-        playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"]) as browser,
+        running_browser() as browser,
     ):
         node.wait_ready(TIMEOUT)
         task = node.tasks.enqueue(ship)

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import ExitStack
 
 import pytest
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import expect
 
 import microos
 from microos import blocking
@@ -14,7 +13,7 @@ from microos._base.types import Address
 from microos.auth import _oidc_discovery as discovery
 from microos.http._server import HttpServer
 from tests.proc.processes import TIMEOUT, eventually, free_port
-from tests.servers.programs import program
+from tests.servers.browser import running_browser
 from tests.servers.provider import AUDIENCE, OpenIdProvider
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.browser]
@@ -42,10 +41,7 @@ def test_a_user_logs_in_through_the_provider(monkeypatch: pytest.MonkeyPatch) ->
         server = HttpServer(address)
         server.start(node)
         stack.callback(server.stop)
-        arguments = ["--no-sandbox"] if os.geteuid() == 0 else []
-        chromium = stack.enter_context(sync_playwright()).chromium
-        browser = chromium.launch(executable_path=program("chromium"), args=arguments)
-        page = stack.enter_context(browser).new_page()
+        page = stack.enter_context(running_browser()).new_page()
         page.set_default_timeout(1000 * TIMEOUT)
         page.route("https://**/*", lambda route: route.abort())  # The login page uses a web font.
         single_sign_on = page.get_by_role("button", name="Log in with single sign-on")
