@@ -9,10 +9,12 @@ import signal
 import sys
 import tempfile
 from collections.abc import Iterator
+from functools import cache
 from importlib.util import find_spec
 from typing import Any
 
 import pytest
+from httpx import create_ssl_context
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 from hypothesis.internal.constants_ast import Constants
@@ -117,6 +119,17 @@ def no_node_stays_open() -> Iterator[None]:
     leaked = list(nodes)
     nodes.clear()
     assert not leaked, "the module's tests have left nodes open"
+
+
+@pytest.fixture(autouse=True, scope="session")
+def shared_tls_contexts() -> Iterator[None]:
+    """Keep httpx from parsing all CA certificates for each client, even one for plain HTTP.
+
+    `httpx.get` creates a client per request, which would cost far more than the request itself.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("httpx._transports.default.create_ssl_context", cache(create_ssl_context))
+        yield
 
 
 @pytest.fixture

@@ -164,7 +164,7 @@ class Load:
                 self.written.add(id)
             except UnavailableError:
                 self.unavailable.add(id)
-                self._stopping.wait(0.05)  # Leave the CPU to a server that is restarting.
+                self._stopping.wait(0.2)  # Leave the CPU to a server that is restarting.
             except UncertainError:
                 self.uncertain.add(id)
             with suppress(UnavailableError):

@@ -181,13 +181,13 @@ def test_concurrent_changes_are_not_lost(database: Database) -> None:
             except ConflictError:
                 continue
 
-    threads = [threading.Thread(target=count) for _ in range(50)]
+    threads = [threading.Thread(target=count) for _ in range(4 * THREADS)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
 
-    assert database.count(schema, {"n": 50}) == 1
+    assert database.count(schema, {"n": len(threads)}) == 1
 
 
 FIELDS: FieldKinds = {
@@ -221,6 +221,7 @@ OPERATORS: dict[str, Callable[[Any, Any], bool]] = {
 
 
 @pytest.mark.slow
+@settings(max_examples=20)  # Storing the records costs much more than searching them.
 @given(data=st.data(), records=RECORDS)
 def test_searches_agree_with_a_dictionary(
     database: Database, data: st.DataObject, records: list[dict[str, Any]]
@@ -239,7 +240,7 @@ def test_searches_agree_with_a_dictionary(
             values = st.lists(values, max_size=3)
         return data.draw(values | st.none() if operator == "" else values)
 
-    for _ in range(3):
+    for _ in range(9):
         field = data.draw(st.sampled_from(list(FIELDS)))
         operators = [name for name in OPERATORS if name != "__prefix" or field == "text"]
         operator = data.draw(st.sampled_from(operators))

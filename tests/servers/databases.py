@@ -161,12 +161,22 @@ def mariadb(folder: Path, port: int) -> Server:
     return Server(url, command, check, folder)
 
 
+JVM_OPTIONS = (
+    "-XX:+UseSerialGC",
+    "-XX:TieredStopAtLevel=1",
+    "-XX:-UsePerfData",
+    "-XX:MetaspaceSize=256m",  # Loading classes would otherwise cause several full collections.
+    "-XX:+UnlockDiagnosticVMOptions",
+    "-XX:-BytecodeVerificationRemote",
+)
+"""Options that make a server start with less CPU time, which is most of what it uses in a test."""
+
+
 def java(name: str, memory: int) -> list[str | Path]:
     """Return the `java` command prefix with a server's libraries on the class path."""
     if not (SERVERS / name).exists():
         missing(name)
-    options = ["-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-XX:-UsePerfData"]
-    return [program("java"), f"-Xmx{memory}m", *options, "-cp", f"{SERVERS}/{name}/*"]
+    return [program("java"), f"-Xmx{memory}m", *JVM_OPTIONS, "-cp", f"{SERVERS}/{name}/*"]
 
 
 def cassandra(folder: Path, port: int) -> Server:

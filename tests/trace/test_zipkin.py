@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -19,6 +20,7 @@ from microos.errors import SettingsError, UnavailableError
 from microos.settings import TraceSettings
 from microos.trace._export import ATTEMPTS_MAX, exporters_of
 from tests.behavior.app import PATIENCE, SETTINGS
+from tests.db.tcp_proxy import TcpProxy
 from tests.proc.processes import eventually
 from tests.servers.collectors import Zipkin
 from tests.spans import trace_id_of
@@ -160,22 +162,24 @@ def test_a_trace_that_is_stored_during_shutdown_is_exported(zipkin: Zipkin) -> N
 
 
 def test_traces_are_buffered_while_zipkin_is_down(
-    zipkin: Zipkin, monkeypatch: pytest.MonkeyPatch
+    zipkin: Zipkin, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     monkeypatch.setattr(background_sender, "RETRY_BACKOFF", Backoff(0.01, 0.05))
     logged: list[Any] = []
-    url = f"{zipkin.url}/api/v2/spans"
+    proxy = TcpProxy(urlsplit(zipkin.url).port or 0)  # A restart would take ten seconds.
+    request.addfinalizer(proxy.stop)
+    url = f"http://127.0.0.1:{proxy.port}/api/v2/spans"
     (exporter,) = exporters_of(TraceSettings(zipkin=url), lambda _, event: logged.append(event))
     exporter.capacity = 5
 
-    zipkin.kill()
+    proxy.stop()
     with blocking.open(settings=microos.Settings.local(trace={"zipkin": url})):
         pass  # The outage doesn't keep nodes from starting.
     exporter.put(trace(0))
     eventually(lambda: exporter._consecutive_failures > 2 * ATTEMPTS_MAX, "it keeps trying")
     for number in range(1, 10):
         exporter.put(trace(number))
-    zipkin.start()
+    proxy.start()
 
     for number in range(6):
         eventually(partial(spans_of, zipkin, trace(number)[0].trace), "Zipkin has the trace")
