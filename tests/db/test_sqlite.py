@@ -121,6 +121,7 @@ def test_a_table_is_recreated_after_an_old_backup_is_restored() -> None:
 
     database.purge()
     assert database.read(SCHEMA, "o-1") is None
+    backend.close()
 
 
 def test_all_expired_records_are_removed_together(backend: SQLBackend) -> None:
@@ -143,8 +144,9 @@ def test_application_errors_do_not_count_as_outages(tmp_path: Path) -> None:
         missing.identify("")
     assert missing.classify_error(raised.value) is UnavailableError
 
-    with pytest.raises(sqlite3.OperationalError, match="reserved") as raised:
-        SQLBackend("sqlite://", 1).prepare("sqlite_orders", {})
+    with closing(SQLBackend("sqlite://", 1)) as backend:
+        with pytest.raises(sqlite3.OperationalError, match="reserved") as raised:
+            backend.prepare("sqlite_orders", {})
     assert missing.classify_error(raised.value) is RejectedError
 
 
