@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec
-from importlib.metadata import PackageNotFoundError, packages_distributions, requires
+from importlib.metadata import PackageNotFoundError, files, requires
 from types import ModuleType
 
 OURS = ("microos", "tests")
@@ -18,7 +18,8 @@ OURS = ("microos", "tests")
 
 def core_modules() -> frozenset[str]:
     """Return the top-level modules of the required dependencies, including transitive ones."""
-    pending: dict[str, None] = {}
+    modules: set[str] = set()
+    visited: set[str] = set()
     todo = ["microos"]
     while todo:
         name = todo.pop()
@@ -26,19 +27,17 @@ def core_modules() -> frozenset[str]:
             needed = requires(name) or ()
         except PackageNotFoundError:
             continue  # It's for another platform or Python version.
+        # `packages_distributions` would take a second, because it reads every installed package.
+        modules |= {file.parts[0].partition(".")[0] for file in files(name) or ()}
         for requirement in needed:
             found = re.match(r"[\w.-]+", requirement)
             if found is None or re.search(r";.*\bextra\s*==", requirement):
                 continue
             other = _normal(found[0])
-            if other not in pending:
-                pending[other] = None
+            if other not in visited:
+                visited.add(other)
                 todo.append(other)
-    return frozenset(
-        module
-        for module, distributions in packages_distributions().items()
-        if any(_normal(distribution) in pending for distribution in distributions)
-    )
+    return frozenset(filter(str.isidentifier, modules))
 
 
 def _normal(name: str) -> str:

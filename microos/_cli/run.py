@@ -7,6 +7,8 @@ loop runs in the node's thread for every front end, so a blocked event loop can'
 from __future__ import annotations
 
 import argparse
+import atexit
+import gc
 import logging
 import socket
 import sys
@@ -144,6 +146,8 @@ def main(arguments: Sequence[str]) -> int:
         middleware=options.middleware,
         http=options.http,
     )
+    # Skip the garbage collection at exit, which would take longer than stopping the node.
+    atexit.register(gc.freeze)
     if options.workers is None:
         return process(link=None)  # Serve in this process, without a supervisor.
     return _supervise(process, options)

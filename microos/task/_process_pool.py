@@ -66,8 +66,15 @@ from microos.task._function import BoundTask
 if TYPE_CHECKING:
     from microos._cluster.workers.registry import WorkerRegistry  # Clients never load it.
 
-BOOTSTRAP = "import sys; sys.path[:] = sys.argv[3:]; import microos._task_process as t; t.main()"
-"""The child's program. Its arguments are two file descriptors and the parent's `sys.path`."""
+BOOTSTRAP = (
+    "import gc, sys; sys.path[:] = sys.argv[3:]; "
+    "gc.disable(); import microos._task_process as t; gc.freeze(); gc.enable(); t.main()"
+)
+"""The child's program. Its arguments are two file descriptors and the parent's `sys.path`.
+
+Our modules live as long as the child does, and searching them for garbage would take a tenth of its
+startup time.
+"""
 
 START_TIMEOUT = 300.0
 """Seconds for a child to import the application and run its lifespan hooks."""

@@ -35,8 +35,9 @@ TIMEOUT = 30.0
 true on an idle machine.
 """
 
-POLL_INTERVAL = 0.02
-"""The poll interval, in seconds."""
+POLL_INTERVAL_MIN = 0.02
+POLL_INTERVAL_MAX = 0.5
+"""The bounds of the delay between two polls, in seconds."""
 
 FAST_BOOTSTRAP = {"MICROOS_RAFT__QUIET": "0.5"}
 """Environment variables for all nodes, which shorten the time that seeds spend looking for an
@@ -52,6 +53,9 @@ T = TypeVar("T")
 def eventually(condition: Callable[[], T], what: str, *, timeout: float = TIMEOUT) -> T:
     """Poll a condition until it is truthy, and return its value.
 
+    The delay between polls grows from 20 ms to half a second, so a state that lasts only briefly
+    can be missed.
+
     Args:
         condition: A function that takes no arguments. If it raises `MicroosError`, polling
             continues.
@@ -61,8 +65,9 @@ def eventually(condition: Callable[[], T], what: str, *, timeout: float = TIMEOU
     Raises:
         AssertionError: If the condition doesn't hold within `timeout`.
     """
-    until = time.monotonic() + timeout
+    started_at = time.monotonic()
     while True:
+        polled_at = time.monotonic()
         last_result: object
         try:
             result = condition()
@@ -71,11 +76,17 @@ def eventually(condition: Callable[[], T], what: str, *, timeout: float = TIMEOU
             last_result = result
         except MicroosError as error:
             last_result = error
-        assert time.monotonic() < until, (
+        now = time.monotonic()
+        waited = now - started_at
+        assert waited < timeout, (
             f"timed out after {timeout:g} s waiting for condition: {what}; "
             f"last result: {last_result!r}"
         )
-        time.sleep(POLL_INTERVAL)
+
+        # Polls compete for the CPU with the processes that they wait for, so back off when the wait
+        # is long or the condition is expensive.
+        delay = max(POLL_INTERVAL_MIN, waited / 10, now - polled_at)
+        time.sleep(min(delay, POLL_INTERVAL_MAX))
 
 
 PORT_BLOCKS = range(15_000, 30_000, 100)

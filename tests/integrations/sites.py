@@ -100,6 +100,7 @@ class Site:
             headers={"Connection": "close"},
             timeout=2 * TIMEOUT,
             trust_env=False,
+            verify=False,  # There is no TLS, and loading the certificates is slow.
         )
 
     def wait_ready(self) -> None:

@@ -67,14 +67,6 @@ async def shelves(node: NodeDep) -> dict[str, int]:
     return {key: left async for key, left in node.kv.bucket("shelves", int, durable=True).scan()}
 """
 
-FETCH = """
-import sys, urllib.request as r
-try:
-    print(r.build_opener(r.ProxyHandler({})).open(sys.argv[1], timeout=10).read().decode())
-except OSError:
-    pass
-"""
-
 
 class Order(NamedTuple):
     started: float
@@ -129,7 +121,7 @@ class Machine:
 
 def fetch(host: Host, url: str) -> str:
     """Return the body of a successful response, or an empty string."""
-    return host.run(f"{sys.executable} -S - {url}", FETCH)
+    return host.run(f"curl --silent --fail --noproxy '*' --max-time 10 {url} || true")
 
 
 class Customers:

@@ -8,6 +8,7 @@ import signal
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -184,19 +185,22 @@ def test_dev_reloads_and_keeps_its_data(project: Project) -> None:
     project.environment["MICROOS_SHUTDOWN__GRACE_PERIOD"] = "1m"
     code, url = stock.read_text(), f"http://127.0.0.1:{port}/stock/book"
 
+    # There is no TLS, and loading the certificates for each request is slow.
+    get = partial(httpx.get, timeout=TIMEOUT, verify=False)
+
     def responds(matches: Callable[[str], bool]) -> None:
-        eventually(lambda: matches(httpx.get(url, timeout=TIMEOUT).text), "the expected response")
+        eventually(lambda: matches(get(url).text), "the expected response")
 
     def has_reloaded() -> bool:
         # uvicorn closes a connection that it has accepted if it stops before reading the request.
         with suppress(httpx.TransportError):
-            assert httpx.get(url, timeout=TIMEOUT).json() == {"left": 5}
+            assert get(url).json() == {"left": 5}
         return len(project.find("ready in")) > 1
 
     dev = project.start("dev --console-port 0", "docs")
     project.wait_for("ready in")
     responds(lambda text: '"left":5' in text)
-    assert httpx.get(project.find(r"console: (\S+)")[0]).status_code == 200
+    assert get(project.find(r"console: (\S+)")[0]).status_code == 200
     assert project.run("config set shop.limit 4711", "docs") == 0
     assert project.run("kv put carts ann 4712") == 0
     # Otherwise, the cluster's node would take the other processes for its replacement, and wait.

@@ -27,7 +27,7 @@ PORTS = ("7946", "7947", "7948", "8000")
 COMMAND_TIMEOUT = 4 * TIMEOUT
 """The timeout for one command on a busy machine, in seconds."""
 
-RETRY_DELAY = 0.2
+RETRY_DELAY = 0.5
 """The delay between attempts, in seconds."""
 
 RESULT = re.compile(r"(.*\S)\s+# ([{\d].*)")
