@@ -1,8 +1,9 @@
-"""Prometheus, the console and `doctor` during incidents, in both topologies.
+"""Prometheus, the console and `doctor` during incidents, among embedded peers.
 
 The tests of a topology share one cluster, one Prometheus and one browser, and independent incidents
 overlap. Run pytest with `-s` to see how soon the overview showed each incident, which should be
-within 30 seconds on an idle machine. To save screenshots, set `SCREENSHOTS` to a directory.
+within 30 seconds on an idle machine. To save screenshots, set `SCREENSHOTS` to a directory. With
+`--scale 2`, the tests are repeated with daemons and clients.
 """
 
 from __future__ import annotations
@@ -136,7 +137,12 @@ def critical(findings: list[dict[str, Any]]) -> list[str]:
     return [finding["check"] for finding in findings if finding["level"] == "critical"]
 
 
-@pytest.fixture(scope="module", params=["dedicated", "embedded"])
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    topologies = ["embedded", "dedicated"][: metafunc.config.getoption("scale")]
+    metafunc.parametrize("on_call", topologies, indirect=True, scope="module")
+
+
+@pytest.fixture(scope="module")
 def on_call(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[OnCall]:

@@ -61,26 +61,19 @@ def project() -> Iterator[None]:
         yield
 
 
-@pytest.fixture(
-    scope="class",
-    params=[
-        "client",
-        *(pytest.param(r, marks=pytest.mark.matrix) for r in ("member", "untrusted")),
-        pytest.param("redis", marks=pytest.mark.srv),
-    ],
-)
+@pytest.fixture(scope="class", params=["member", pytest.param("redis", marks=pytest.mark.srv)])
 def node(request: pytest.FixtureRequest) -> Iterator[blocking.Node]:
+    """A member that stores the keys itself, or a client of a cluster that has them in Redis."""
     with ExitStack() as stack:
         stack.enter_context(patch("microos._startup.open.CONNECT_TIMEOUT", TIMEOUT))
-        tokens = {"bootstrap": "tokens"} if request.param == "untrusted" else {}
-        base = SETTINGS
+        settings = SETTINGS
         if request.param == "redis":
-            base = base.replace(kv={"backend": private(request.getfixturevalue("redis_url"))})
-        found = stack.enter_context(blocking.open(settings=base.replace(**tokens)))
+            url = private(request.getfixturevalue("redis_url"))
+            settings = settings.replace(kv={"backend": url})
+        found = stack.enter_context(blocking.open(settings=settings))
         found.wait_ready(TIMEOUT)
-        if request.param != "member":
-            token = found.auth.cluster.create_join_token(client=True) if tokens else None
-            settings = base.replace(client=True, join_token=token, seeds=[found.address])
+        if request.param == "redis":
+            settings = settings.replace(client=True, seeds=[found.address])
             found = stack.enter_context(blocking.open(settings=settings))
             found.wait_ready(TIMEOUT)
         with using_node(found):

@@ -53,10 +53,26 @@ def wait_for(site: Site, name: str) -> None:
     eventually((site.path / name).exists, f"a task creates the file {name}", timeout=4 * TIMEOUT)
 
 
+def check_views(site: Site) -> None:
+    """Check that requests are traced, and that each view gets the API that suits it."""
+    trace = "a" * 32
+    with site.client() as client:
+        assert client.get("/sync").json() == 4
+        assert client.get("/async").json() == [4, [0, 1], "RuntimeError"]
+        client.post("/orders/7", headers={"traceparent": f"00-{trace}-{'1' * 16}-01"})
+
+        expected = {"POST /orders/<int:number>", "orders.ship"}
+        eventually(
+            lambda: expected <= set(client.get(f"/traces/{trace}").json()),
+            "the trace is complete",
+            timeout=4 * TIMEOUT,
+        )
+
+
 @pytest.mark.parametrize(
     "server",
     [
-        "gunicorn mysite.wsgi --workers 2",
+        "gunicorn mysite.wsgi",
         "gunicorn mysite.wsgi --workers 2 --preload",
         "uvicorn mysite.asgi:application",
         "uvicorn mysite.asgi:application --workers 2",
@@ -154,24 +170,6 @@ def test_web_workers_can_leave_the_tasks_to_the_worker_command(site: Site) -> No
     assert worker.returncode == 0, site.log
 
 
-def test_requests_are_traced_and_views_get_the_api_that_suits_them(site: Site) -> None:
-    for server in ("gunicorn mysite.wsgi", "uvicorn mysite.asgi:application"):
-        process = site.start(server)
-        site.wait_ready()
-        trace = (b"a" if "wsgi" in server else b"b").hex() * 16
-        with site.client() as client:
-            assert client.get("/sync").json() == 4
-            assert client.get("/async").json() == [4, [0, 1], "RuntimeError"]
-            client.post("/orders/7", headers={"traceparent": f"00-{trace}-{'1' * 16}-01"})
-
-            def spans(trace: str = trace) -> set[str]:
-                return set(client.get(f"/traces/{trace}").json())
-
-            expected = {"POST /orders/<int:number>", "orders.ship"}
-            eventually(lambda: expected <= spans(), "the trace is complete", timeout=4 * TIMEOUT)  # noqa: B023
-        site.stop(process)
-
-
 def test_django_tasks_run_in_child_processes(site: Site) -> None:
     site.variables["OPTIONS"] = '{"TASK": {"PROCESSES": 1}}'
     site.start("gunicorn mysite.wsgi")
@@ -234,14 +232,18 @@ def test_without_a_data_directory_a_command_finds_the_server_or_fails(site: Site
     assert site.run(command) == "1\n"
 
 
-def test_a_command_can_enqueue_while_the_server_is_stopped(site: Site) -> None:
-    enqueue = "import orders.tasks as t; t.node.tasks.enqueue(t.ship, 7)"
+def test_a_wsgi_server_runs_what_was_enqueued_while_it_was_stopped_and_serves_views(
+    site: Site,
+) -> None:
+    enqueue = "import orders.tasks as t; t.node.tasks.enqueue(t.ship, 6)"
 
     site.run(f'python -m django shell -c "{enqueue}"')
     assert not (site.path / "shipped").exists()
     site.start("gunicorn mysite.wsgi")
 
     wait_for(site, "shipped")
+    site.wait_ready()
+    check_views(site)
 
 
 MOUNTED = """
@@ -265,6 +267,8 @@ def test_a_process_that_also_imports_starlette_has_one_node(name: str, site: Sit
 
     with site.client() as client:
         assert len(client.get("/instances").json()) == 1
+    if name == "site":  # This is Django's own ASGI application.
+        check_views(site)
     assert "Traceback" not in site.log
 
 

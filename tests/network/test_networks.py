@@ -1,4 +1,7 @@
-"""Real processes behind firewalls, NAT and DNS, as `docs/networking.md` describes them."""
+"""Real processes behind firewalls, NAT and DNS, as `docs/networking.md` describes them.
+
+Each scenario runs in a sample of the topologies, and in all of them with `--scale 3`.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +19,10 @@ from tests.servers.programs import program
 
 pytestmark = pytest.mark.system
 
-both_topologies = pytest.mark.parametrize("topology", ["embedded", "dedicated"])
-all_topologies = pytest.mark.parametrize("topology", ["embedded", "dedicated", "untrusted"])
+
+def topologies(*names: Topology, step: int) -> pytest.MarkDecorator:
+    """Run a test in the first topology, and in every `step`th one after it."""
+    return pytest.mark.sampled("topology", names, step)
 
 
 @pytest.fixture
@@ -30,7 +35,7 @@ def lan(tmp_path: Path) -> Iterator[Lan]:
         yield lan
 
 
-@all_topologies
+@topologies("embedded", "untrusted", "dedicated", step=2)
 def test_a_default_deny_firewall_needs_only_the_documented_ports(
     lan: Lan, topology: Topology
 ) -> None:
@@ -51,7 +56,7 @@ def test_a_default_deny_firewall_needs_only_the_documented_ports(
     cluster.check_health()
 
 
-@all_topologies
+@topologies("embedded", "dedicated", "untrusted", step=2)
 def test_nodes_behind_nat_use_their_published_ports(lan: Lan, topology: Topology) -> None:
     cluster = Deployment(lan, topology, nat=True)  # The caller's gateway publishes nothing.
     for host in cluster.listeners:
@@ -76,7 +81,7 @@ def test_nodes_behind_nat_use_their_published_ports(lan: Lan, topology: Topology
     cluster.check_health()
 
 
-@both_topologies
+@topologies("embedded", "dedicated", step=2)
 def test_a_cluster_forms_from_dual_stack_names(lan: Lan, topology: Topology) -> None:
     cluster = Deployment(lan, topology, ipv6=True)
     a, b, c = cluster.members
@@ -99,7 +104,7 @@ def test_a_cluster_forms_from_dual_stack_names(lan: Lan, topology: Topology) -> 
         assert lan.dropped()
 
 
-@both_topologies
+@topologies("dedicated", "embedded", step=2)
 def test_nodes_start_during_a_dns_outage(lan: Lan, topology: Topology) -> None:
     cluster = Deployment(lan, topology)
     a, _, c = cluster.members
@@ -128,7 +133,7 @@ def test_nodes_start_during_a_dns_outage(lan: Lan, topology: Topology) -> None:
 
 
 @pytest.mark.guarantee("calls", "Dropped connections")
-@all_topologies
+@topologies("embedded", "dedicated", "untrusted", step=3)
 def test_locks_and_calls_survive_silently_dropped_connections(lan: Lan, topology: Topology) -> None:
     cluster = Deployment(lan, topology)
     cluster.start(workers=2)
@@ -148,7 +153,7 @@ def test_locks_and_calls_survive_silently_dropped_connections(lan: Lan, topology
     cluster.check_health()
 
 
-@both_topologies
+@topologies("embedded", "dedicated", step=2)
 def test_changes_spread_although_udp_is_blocked(lan: Lan, topology: Topology) -> None:
     cluster = Deployment(lan, topology)
     a, b, _ = cluster.members
@@ -166,7 +171,7 @@ def test_changes_spread_although_udp_is_blocked(lan: Lan, topology: Topology) ->
     cluster.check_health()
 
 
-@both_topologies
+@topologies("dedicated", "embedded", step=2)
 def test_doctor_finds_an_mtu_black_hole(lan: Lan, topology: Topology) -> None:
     cluster = Deployment(lan, topology)
     cluster.start()

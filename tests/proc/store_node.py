@@ -1,6 +1,6 @@
 """A node that reads KV store operations from stdin and runs them.
 
-    python store_node.py NAME BIND SEEDS [client]
+    python store_node.py NAME BIND SEEDS
 
 Each input line is a JSON array whose first element names the operation, and gets a one-line
 response. The node leaves the cluster at EOF.
@@ -24,14 +24,13 @@ from microos.settings import Settings
 CONCURRENCY = 32
 
 
-async def main(name: str, bind: str, seeds: str, *kind: str) -> None:
+async def main(name: str, bind: str, seeds: str) -> None:
     settings = Settings.load(
         name=name,
         bind=bind,
         seeds=tuple(seeds.split(",")),
         cluster="proc",
         raft={"quiet": 0.5},
-        ring={"participate": "client" not in kind},
     )
     async with microos.open(settings=settings) as node:
         await node.wait_ready()
@@ -44,8 +43,6 @@ async def main(name: str, bind: str, seeds: str, *kind: str) -> None:
                     write_line(await for_all(arguments[0], partial(put, things, arguments[0])))
                 case "get":
                     write_line(await for_all(arguments[0], things.get))
-                case "delete":
-                    write_line(await for_all(arguments[0], things.delete))
                 case "owned":
                     write_line(node.kv.statistics().slots)
 

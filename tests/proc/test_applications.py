@@ -126,10 +126,11 @@ GUNICORN = (
 
 
 class Deployment:
-    """Three daemons that enforce a policy, and the credentials of their clients."""
+    """Daemons that enforce a policy, and the credentials of their clients."""
 
     def __init__(self, nodes: Processes, environment: dict[str, str]) -> None:
         self.folder = nodes.folder
+        (self.folder / "stock.py").write_text(STOCK)
         ask = partial(nodes.leader().ask, timeout=TIMEOUT)
         ask("account.create", name="root", scopes=["microos:admin"])
         scopes = {"stock": ["shelves"], "web": ["web"], "ann": ["buy"], "bob": []}
@@ -194,31 +195,35 @@ class Deployment:
                 yield client
 
 
-@pytest.fixture(scope="module", params=["secret", "tokens"])
-def deployment(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Deployment]:
-    environment = {"MICROOS_SECRET": generate_secret()} if request.param == "secret" else {}
-    with Processes(tmp_path_factory.mktemp("deployment"), **environment) as nodes:
-        if environment:
-            nodes.form(3)
-        else:
-            first = nodes.add("a", free_port(), "", "--bootstrap", "tokens")
-            first.start()
-            token = persistently(partial(first.ask, "cluster.token", uses=2), "a token")["token"]
-            for name in "bc":
-                nodes.add(name, free_port(), "", "--join-token", token).start()
-            nodes.wait_until_formed()
-        (nodes.folder / "stock.py").write_text(STOCK)
+@pytest.fixture(scope="module")
+def with_secret(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
+    environment = {"MICROOS_SECRET": generate_secret()}
+    with Processes(tmp_path_factory.mktemp("secret"), **environment) as nodes:
+        nodes.form(1)
         yield Deployment(nodes, environment)
 
 
+@pytest.fixture(scope="module")
+def with_tokens(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
+    with Processes(tmp_path_factory.mktemp("tokens")) as nodes:
+        first = nodes.add("a", free_port(), "", "--bootstrap", "tokens")
+        first.start()
+        token = persistently(partial(first.ask, "cluster.token", uses=2), "a token")["token"]
+        for name in "bc":
+            nodes.add(name, free_port(), "", "--join-token", token).start()
+        nodes.wait_until_formed()
+        yield Deployment(nodes, {})
+
+
 @pytest.mark.parametrize(
-    ("server", "source"),
-    [("uvicorn --workers 2 --fd {}", FASTAPI), (GUNICORN, FLASK)],
+    ("fixture", "server", "source"),
+    [("with_tokens", "uvicorn --workers 2 --fd {}", FASTAPI), ("with_secret", GUNICORN, FLASK)],
     ids=["fastapi", "flask"],
 )
-def test_calls_act_for_the_user(deployment: Deployment, server: str, source: str) -> None:
+def test_calls_act_for_the_user(
+    request: pytest.FixtureRequest, fixture: str, server: str, source: str
+) -> None:
+    deployment: Deployment = request.getfixturevalue(fixture)
     with (
         deployment.running("stock", "microos run stock:service --workers 1"),
         deployment.serving(server, f"web{len(source)}", source) as client,
@@ -234,8 +239,8 @@ def test_calls_act_for_the_user(deployment: Deployment, server: str, source: str
         assert status("ann", "/denied") == 403
 
 
-def test_django_uses_its_own_account_whoever_the_user_is(deployment: Deployment) -> None:
-    with deployment.serving(GUNICORN, "site_of_django", DJANGO) as client:
+def test_django_uses_its_own_account_whoever_the_user_is(with_tokens: Deployment) -> None:
+    with with_tokens.serving(GUNICORN, "site_of_django", DJANGO) as client:
         for number, user in enumerate(("", "ann", "bob"), 1):
-            response = deployment.get(client, user, "/visit")
+            response = with_tokens.get(client, user, "/visit")
             assert response.json() == [number, 1, True, True, {"a": 1}, None]

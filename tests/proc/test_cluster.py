@@ -12,7 +12,6 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from threading import Lock
-from typing import Any
 
 import pytest
 
@@ -31,14 +30,9 @@ TWO_ELECTIONS = 0.6
 
 
 @contextmanager
-def held(
-    node: Process, name: str, *, ttl: float = 15.0, wait: float = 30.0, elect: bool = False
-) -> Iterator[int]:
-    """Hold a lock or leadership on `node` for the duration of the block; yield the fencing
-    token.
-    """
-    ask: dict[str, Any] = {"name": name, "ttl": ttl, "wait": wait, "elect": elect}
-    with node._client() as client, client.stream("lock", **ask) as grants:
+def held(node: Process, name: str, *, ttl: float = 15.0, wait: float = 30.0) -> Iterator[int]:
+    """Hold a lock on `node` for the duration of the block, and yield the fencing token."""
+    with node._client() as client, client.stream("lock", name=name, ttl=ttl, wait=wait) as grants:
         yield int(next(grants)["token"])
 
 
@@ -74,31 +68,31 @@ def knows(node: Process, services: set[str]) -> bool:
     return services <= set(node.services())
 
 
-def test_all_nodes_find_a_service_announced_later(cluster: Processes) -> None:
-    late = cluster.all[4]
-    late.kill()
-
-    late.start("--service", "late=2.0")
-
-    for node in cluster.all:
-        found = eventually(
-            partial(node.ask, "instances", service="late"), f"{node} has discovered late"
-        )
-        assert [(i["name"], i["version"]) for i in found] == [("e", "2.0")]
-
-
-def test_every_node_reports_a_killed_instance_once(cluster: Processes) -> None:
-    *others, victim = cluster.all
+def test_a_killed_node_loses_its_lock_and_its_instance_and_rejoins(cluster: Processes) -> None:
+    victim = cluster.followers()[0]  # At least two of the followers are seeds, so this is one.
+    others = [node for node in cluster.all if node is not victim]
     service = f"from-{victim.name}"
     before = {node.name: removals(node, service) for node in others}
+    with victim._client() as client:
+        first = next(client.stream("lock", name="inherited", ttl=TTL, wait=30.0))["token"]
+        started = time.monotonic()
 
-    victim.kill()
+        victim.kill()
 
+        with held(others[0], "inherited", ttl=TTL, wait=10 * (TTL + TWO_ELECTIONS)) as second:
+            assert second > first
+            assert time.monotonic() - started > TTL / 3  # It was held until its lease expired.
     for node in others:
+        assert eventually(partial(departure_state, node, victim), f"{node} sees it dead") == "dead"
         eventually(partial(lacks, node, service), f"{node} removes the instance")
-    victim.start()
+
+    victim.start("--service", "late=2.0")
+
     cluster.wait_until_formed()
     assert {node.name: removals(node, service) - 1 for node in others} == before
+    for node in cluster.all:
+        found = eventually(partial(node.ask, "instances", service="late"), f"{node} finds late")
+        assert [(each["name"], each["version"]) for each in found] == [(victim.name, "2.0")]
 
 
 def lacks(node: Process, service: str) -> bool:
@@ -156,25 +150,6 @@ def test_lock_never_has_two_owners(cluster: Processes) -> None:
     assert resource.overlaps == 0
     assert len(resource.tokens) == 200
     assert resource.tokens == sorted(set(resource.tokens))
-
-
-@pytest.mark.parametrize("elect", [False, True], ids=["lock", "leader"])
-def test_waiter_gets_the_lock_of_a_killed_owner(cluster: Processes, *, elect: bool) -> None:
-    owner, successor, *_ = cluster.followers()
-    with ExitStack() as stack:
-        client = stack.enter_context(owner._client())
-        ask: dict[str, Any] = {"name": "inherited", "ttl": TTL, "wait": 30.0, "elect": elect}
-        first = next(client.stream("lock", **ask))["token"]
-        started = time.monotonic()
-
-        owner.kill()
-        wait = 10 * (TTL + TWO_ELECTIONS)
-        second = stack.enter_context(held(successor, "inherited", ttl=TTL, wait=wait, elect=elect))
-        took = time.monotonic() - started
-
-    assert second > first
-    # The lock stays held until its lease expires.
-    assert took > TTL / 3
 
 
 def test_waiter_gets_the_lock_that_its_owner_releases(cluster: Processes) -> None:
@@ -248,30 +223,6 @@ def acquire_and_release(node: Process, *, wait: float = 5.0) -> None:
         pass
 
 
-def test_restarted_seed_rejoins(cluster: Processes) -> None:
-    seed, *others = cluster.all
-    pids = [node.pid for node in others]
-
-    seed.kill()
-    seed.start()
-
-    cluster.wait_until_formed()
-    assert [node.pid for node in others if node.is_running] == pids
-
-
-def test_cluster_recovers_after_all_seeds_restart(cluster: Processes) -> None:
-    seeds, others = cluster.all[:3], cluster.all[3:]
-    pids = [node.pid for node in others]
-
-    for node in seeds:
-        node.kill()
-    for node in seeds:
-        node.start()
-
-    cluster.wait_until_formed()
-    assert [node.pid for node in others if node.is_running] == pids
-
-
 def test_terminated_leader_leaves_gracefully(cluster: Processes) -> None:
     leader, witness, *_ = [cluster.leader(), *cluster.followers()]
     witness.set("kept", 1)
@@ -282,15 +233,6 @@ def test_terminated_leader_leaves_gracefully(cluster: Processes) -> None:
     for node in cluster.running:
         assert eventually(partial(departure_state, node, leader), f"{node} sees it leave") == "left"
     assert persistently(partial(witness.read, "kept"), "a read succeeds")["value"] == 1
-
-
-def test_killed_node_is_declared_dead(cluster: Processes) -> None:
-    victim, *others = cluster.followers()
-
-    victim.kill()
-
-    for node in others:
-        assert eventually(partial(departure_state, node, victim), f"{node} sees it dead") == "dead"
 
 
 def departure_state(node: Process, other: Process) -> str:

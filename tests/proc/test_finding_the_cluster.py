@@ -15,6 +15,7 @@ import pytest
 
 import microos.blocking
 from microos import testing
+from tests.environments import environment_with
 
 pytestmark = pytest.mark.proc
 
@@ -89,7 +90,7 @@ def environment(**variables: str) -> dict[str, str]:
 
 def run(folder: Path, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, *arguments],
+        [environment_with("microos[cli]", "pytest").python, *arguments],
         cwd=folder,
         env=environment(**variables),
         capture_output=True,
@@ -167,9 +168,8 @@ def test_tests_stay_out_of_a_running_application(shop: tuple[Path, str], runner:
     folder, address = shop
     (folder / "test_shop.py").write_text(TESTS)
     (folder / "microos.toml").write_text('data_dir = "data"')
-    options = ["-p", "no:schemathesis"] if runner == "pytest" else []
     try:
-        ended = run(folder, "-m", runner, *options, NODE="data", SEEDS=address, BOOTSTRAP="join")
+        ended = run(folder, "-m", runner, NODE="data", SEEDS=address, BOOTSTRAP="join")
     finally:
         (folder / "microos.toml").unlink()
 

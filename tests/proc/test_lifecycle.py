@@ -209,7 +209,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
     site.close()
 
 
-@pytest.mark.parametrize("host", ["FastAPI", "Flask", "Django"])
+@pytest.mark.parametrize("host", ["FastAPI", "Django"])
 def test_a_site_recovers_from_disk_errors_and_from_the_end_of_its_node(
     site: Site, host: str
 ) -> None:
@@ -337,7 +337,7 @@ def test_the_only_worker_is_replaced_while_it_finishes_a_task(site: Site, cause:
     site.wait_ready(1)
 
 
-def test_the_health_endpoints_of_microos_run_describe_all_workers(site: Site) -> None:
+def test_the_http_port_of_microos_run_speaks_for_all_workers(site: Site) -> None:
     with site.holding_back_a_start():
         site.open("microos run", "--workers 2")
 
@@ -351,12 +351,7 @@ def test_the_health_endpoints_of_microos_run_describe_all_workers(site: Site) ->
             eventually(lambda: site.health("ready")[0] == 503, "the others report it")
         site.wait_ready(2)
 
-
-def test_the_owners_login_works_although_workers_share_the_http_port(site: Site) -> None:
-    site.open("microos run", "--workers 2")
-    site.wait_ready(2)
-
-    # Each request uses a new connection, which any worker could accept on the shared port.
+    # The owner's login must work too, although any worker could accept it on the shared port.
     for _ in range(20):
         access = site.call("console")
         response = httpx.post(

@@ -120,8 +120,9 @@ def test_sigterm_drains(project: Project, library: str, front_end: str) -> None:
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("workers", ["", "--workers 1"])
-@pytest.mark.parametrize("library", ["asyncio", "trio", "time"])
+@pytest.mark.parametrize(
+    ("library", "workers"), [("asyncio", ""), ("trio", ""), ("time", ""), ("time", "--workers 1")]
+)
 def test_signals_end_stuck_code(project: Project, library: str, workers: str) -> None:
     project.write_service(library)
     project.environment["MICROOS_SHUTDOWN__GRACE_PERIOD"] = "1h"

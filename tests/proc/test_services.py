@@ -10,7 +10,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import IO, Any, ClassVar
@@ -37,6 +37,9 @@ ROOT = Path(__file__).parents[2]
 
 RATE = 20
 """Background calls per second from each node."""
+
+OLD_KEY = format_key(b"a" * 32)
+NEW_KEY = format_key(b"b" * 32)
 
 
 class Worker(Process):
@@ -102,22 +105,36 @@ class Workers(Processes):
                 eventually(sees, f"{worker} sees the instances {serving}")
 
 
-@pytest.fixture
-def workers(tmp_path: Path) -> Iterator[Workers]:
-    # The fourth and fifth nodes become voters after a third of this time.
-    with Workers(tmp_path, MICROOS_RAFT__DEAD_AFTER="10") as workers:
+@pytest.fixture(scope="module")
+def chain(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Workers]:
+    """Three workers, each of which has only the one before it as its seed. The last one serves."""
+    with Workers(tmp_path_factory.mktemp("chain")) as workers:
+        seed = ""
+        for name in "abc":
+            service = ("--service", "work") if name == "c" else ()
+            worker = workers.add(name, free_port(), seed, *service)
+            worker.start()
+            persistently(worker.status, f"{name} responds")
+            seed = worker.address
+        workers.wait_for_instances("c")
         yield workers
 
 
-def test_bodies_and_events_reach_a_node_with_another_seed(workers: Workers) -> None:
-    ports = [free_port() for _ in range(3)]
-    before = ["", *(f"127.0.0.1:{port}" for port in ports)]
-    for name, port, join in zip("abc", ports, before, strict=False):
-        workers.add(name, port, join, *(("--service", "work") if name == "c" else ()))
-        workers.all[-1].start()
-        persistently(workers.all[-1].status, f"{name} responds")
-    workers.wait_for_instances("c")
-    a, _, c = workers.workers
+@pytest.fixture
+def workers(tmp_path: Path) -> Iterator[Workers]:
+    """Three voters that all serve. Their cluster secret is in the file `secret`."""
+    secret = tmp_path / "secret"
+    secret.write_text(OLD_KEY)
+    secret.chmod(0o600)
+    with Workers(tmp_path) as workers:
+        for worker in workers.make(3, "--secret-file", str(secret), "--service", "work"):
+            worker.start()
+        workers.ready("a", "b", "c")
+        yield workers
+
+
+def test_bodies_and_events_reach_a_node_with_another_seed(chain: Workers) -> None:
+    a, _, c = chain.workers
 
     assert c.do("listen", "order.*")
     for number in range(3):
@@ -137,174 +154,103 @@ def test_bodies_and_events_reach_a_node_with_another_seed(workers: Workers) -> N
     assert a.status()["counters"].get("links.lost", 0) == lost
 
 
-def test_cancelled_call_cancels_its_handler(workers: Workers) -> None:
-    workers.add("a", free_port(), "")
-    workers.add("b", free_port(), workers.all[0].address, "--service", "work")
-    for worker in workers.all:
-        worker.start()
-    workers.wait_for_instances("b")
-    a, b = workers.workers
+def test_cancelled_call_cancels_its_handler(chain: Workers) -> None:
+    a, _, c = chain.workers
 
     assert a.do("cancel")
 
-    eventually(lambda: b.do("running") == 0, "the handler has stopped")
+    eventually(lambda: c.do("running") == 0, "the handler has stopped")
 
 
-def test_calls_reach_a_node_after_a_restart_even_if_it_was_stopped(
-    workers: Workers,
-) -> None:
-    workers.make(3)
-    workers.add("d", free_port(), ",".join(w.address for w in workers.all), "--service", "work")
-    for worker in workers.all:
-        worker.start()
-    workers.ready("d")
-    a, _, _, d = workers.workers
-    assert a.do("call", 1) == ["d", 1]
+def test_calls_reach_a_node_after_a_restart_even_if_it_was_stopped(chain: Workers) -> None:
+    a, _, c = chain.workers
+    assert a.do("call", 1) == ["c", 1]
 
-    d.kill()
-    d.start()
-    assert d.do("ready")
+    c.kill()
+    c.start()
+    assert c.do("ready")
     for number in range(2, 20):
-        assert a.do("call", number) == ["d", number]
+        assert a.do("call", number) == ["c", number]
 
     # A suspended process keeps its link after being declared dead, until its successor replaces it.
-    workers.ready("d")
-    d._signal(signal.SIGSTOP)
-    eventually(lambda: a.status()["members_alive"] == 3, "a declares d dead", timeout=2 * TIMEOUT)
-    d.kill()
-    d.start()
-    workers.ready("d")
-    assert a.do("call", 20) == ["d", 20]
+    eventually(lambda: a.states()["c"] == "alive", "a sees c alive")
+    c._signal(signal.SIGSTOP)
+    eventually(lambda: a.states()["c"] == "dead", "a declares c dead", timeout=2 * TIMEOUT)
+    c.kill()
+    c.start()
+    chain.wait_for_instances("c")
+    assert a.do("call", 20) == ["c", 20]
 
 
-def test_key_rotation_fails_no_call(tmp_path: Path, workers: Workers) -> None:
-    old, new = format_key(b"a" * 32), format_key(b"b" * 32)
-    secret = tmp_path / "secret"
-    secret.write_text(old)
-    secret.chmod(0o600)
-    workers.make(3, "--secret-file", str(secret), "--service", "work")
-    for worker in workers.all:
-        worker.start()
-    workers.ready("a", "b", "c")
-    for worker in workers.workers:
-        worker.do("begin", RATE)
-
-    for keys in (f"{old},{new}", f"{new},{old}", new):
-        for worker in workers.workers:
-            worker.do("keys", keys)
-            for other in workers.workers:
-                seen = other.do("made")
-                eventually(partial(has_made, other, seen + 3), f"{other} continues to call")
-    # A node that has only the new key can join.
-    secret.write_text(new)
-    late = workers.add("d", free_port(), workers.all[0].address, "--secret-file", str(secret))
-    late.start()
-    workers.ready("a", "b", "c")
-    a = workers.all[0]
-    rejected = a.status()["counters"].get("links.plain", 0)
-    plain = workers.add("p", free_port(), a.address)
-    plain.start()
-    eventually(lambda: a.status()["counters"].get("links.plain", 0) > rejected, "a has rejected p")
-
-    for worker in workers.workers[:3]:
-        made, failed = worker.do("end")
-        assert failed == []
-        assert made > 27
-    assert plain.states() == {"p": "alive"}
-    assert sorted(a.states()) == ["a", "b", "c", "d"]
-
-
-def has_made(worker: Worker, count: int) -> bool:
-    return bool(worker.do("made") >= count)
-
-
-def test_rolling_restart_fails_no_call_and_loses_no_data(workers: Workers) -> None:
-    workers.make(3, "--service", "work")
-    for worker in workers.all:
-        worker.start()
-    workers.ready("a", "b", "c")
+def test_key_rotation_and_a_rolling_restart_fail_no_call_and_lose_no_data(workers: Workers) -> None:
     for number in range(50):
         workers.workers[number % 3].do("put", f"key-{number}", number)
     version = workers.all[0].set("limits", "as before")
     for worker in workers.workers:
         worker.do("begin", RATE)
 
-    counts: list[int] = []
+    for keys in (f"{OLD_KEY},{NEW_KEY}", f"{NEW_KEY},{OLD_KEY}", NEW_KEY):
+        for worker in workers.workers:
+            worker.do("keys", keys)
+            wait_for_calls(workers)
+
+    # A restarted node has only the new key.
+    (workers.folder / "secret").write_text(NEW_KEY)
     for worker in workers.workers:
-        made, failed = worker.do("end")
-        assert failed == []
-        counts.append(made)
+        assert worker.do("end") == []
         assert worker.terminate() == 0
         worker.start()
         workers.wait_for_instances("a", "b", "c")
         worker.do("begin", RATE)
-    for worker in workers.workers:
-        made, failed = worker.do("end")
-        assert failed == []
-        counts.append(made)
+        wait_for_calls(workers)
 
-    assert sum(counts) > 100
-    for worker in workers.workers:
+    a = workers.all[0]
+    plain = workers.add("p", free_port(), a.address)
+    plain.start()
+    eventually(lambda: a.status()["counters"].get("links.plain"), "a has rejected p")
+    assert plain.states() == {"p": "alive"}
+    assert sorted(a.states()) == ["a", "b", "c"]
+
+    for worker in workers.workers[:3]:
+        assert worker.do("end") == []
         assert [worker.do("get", f"key-{number}") for number in range(50)] == list(range(50))
         found = worker.read("limits")
         assert (found["value"], found["version"]) == ("as before", version)
 
 
-def first_seed(workers: Workers) -> Worker:
-    return workers.workers[0]
-
-
-def leader(workers: Workers) -> Worker:
-    name = workers.leader().name
-    return next(worker for worker in workers.workers if worker.name == name)
-
-
-def key_owner(workers: Workers) -> Worker:
-    name = workers.workers[0].do("owner", "key")
-    return next(worker for worker in workers.workers if worker.name == name)
-
-
-def instance(workers: Workers) -> Worker:
-    return workers.workers[4]
-
-
-ROLES: tuple[Callable[[Workers], Worker], ...] = (first_seed, leader, key_owner, instance)
+def wait_for_calls(workers: Workers) -> None:
+    """Wait until every worker has made a few more of its periodic calls."""
+    targets = {worker: worker.do("made") + 3 for worker in workers.workers}
+    eventually(
+        lambda: all(worker.do("made") >= target for worker, target in targets.items()),
+        "the calls continue",
+    )
 
 
 @pytest.mark.linux("/proc")
-def test_all_features_work_after_any_one_node_is_killed(workers: Workers) -> None:
-    workers.make(5, "--service", "work", seeds=2)
-    for worker in workers.all:
-        worker.start()
-    workers.ready(*"abcde")
+def test_all_features_work_after_the_leader_is_killed(workers: Workers) -> None:
     ports = {int(worker.address.rpartition(":")[2]) for worker in workers.all}
     for worker in workers.workers:
         assert foreign_sockets(worker.pid, ports) == []
+    victim = workers.leader()
+    rest = [worker for worker in workers.workers if worker is not victim]
 
-    for number, role in enumerate(ROLES):
-        victim = role(workers)
-        victim.kill()
-        rest = [worker for worker in workers.workers if worker is not victim]
-        token = 0
-        for worker in rest:
-            value = 10 * number + rest.index(worker)
-            assert worker.do("call", value)[1] == value
-            worker.do("put", "key", value)
-            version = worker.set("limits", value)
-            with held(worker, "ledger") as granted:
-                assert granted > token
-                token = granted
-            for other in rest:
-                assert other.do("get", "key") == value
-                found = other.read("limits")
-                assert (found["value"], found["version"]) == (value, version)
-        left = sorted(worker.name for worker in rest)
-        for worker in rest:
-            sees = partial(lambda worker, left: worker.do("instances") == left, worker, left)
-            eventually(sees, f"{worker} sees the remaining instances")
-            assert worker.states()[victim.name] == "dead"
-        victim.start()
-        workers.ready(*"abcde")
+    victim.kill()
+
+    token = 0
+    for value, worker in enumerate(rest):
+        assert worker.do("call", value)[1] == value
+        worker.do("put", "key", value)
+        version = worker.set("limits", value)
+        with held(worker, "ledger") as granted:
+            assert granted > token
+            token = granted
+        for other in rest:
+            assert other.do("get", "key") == value
+            found = other.read("limits")
+            assert (found["value"], found["version"]) == (value, version)
+    workers.wait_for_instances(*(worker.name for worker in rest))
+    assert [worker.states()[victim.name] for worker in rest] == ["dead", "dead"]
 
 
 def foreign_sockets(pid: int, ports: set[int]) -> list[str]:

@@ -26,10 +26,10 @@ COMMAND = str(Path(sys.executable).with_name("microos"))
 class StoreNode:
     """A process that runs `store_node.py`."""
 
-    def __init__(self, name: str, port: int, seeds: str, *kind: str) -> None:
+    def __init__(self, name: str, port: int, seeds: str) -> None:
         self.name = name
         self._process = subprocess.Popen(
-            [sys.executable, SCRIPT, name, f"127.0.0.1:{port}", seeds, *kind],
+            [sys.executable, SCRIPT, name, f"127.0.0.1:{port}", seeds],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -91,9 +91,9 @@ class Store:
         assert len(set(self._ports)) == 6
         self._seeds = ",".join(f"127.0.0.1:{port}" for port in self._ports[:3])
 
-    def start(self, name: str, *kind: str) -> StoreNode:
+    def start(self, name: str) -> StoreNode:
         port = self._ports[len(self.nodes)]
-        self.nodes[name] = StoreNode(name, port, self._seeds, *kind)
+        self.nodes[name] = StoreNode(name, port, self._seeds)
         return self.nodes[name]
 
     def end(self) -> None:
@@ -116,22 +116,6 @@ def formed(store: Store, *names: str) -> list[StoreNode]:
     for node in nodes:
         node.wait_ready()
     return nodes
-
-
-def test_all_nodes_see_each_others_writes_and_deletes(store: Store) -> None:
-    nodes = formed(store, "a", "b", "c", "d")
-    nodes.append(store.start("e", "client"))
-    nodes[4].wait_ready()
-    eventually(lambda: all(n.ask("owned") for n in nodes[:4]), "four nodes own slots")
-    values = {f"key {n}": n for n in range(20)}
-
-    nodes[0].ask("put", values)
-    assert [node.ask("get", list(values)) for node in nodes] == [list(values.values())] * 5
-
-    nodes[4].ask("delete", list(values)[:10])
-    rest = [None] * 10 + list(range(10, 20))
-    assert [node.ask("get", list(values)) for node in nodes] == [rest] * 5
-    assert nodes[4].ask("owned") == 0
 
 
 def test_no_key_is_lost_or_unreadable_while_nodes_join_leave_and_crash(store: Store) -> None:

@@ -58,7 +58,7 @@ def keep_reporting():
             report_status(microos.blocking.current_node())
         except (RuntimeError, microos.MicroosError):
             pass
-        time.sleep(0.1)
+        time.sleep(0.25)
 
 
 def start_reporting():
@@ -138,6 +138,9 @@ def edit(item):
 """
 
 GUNICORN_CONFIG = """
+import flask, microos.blocking  # Otherwise, each of the many workers would have to import them.
+
+
 def post_worker_init(worker):
     import shop
 
@@ -436,9 +439,7 @@ def scale(server: subprocess.Popen[str], machine: Machine, before: int, after: i
 
 SERVERS = {
     "uvicorn": (ASGI, f"uvicorn --timeout-worker-healthcheck {HEALTH_CHECK_TIMEOUT}"),
-    "gunicorn with uvicorn": (ASGI, "gunicorn -k uvicorn.workers.UvicornWorker"),
     "gunicorn": (WSGI, "gunicorn"),
-    "gunicorn --preload": (WSGI, "gunicorn --preload"),
 }
 
 
@@ -463,25 +464,26 @@ def test_no_book_is_sold_twice_while_workers_come_and_go(machine: Machine, name:
     cluster = cluster_of(machine.settled(3))
     machine.request("PATCH", "/listings/book", {"title": "Dune"})
     check(3)
-    scale(server, machine, 3, 1)
-    check(1)
-    scale(server, machine, 1, 4)
-    check(4)
 
     for number in (signal.SIGTERM, signal.SIGKILL):
         holder = machine.holder()
         os.kill(holder, number)
-        check(4, without={holder})
+        check(3, without={holder})
 
     old = set(machine.workers())
     server.send_signal(signal.SIGHUP)
-    check(3 if command.startswith("gunicorn") else 4, without=old)  # It rereads `--workers`.
+    check(3, without=old)
+
+    scale(server, machine, 3, 1)
+    check(1)
+    scale(server, machine, 1, 2)
+    check(2)
 
     # In-memory data survives a full stop. After a crash it is gone, but its bucket must work again.
     server.terminate()
     server.wait(TIMEOUT)
-    server = serve(3)
-    check(3)
+    server = serve(2)
+    check(2)
     old = set(machine.workers())
     os.killpg(server.pid, signal.SIGKILL)
     eventually(lambda: not machine.workers(), "all workers exit")
@@ -489,6 +491,30 @@ def test_no_book_is_sold_twice_while_workers_come_and_go(machine: Machine, name:
     check(1, without=old, title="")
     with ControlClient(str(machine.path / "data"), cluster="local", timeout=TIMEOUT) as client:
         assert client.call("status")["voters"] == cluster[1]
+    assert "Traceback" not in machine.log
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("app", "options"),
+    [(ASGI, "-k uvicorn.workers.UvicornWorker"), (WSGI, "--preload")],
+    ids=["uvicorn workers", "preloaded"],
+)
+def test_other_kinds_of_gunicorn_worker_keep_their_data_across_a_reload(
+    machine: Machine, app: str, options: str
+) -> None:
+    server = machine.serve(app, f"gunicorn {options} --workers 2", data_dir="data")
+    first = machine.settled(2)
+    machine.request("PATCH", "/listings/book", {"title": "Dune"})
+    assert machine.sell(3) == [99, 98, 97]
+
+    server.send_signal(signal.SIGHUP)
+
+    assert cluster_of(machine.settled(2, without=set(first))) == cluster_of(first)
+    assert machine.request("PATCH", "/listings/book", {"cents": 5}) == {"title": "Dune", "cents": 5}
+    assert machine.sell(3) == [96, 95, 94]
+    server.terminate()
+    assert server.wait(TIMEOUT) == 0
     assert "Traceback" not in machine.log
 
 

@@ -35,7 +35,6 @@ from microos._cli.daemon import _settings_from, parser  # noqa: E402
 from microos._security.keyring import parse_keys  # noqa: E402
 from microos.errors import MicroosError  # noqa: E402
 from microos.event._reader import EventReader  # noqa: E402
-from microos.ring.ring import seed_of, slot_of  # noqa: E402
 
 AGAIN = microos.remote("work.again", returns=tuple[str, int], idempotent=True)
 BACK = microos.remote("work.back", returns=bytes, idempotent=True)
@@ -138,12 +137,6 @@ class Worker:
     async def get(self, key: str) -> int | None:
         return await self._node.kv.bucket("items", int).get(key)
 
-    async def owner(self, key: str) -> str:
-        """Return the name of the node that holds a key's primary replica."""
-        ring, _ = self._node._kernel.ring.current()
-        owner = ring.current(slot_of(seed_of("items"), key.encode()))[0].node_id
-        return next(member.name for member in self._node.members() if member.node_id == owner)
-
     async def keys(self, secret: str) -> bool:
         """Replace the cluster keys."""
         keyring = self._node._kernel.keyring
@@ -181,13 +174,13 @@ class Worker:
         """Return the number of periodic calls started so far."""
         return self._made
 
-    async def end(self) -> list[Any]:
-        """Stop the periodic calls, and return their count and errors."""
+    async def end(self) -> list[str]:
+        """Stop the periodic calls, and return their errors."""
         self._periodic.cancel()
         while self._pending:
             self._idle = trio.Event()
             await self._idle.wait()
-        return [self._made, self._errors]
+        return self._errors
 
 
 async def lines() -> AsyncIterator[list[Any]]:

@@ -2,10 +2,11 @@
 
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+
+from tests.environments import environment_with
 
 pytestmark = pytest.mark.proc
 
@@ -111,14 +112,15 @@ def test_the_async_fixture_explains_itself(request):
 """
 
 
-def run_session(directory: Path, tests: str, options: str) -> str:
-    """Run pytest with all the installed plugins, and return its summary."""
+def run_session(directory: Path, options: str, **modules: str) -> str:
+    """Run pytest with all three async plugins on the given modules, and return its summary."""
     (directory / "conftest.py").write_text(CONFTEST)
     (directory / "pytest.ini").write_text(CONFIG)
-    (directory / "test_shop.py").write_text(SHOP + tests)
-    skipped = "-p no:cacheprovider -p no:schemathesis -p no:hypothesispytest -p no:xdist"
+    for name, tests in modules.items():
+        (directory / f"test_{name}.py").write_text(SHOP + tests)
+    environment = environment_with("microos[auth]", "anyio", "pytest-asyncio", "pytest-trio")
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", *skipped.split(), *options.split()],
+        [environment.python, "-m", "pytest", "-q", "-p", "no:cacheprovider", *options.split()],
         cwd=directory,
         env={name: value for name, value in os.environ.items() if not name.startswith("PYTEST")},
         capture_output=True,
@@ -129,42 +131,48 @@ def run_session(directory: Path, tests: str, options: str) -> str:
     return done.stdout.splitlines()[-1]
 
 
-def session(name: str, mark: str, fixture: str, options: str = "", *, runs: int = 1) -> object:
+def async_tests(mark: str = "", fixture: str = "pytest.fixture") -> str:
+    """Return two tests that pass and one that is expected to fail. anyio runs each twice."""
     tests = ASYNC_TESTS.replace("MARK", mark).replace("FIXTURE", fixture)
     if "pytest_asyncio" in fixture:
         tests = "import pytest_asyncio\n" + tests
-    marks = () if name == "asyncio-strict" else pytest.mark.matrix
-    return pytest.param(tests, options, runs, id=name, marks=marks)
+    return tests
 
 
-@pytest.mark.parametrize(
-    ("tests", "options", "runs"),
-    [
-        session("asyncio-strict", "@pytest.mark.asyncio", "pytest_asyncio.fixture"),
-        session("asyncio-auto", "", "pytest.fixture", "-o asyncio_mode=auto"),
-        session(
-            "asyncio-module-loop",
+def test_handlers_run_in_the_loop_of_a_marked_test_or_beside_a_blocking_one(tmp_path: Path) -> None:
+    summary = run_session(
+        tmp_path,
+        "",
+        asyncio=async_tests("@pytest.mark.asyncio", "pytest_asyncio.fixture"),
+        module_loop=async_tests(
             "@pytest.mark.asyncio(loop_scope='module')",
             "pytest_asyncio.fixture(loop_scope='module')",
         ),
-        session(
-            "asyncio-session-loop",
-            "",
-            "pytest.fixture",
+        anyio=async_tests("@pytest.mark.anyio"),
+        trio=async_tests("@pytest.mark.trio"),
+        blocking=BLOCKING_TESTS,
+    )
+
+    assert summary.startswith("12 passed, 5 xfailed")
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize(
+    ("options", "runs"),
+    [
+        pytest.param(
             "-o asyncio_mode=auto -o asyncio_default_test_loop_scope=session "
             "-o asyncio_default_fixture_loop_scope=session",
+            1,
+            id="asyncio",
         ),
-        session("anyio", "@pytest.mark.anyio", "pytest.fixture", runs=2),
-        session("anyio-auto", "", "pytest.fixture", "-o anyio_mode=auto -p no:asyncio", runs=2),
-        session("trio", "@pytest.mark.trio", "pytest.fixture"),
-        session("trio-mode", "", "pytest.fixture", "-o trio_mode=true -p no:asyncio"),
+        pytest.param("-o anyio_mode=auto -p no:asyncio", 2, id="anyio"),
+        pytest.param("-o trio_mode=true -p no:asyncio", 1, id="trio"),
     ],
 )
-def test_handlers_run_in_the_loop_of_the_test(
-    tmp_path: Path, tests: str, options: str, runs: int
+def test_handlers_run_in_the_loop_of_an_unmarked_test(
+    tmp_path: Path, options: str, runs: int
 ) -> None:
-    assert run_session(tmp_path, tests, options).startswith(f"{2 * runs} passed, {runs} xfailed")
+    summary = run_session(tmp_path, options, shop=async_tests())
 
-
-def test_blocking_nodes_run_async_handlers(tmp_path: Path) -> None:
-    assert run_session(tmp_path, BLOCKING_TESTS, "").startswith("2 passed")
+    assert summary.startswith(f"{2 * runs} passed, {runs} xfailed")
