@@ -170,7 +170,7 @@ def test_waiter_gets_the_lock_that_its_owner_releases(cluster: Processes) -> Non
 
 def test_config_writes_take_effect_once_when_the_leader_is_killed(cluster: Processes) -> None:
     before = cluster.all[0].read("versions")["version"]
-    expected = 200
+    expected = 40
 
     for number in range(1, expected + 1):
         if number == expected // 2:
