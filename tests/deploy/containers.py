@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import shlex
 import sys
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -62,14 +61,9 @@ class Spec:
 
 
 def until(attempt: Callable[[], object], what: str) -> None:
-    """Retry until `attempt` stops failing, slowly because each attempt starts processes."""
-
-    def paced() -> None:
-        time.sleep(0.25)
-        attempt()
-
+    """Retry until `attempt` stops failing."""
     # On a busy machine, `doctor` reports a stalled node for a minute.
-    processes.persistently(paced, what, timeout=2 * TIMEOUT)
+    processes.persistently(attempt, what, timeout=2 * TIMEOUT)
 
 
 def request(address: str, path: str, method: str = "GET") -> list[str]:
