@@ -109,6 +109,7 @@ class Kernel:
         self.calls = self.transport.calls
         self.paths = self.transport.paths
         self.members = self.transport.members
+        self.members.on_change(self.access.forget_admitted)
         self.gateway = ClientGateway(self.calls, self.access)
         self.finder = ClusterFinder(local, self.transport, self.members)
         self.starvation = StarvationDetector(

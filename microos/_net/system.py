@@ -29,6 +29,7 @@ import trio
 from microos._base import limits, platform
 from microos._base.forks import close_in_children
 from microos._base.platform import ROOT
+from microos._base.reading import read_some
 from microos._base.types import Address
 from microos._net.network import LOCAL, Buffer, bind_channel
 
@@ -149,7 +150,7 @@ class SystemStream:
 
     def receive_nowait(self, max_bytes: int) -> bytes | None:
         try:
-            return self._sock.recv(max_bytes)
+            return read_some(self._sock.recv_into, max_bytes)
         except BlockingIOError:
             return None
         except OSError as error:
@@ -167,7 +168,7 @@ class SystemStream:
             # Wait for readability first, because the previous read has usually drained the socket.
             await trio.lowlevel.wait_readable(self._sock)
             try:
-                return self._sock.recv(max_bytes)
+                return read_some(self._sock.recv_into, max_bytes)
             except BlockingIOError:
                 continue
             except OSError as error:

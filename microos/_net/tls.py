@@ -24,6 +24,7 @@ from typing import NamedTuple
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from microos._base.platform import private_file
+from microos._base.reading import read_some
 from microos._net.certificates import (
     SERIAL_BITS,
     ca_certificate,
@@ -196,7 +197,7 @@ class OpenSslSession:
             RemoteProtocolError: If the data was tampered with or the peer rejected our certificate.
         """
         try:
-            data = self._ssl.read(size_max)
+            data = read_some(self._read_record, size_max)
         except ssl.SSLWantReadError:
             return None
         except (ssl.SSLError, ValueError) as error:
@@ -210,7 +211,7 @@ class OpenSslSession:
         room = size_max - len(data)
         while room >= RECORD_SIZE:
             try:
-                record = self._ssl.read(RECORD_SIZE)
+                record = read_some(self._read_record, RECORD_SIZE)
             except (ssl.SSLError, ValueError):
                 # Usually, the input has run out. Either way, return what we have, and leave it to
                 # the next call to hit the same error.
@@ -220,6 +221,10 @@ class OpenSslSession:
                 break
             room -= RECORD_SIZE
         return b"".join(records)
+
+    def _read_record(self, buffer: memoryview) -> int:
+        # Given a buffer, `read` returns the number of bytes, which its type stub doesn't say.
+        return self._ssl.read(len(buffer), buffer)  # type: ignore[arg-type, return-value]
 
     def write(self, data: Buffer) -> None:
         """Encrypt data, making it available from `data_to_send`.

@@ -580,9 +580,13 @@ class Authorizer:
             self._rules = rules
         self.mode = mode
         self.guards_data = mode != "off" and any("/" in rule.resource for rule in rules)
-        self.admitted = {}  # Not cleared, because another thread may be about to add an entry.
+        self.forget_admitted()
         for callback in (*self._on_change, *tuple(self.stream_checks)):
             callback()
+
+    def forget_admitted(self) -> None:
+        """Empty `admitted`, because the policy has changed or some of its senders may be gone."""
+        self.admitted = {}  # Not cleared, because another thread may be about to add an entry.
 
     def actor(self) -> str:
         """Return the actor for the audit log: the admin operation's account, or this service."""

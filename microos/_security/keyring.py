@@ -209,6 +209,11 @@ class Keyring:
         self._remember((key, sender), cipher)
         return payload
 
+    def forget(self, sender: BootId) -> None:
+        """Drop the cached ciphers of a process that is gone."""
+        for key in self._keys:
+            self._ciphers.pop((key, sender), None)
+
     def encrypt_value(self, data: bytes, nonce: bytes, context: Sequence[str]) -> bytes:
         """Encrypt a value for storage. The result consists of the key ID, nonce and ciphertext.
 
@@ -300,6 +305,9 @@ class ReplayWindows:
 
     def knows(self, sender: BootId) -> bool:
         return sender in self._windows
+
+    def forget(self, sender: BootId) -> None:
+        self._windows.pop(sender, None)
 
     def begin(self, sender: BootId, counter: int, recent: int) -> None:
         """Open a replay window for a sender, evicting the least recently active sender if needed.

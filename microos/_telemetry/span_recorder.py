@@ -498,6 +498,7 @@ class SpanRecorder:
         """A new trace is sampled if the last seven bytes of its ID are less than this."""
         self.slow = settings.slow
         """The duration of a root span, in seconds, from which its trace is retained."""
+        self._ttl = settings.ttl
         self.node = ""
         """The node's name."""
         self.service = ""
@@ -603,6 +604,18 @@ class SpanRecorder:
         spans = self.open_block
         self.open_block = []
         self._blocks.append(_block(spans))
+
+    def expire(self) -> None:
+        """Evict the blocks whose spans all ended more than `trace.ttl` ago.
+
+        A quiet process, such as a task child, would otherwise keep growing for hours.
+        """
+        cutoff = self.now() - self._ttl
+        while self._blocks:
+            _, spans = self._blocks[0]
+            if any(span.started + span.duration > cutoff for span in spans):
+                return
+            self._blocks.popleft()
 
     @property
     def spans(self) -> list[RecordedSpan]:

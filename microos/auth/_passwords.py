@@ -1,7 +1,7 @@
 """Hashes passwords and client secrets, and rejects those that are easy to guess.
 
-Secrets that people choose are hashed with Argon2id, using the parameters that OWASP recommends.
-That uses 19 MiB of memory and takes about 30 ms, so callers do it in a worker thread. Generated
+Secrets that people choose are hashed with Argon2id, using parameters that OWASP recommends.
+That uses 46 MiB of memory and takes about 40 ms, so callers do it in a worker thread. Generated
 secrets have 256 random bits, for which SHA-256 is sufficient.
 
 An operator who has lost every password can recover an account with the cluster secret. The operator
@@ -22,12 +22,17 @@ from microos._security.keyring import DecryptionError, Keyring
 from microos.auth._messages import normalize_name
 from microos.errors import RejectedError
 
-MEMORY = 19 * 1024
-"""Argon2's memory cost, in KiB."""
+MEMORY = 46 * 1024
+"""Argon2's memory cost, in KiB.
 
-ROUNDS = 2
+OWASP considers 19 MiB with two rounds equally strong. But glibc only returns a freed block to the
+kernel for certain if it exceeds 32 MiB, and would keep a smaller one in each thread's arena forever
+(see `M_MMAP_THRESHOLD` in mallopt(3)).
+"""
 
-DUMMY_HASH = "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$" + "A" * 43
+ROUNDS = 1
+
+DUMMY_HASH = f"$argon2id$v=19$m={MEMORY},t={ROUNDS},p=1${'A' * 22}${'A' * 43}"
 """A dummy hash to verify against if the account doesn't exist, so that rejecting an unknown account
 takes as long as rejecting a wrong password.
 """

@@ -27,7 +27,7 @@ from microos.auth._messages import AccountCredentials, StoredAccount, normalize_
 from microos.errors import UnauthorizedError
 
 HASHES_MAX = 2
-"""The maximum number of hashes computed concurrently. Each uses a CPU core and 19 MiB of memory."""
+"""The maximum number of hashes computed concurrently. Each uses a CPU core and 46 MiB of memory."""
 
 ADDRESS_LENGTH = 100
 """The number of characters that count in an address that an untrusted client reports."""

@@ -425,8 +425,11 @@ class TokenCodec:
 
     def _remember_signature(self, token: str, signed: _SignedToken) -> None:
         # The other caches only hold tokens that are in `_signed`, so this bounds them too.
-        if len(self._signed) >= limits.DECISIONS_MAX:
+        while self._signed:
             oldest = next(iter(self._signed))
+            has_expired = self._signed[oldest].claims.exp + LEEWAY < self._wall()
+            if not has_expired and len(self._signed) < limits.DECISIONS_MAX:
+                break
             del self._signed[oldest]
             self._identities.pop(oldest, None)
             self._confirmed.pop(oldest, None)

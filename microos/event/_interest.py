@@ -627,6 +627,8 @@ class SubscriptionDirectory:
 
     def _review(self, peer: _InterestPeer) -> None:
         """Bring a peer in line with the member table."""
+        if peer.is_forgotten:
+            return  # It was forgotten while an update to it was waiting to be retried.
         member = self._member(peer.id)
         if member is None:
             if peer.is_listed or self._clock.now() > peer.heard_at + UNLISTED_MAX:

@@ -348,7 +348,12 @@ class GossipTable:
                 self._index.pop(key, None)
 
     def set_record(self, entry: MemberEntry, body: bytes, hash: int) -> None:
-        """Set a member's record."""
+        """Set a member's record. Cost: O(n)."""
+        # Workers announce identical records, and each one that exits leaves a tombstone for a day.
+        # Sharing the bytes keeps those from adding up.
+        if body:
+            copies = (each.body for each in self.entries.values() if each.body_hash == hash)
+            body = next((copy for copy in copies if copy == body), body)
         self.record_bytes += len(body) - len(entry.body)
         entry.body = body
         entry.body_hash = hash

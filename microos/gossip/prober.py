@@ -593,6 +593,13 @@ class Prober:
             self.end_probe(seq)
         self.drop_evidence(node_id)
 
+    def forget_round_trips(self, boot: BootId) -> None:
+        """Drop a process's round-trip times, and the pings that it will never acknowledge."""
+        self.round_trips.pop(boot, None)
+        self._sent_pings = {
+            seq: ping for seq, ping in self._sent_pings.items() if ping.target != boot
+        }
+
     def end_probe(self, seq: int) -> PendingProbe:
         """Remove a probe and its timers, and return it."""
         probe = self.probes.pop(seq)

@@ -312,7 +312,7 @@ class UpdateHandler:
         if update.boot != entry.boot:
             # Failure evidence for the previous process doesn't apply after a restart.
             self._prober.forget_process(entry.node_id)
-            self._prober.round_trips.pop(entry.boot, None)
+            self._prober.forget_round_trips(entry.boot)
         self._state.table.set_boot(entry, update.boot)
 
         is_relabeled = entry.labels != update.labels or entry.name != update.name
@@ -707,7 +707,7 @@ class UpdateHandler:
     def on_forget(self, node_id: NodeId, now: float) -> None:
         entry = self._state.table.entries[node_id]
         self._state.table.remove(entry)
-        self._prober.round_trips.pop(entry.boot, None)
+        self._prober.forget_round_trips(entry.boot)
         self._state.udp_blocked.pop(node_id, None)
         self._state.queue.discard(("member", entry.node_id))
         self._state.out.emit(diagnostics.MemberReaped(entry.node_id))

@@ -14,6 +14,7 @@ position.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from io import BytesIO
 from itertools import chain
 
 import msgspec
@@ -472,19 +473,17 @@ class CompositeStateMachine:
         Raises:
             RemoteProtocolError: If a chunk is malformed, or has an unknown number or version.
         """
-        chunks_by_number: dict[int, list[_SnapshotChunk]] = {}
+        # Joining a list of payloads would hold two copies of the state, whereas `getvalue` returns
+        # the buffer itself.
+        buffers: dict[int, BytesIO] = {}
         for data in chunks:
             chunk = _decode_chunk(data)
-            chunks_by_number.setdefault(chunk.state_machine, []).append(chunk)
+            self._check_version(chunk.state_machine, chunk.version)
+            buffers.setdefault(chunk.state_machine, BytesIO()).write(chunk.payload)
+        return {number: buffer.getvalue() for number, buffer in buffers.items()}
 
-        states = {}
-        for number, its_chunks in chunks_by_number.items():
-            self._check_versions(number, {chunk.version for chunk in its_chunks})
-            states[number] = b"".join(chunk.payload for chunk in its_chunks)
-        return states
-
-    def _check_versions(self, number: int, versions: set[int]) -> None:
-        """Raise `RemoteProtocolError` unless we have this state machine, in just that version."""
+    def _check_version(self, number: int, version: int) -> None:
+        """Raise `RemoteProtocolError` unless we have this state machine, in that version."""
         if number == SYSTEM:
             expected = SYSTEM_VERSION
         elif number in self._state_machines:
@@ -494,10 +493,9 @@ class CompositeStateMachine:
                 f"expected a snapshot of state machines {list(self._state_machines)}, "
                 f"got {number}; register the same state machines on every node"
             )
-        if versions != {expected}:
+        if version != expected:
             raise RemoteProtocolError(
-                f"expected snapshot version {expected} for state machine {number}, "
-                f"got {sorted(versions)}"
+                f"expected snapshot version {expected} for state machine {number}, got {version}"
             )
 
     def restored(self) -> tuple[tuple[int, object], ...]:

@@ -62,6 +62,9 @@ FORWARDERS = 2
 DUPLICATES_MAX = 16
 """The maximum number of duplicate requests that may wait for one running operation."""
 
+OUTCOME_TTL = 300.0
+"""Seconds for which a write's outcome is kept. A later duplicate is reported as uncertain."""
+
 _Watermarks = OrderedDict[tuple[NodeId, int], int]
 
 
@@ -311,7 +314,8 @@ class CoordinatorDeduplicator:
         """For each running request, the response handles of its duplicates."""
         self._running: dict[int, tuple[RequestId, bool]] = {}
         """For each operation number, the request ID and whether the request is a write."""
-        self._outcomes: OrderedDict[RequestId, object] = OrderedDict()
+        self._outcomes: OrderedDict[RequestId, tuple[float, object]] = OrderedDict()
+        """When each recent write ended, and its result, oldest first."""
         self._watermarks: _Watermarks = OrderedDict()
         """For each requesting process, the highest operation number whose outcome was evicted."""
         self._client_watermarks: OrderedDict[NodeId, _Watermarks] = OrderedDict()
@@ -333,7 +337,8 @@ class CoordinatorDeduplicator:
             # The original is still running, and `join` had no room for another duplicate.
             return CoordinateResponse(ReplicaCode.LATE, revision=0, stamp=0)
         if request.id in self._outcomes:
-            return self._outcomes[request.id]
+            _, result = self._outcomes[request.id]
+            return result
         if request.is_write and self._may_be_evicted(request.id):
             # We can no longer tell whether this write has been executed, so we must not run it.
             return uncertain_error()
@@ -352,17 +357,24 @@ class CoordinatorDeduplicator:
             self._waiting[request.id] = []
             self._running[number] = request.id, request.is_write
 
-    def end(self, number: int, result: object) -> list[int]:
+    def end(self, number: int, result: object, now: float) -> list[int]:
         """Record an operation's result, and return the response handles of duplicate requests."""
         if number not in self._running:
             return []
         request_id, is_write = self._running.pop(number)
         if is_write:  # A read can simply be executed again.
-            self._outcomes[request_id] = result
-        if len(self._outcomes) > limits.KV_OUTCOMES_MAX:
+            self._outcomes[request_id] = now, result
+        self._evict_outcomes(now)
+        return self._waiting.pop(request_id)
+
+    def _evict_outcomes(self, now: float) -> None:
+        """Drop the outcomes that are too old or too many. The watermarks keep that safe."""
+        while self._outcomes:
+            ended_at, _ = next(iter(self._outcomes.values()))
+            if len(self._outcomes) <= limits.KV_OUTCOMES_MAX and now < ended_at + OUTCOME_TTL:
+                return
             evicted_id, _ = self._outcomes.popitem(last=False)
             self._raise_watermark(*evicted_id)
-        return self._waiting.pop(request_id)
 
     def _raise_watermark(self, node_id: NodeId, boot: int, number: int) -> None:
         # Both tables evict their least recently used item. Popping an item and inserting it again

@@ -634,7 +634,7 @@ class StoreCore:
         if len(self._handles) >= limits.KV_COORDINATED_MAX:
             # Record the rejection, so that a duplicate request can't succeed later.
             error = coordinator_overloaded_error()
-            self._deduplicator.end(number, error)
+            self._deduplicator.end(number, error, now)
             return self._response_for(error)
         self._handles[number] = handle
         self._execute(number, request, sender, now)
@@ -1036,7 +1036,7 @@ class StoreCore:
             self._increments.finish(number, result, self.now)
         elif number in self._handles:
             original_handle = self._handles.pop(number)
-            duplicate_handles = self._deduplicator.end(number, result)
+            duplicate_handles = self._deduplicator.end(number, result, self.now)
             for handle in (original_handle, *duplicate_handles):
                 if handle != NO_HANDLE:
                     response = self._transit.sending(self._response_for(result), self.now)

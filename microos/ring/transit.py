@@ -74,6 +74,9 @@ FIRST_CONTACT_MS = 100
 PEERS_MAX = 4096
 """The maximum number of senders whose clock offsets are cached, with LRU eviction."""
 
+PEER_TTL = 600.0
+"""Seconds of silence after which a sender is forgotten, because most such senders have exited."""
+
 
 class _PeerClock(msgspec.Struct, gc=False):
     """How one sender's clocks relate to ours, in milliseconds."""
@@ -82,6 +85,8 @@ class _PeerClock(msgspec.Struct, gc=False):
     """Our uptime minus the sender's, as an undelayed message would show it."""
     first_contact: int
     """Our version clock when the sender's first message arrived."""
+    heard_at: float
+    """When its latest message arrived, in seconds on the core's clock."""
 
 
 class TransitClock:
@@ -117,9 +122,10 @@ class TransitClock:
         offset = self._uptime_ms(now) - message.sent
         peer = self._peers.get(sender)
         if peer is None:  # With nothing to compare it to, a first message counts as undelayed.
-            peer = _PeerClock(baseline=offset, first_contact=our_clock)
+            peer = _PeerClock(baseline=offset, first_contact=our_clock, heard_at=now)
             self._add_peer(sender, peer)
         else:
+            peer.heard_at = now
             self._peers.move_to_end(sender)
         uptime_lag = offset - peer.baseline
 
@@ -147,7 +153,8 @@ class TransitClock:
 
     def _add_peer(self, sender: NodeId, peer: _PeerClock) -> None:
         self._peers[sender] = peer
-        if len(self._peers) > PEERS_MAX:
+        cutoff = peer.heard_at - PEER_TTL
+        while len(self._peers) > PEERS_MAX or next(iter(self._peers.values())).heard_at < cutoff:
             self._peers.popitem(last=False)
 
     def _uptime_ms(self, now: float) -> int:

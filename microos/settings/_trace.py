@@ -27,7 +27,7 @@ class TraceSettings(Section, frozen=True, kw_only=True):
     """
 
     ttl: Seconds = 3600.0
-    """The retention period for stored traces, in seconds."""
+    """The retention period in seconds for stored traces, and for the spans that a node buffers."""
 
     instrument: bool = False
     """Whether traces include SQL queries and outgoing HTTP requests. Requires the `otel` extra, and

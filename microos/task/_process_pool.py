@@ -96,6 +96,8 @@ CLOSE_RETRY_DELAY = 1.0
 
 SEEDS_MAX = 5
 
+READ_SIZE = 65_536
+
 
 class ProcessPool:
     """Starts, reuses and retires one node's child processes."""
@@ -366,9 +368,10 @@ class _Child:
 
     async def _receive_all(self, stream: trio.SocketStream) -> None:
         buffer = bytearray()
-        with suppress(trio.BrokenResourceError):
-            async for chunk in stream:
-                buffer += chunk
+        chunk = memoryview(bytearray(READ_SIZE))  # `_base/reading.py` explains why this is reused.
+        with suppress(ConnectionError):
+            while size := await stream.socket.recv_into(chunk):
+                buffer += chunk[:size]
                 while (data := _take_frame(buffer)) is not None:
                     await self._handle(pickle.loads(data))
 

@@ -486,6 +486,7 @@ class Traces(Handle):
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
             self._recorder.synchronize()
+            self._recorder.expire()
             self._kernel.runtime.counters["traces.dropped"] = self._recorder.dropped
             try:
                 if needs_backfill and self._is_in_ring():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import socket
 import threading
+import tracemalloc
 
 import pytest
 import trio
@@ -13,7 +14,7 @@ from trio.testing import MockClock
 
 from microos._base import limits
 from microos._base.types import Address
-from microos._net.system import LOOKUPS_MAX, SystemListener, SystemNetwork
+from microos._net.system import LOOKUPS_MAX, SystemListener, SystemNetwork, SystemStream
 
 ANY = Address("127.0.0.1", 0)
 
@@ -137,3 +138,20 @@ async def test_hanging_lookups_are_abandoned_and_bounded(monkeypatch: pytest.Mon
 async def test_resolving_an_unknown_name_raises_os_error() -> None:
     with pytest.raises(OSError, match=r".+"):
         await SystemNetwork().resolve("." * 300, 80)
+
+
+def test_a_read_allocates_no_more_than_has_arrived() -> None:
+    """A large block that is shrunk to fit leaves a hole in the heap (`_base/reading.py`)."""
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        stream = SystemStream(ours, Address("127.0.0.1", 1))
+        assert stream.receive_nowait(65_536) is None  # The first read creates the shared buffer.
+        theirs.sendall(b"hello")
+
+        tracemalloc.start()
+        received = stream.receive_nowait(65_536)
+        _, peak = tracemalloc.get_traced_memory()
+        tracemalloc.stop()
+
+    assert received == b"hello"
+    assert peak < 8192

@@ -171,7 +171,7 @@ def test_signing_users_up_grants_nothing_beyond_the_own_application_scopes(
         )
         with pytest.raises(ConflictError):
             await accounts.create("ROOT", user=True)
-        expensive = passwords.DUMMY_HASH.replace("m=19456", "m=4000000")
+        expensive = passwords.DUMMY_HASH.replace(f"m={passwords.MEMORY}", "m=4000000")
         for forged in (StoredAccount("oidc:ann"), StoredAccount("eve", expensive)):
             command = CreateAccount(
                 web._features.auth_driver.log.audit_context(), replace(forged, is_user=True)

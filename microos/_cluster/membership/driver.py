@@ -346,8 +346,17 @@ class GossipDriver:
             self._is_publish_scheduled = True
             self._clock.call_at(self._throttled_until, self._publish_later)
 
+    def _forget_senders_except(self, gossiped: Iterable[GossipMember]) -> None:
+        """Drop the ciphers and replay windows of the processes that have just left the table."""
+        gone = {member.boot for member in self._gossiped} - {member.boot for member in gossiped}
+        for boot in sorted(gone):
+            self._replay_guard.forget(boot)
+            if self.keyring is not None:
+                self.keyring.forget(boot)
+
     def _publish(self, gossiped: tuple[GossipMember, ...]) -> None:
         """Rebuild `members` from the core's members and the reported ones, and notify."""
+        self._forget_senders_except(gossiped)
         self._gossiped = gossiped
         self._has_reported_change = False
         if self._reported:

@@ -91,6 +91,11 @@ class ReplayGuard:
             waiting.packets[packet.counter] = (packet, source)
         return PacketVerdict(contact=_CONTACT.pack(packet.sender, 0, waiting.challenge))
 
+    def forget(self, sender: BootId) -> None:
+        """Drop the state of a process that is gone. Its packets are then challenged again."""
+        self._replays.forget(sender)
+        self._waiting.pop(sender, None)
+
     def _contact(self, packet: Datagram) -> PacketVerdict:
         if len(packet.payload) != _CONTACT.size:
             return PacketVerdict()

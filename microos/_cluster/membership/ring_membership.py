@@ -263,7 +263,8 @@ class RingMembership:
         for kind, body in member.states:
             if kind == STATE_RING:
                 if body not in self._adverts:
-                    if len(self._adverts) >= 4 * limits.RING_MEMBERS_MAX:
+                    # Most announcements are soon outdated, so start afresh once those dominate.
+                    if len(self._adverts) >= 2 * len(self._membership.members):
                         self._adverts.clear()
                     self._adverts[body] = advert_of(member)
                 return self._adverts[body]

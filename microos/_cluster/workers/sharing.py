@@ -81,7 +81,8 @@ class DirectorySharing:
         self._siblings = siblings
         self._run_member = run_member
         self._contemporaries: set[int] = set()
-        """The PIDs of the workers that have run at the same time as this one, including itself."""
+        """The PIDs of the registered workers that have run at the same time as this one."""
+        self._has_had_siblings = False
 
     def observer_settings(self) -> Settings:
         """Return the settings of a worker's own node while a sibling holds the directory.
@@ -287,7 +288,7 @@ class DirectorySharing:
             changed = trio.Event()
             try:
                 live, ended = await self._read_or_fail(node)
-                self._record_siblings(node, live)
+                self._record_siblings(node, live, ended.values())
                 seeds = _replace_seeds(node, seeds, live)
                 has_siblings = bool(ended) or len(live) > 1  # `live` includes this process.
                 if is_member and has_siblings:
@@ -304,8 +305,16 @@ class DirectorySharing:
             with clock.timeout_at(clock.now() + timeout):
                 await changed.wait()
 
-    def _record_siblings(self, node: Kernel, live: Sequence[WorkerRegistration]) -> None:
-        self._contemporaries.update(sibling.pid for sibling in live)
+    def _record_siblings(
+        self,
+        node: Kernel,
+        live: Sequence[WorkerRegistration],
+        ended: Iterable[WorkerRegistration | None],
+    ) -> None:
+        self._contemporaries &= {sibling.pid for sibling in ended if sibling}
+        self._contemporaries |= {sibling.pid for sibling in live}
+        if self._siblings.others(live):
+            self._has_had_siblings = True
         # A worker that has exited still matters for as long as it owns keys.
         ring, _ = node.ring.current()
         node.shutdown.siblings &= {owner.node_id for owner in ring.holdings}
@@ -363,7 +372,7 @@ class DirectorySharing:
         timeout = max(own.settings.shutdown.stall_timeout, REPLACEMENT_STARTUP)
         # The application server only spawns a replacement after a worker has exited, so the last
         # remaining worker must not wait for one.
-        will_be_replaced = len(self._contemporaries) > 1 and siblings.is_being_recycled()
+        will_be_replaced = self._has_had_siblings and siblings.is_being_recycled()
 
         # A node that isn't working can't hand anything over.
         while own.readiness.is_ready and not own.readiness.failed.is_set():

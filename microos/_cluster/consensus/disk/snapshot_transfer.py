@@ -287,6 +287,7 @@ class SnapshotTransfers:
     def _deliver_if_valid(self, incoming: _IncomingTransfer) -> bool:
         """Verify a complete snapshot and pass it on. Return False if it is corrupt."""
         data = bytes(incoming.data)
+        incoming.data.clear()  # The timer of `_drop_if_abandoned` would keep this copy alive.
         if xxh3(data) != incoming.offer.digest:
             return False
         try:
