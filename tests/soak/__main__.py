@@ -1,11 +1,14 @@
 """The soak test: the example shop under steady load, restarts and kills (`make soak`).
 
-    customers ─ HTTP ─▶ gateway ─────────────▶ steady   second   third     members, each with
-                        three recycled workers (never restarted)           all three services
+                        ┌─▶ steady   three workers, two of which are never restarted
+    customers ─ HTTP ───┼─▶ second   two recycled workers
+                        └─▶ third    two recycled workers
 
-Every five minutes, the Raft leader is killed, the other members and the gateway are restarted one
-after another, a worker is killed, and a follower is killed. If the steady member is the leader, it
-is first suspended until it loses that role. `verdict.py` says what must hold at the end.
+Each server is a uvicorn with a data directory. Its workers run `app.py`, and form the cluster
+themselves. Every five minutes, the Raft leader's server is killed, the restartable servers are
+restarted one after another, two workers are killed, and a follower's server is killed. If the
+steady server has the leader, it is first suspended until it loses that role. `verdict.py` says what
+must hold at the end.
 
 The samples, the result and the logs are left in `build/soak`. A run of at least an hour also saves
 its result in `benchmarks/results` and its chart in `docs/images`. Much shorter runs usually fail,
@@ -22,13 +25,17 @@ import signal
 import sys
 from operator import attrgetter
 from pathlib import Path
+from types import SimpleNamespace
+
+import msgspec
 
 import microos
-from tests.soak import chart, cluster, load, records
+from microos._base import limits
+from tests.soak import chart, cluster, load, records, system
+from tests.soak.cluster import ROOT
 from tests.soak.run import soak
 from tests.soak.verdict import Run
 
-ROOT = Path(__file__).parents[2]
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -37,20 +44,23 @@ def main() -> int:
     add = parser.add_argument
     add("--minutes", type=float, default=60.0, help="how long the load runs (default: 60)")
     add("--rate", type=float, default=10.0, help="requests per second (default: 10)")
-    add("--port", type=int, default=14100, help="the first of four ports (default: 14100)")
+    add("--port", type=int, default=14100, help="the first of 30 ports (default: 14100)")
     add("--folder", type=Path, default=ROOT / "build/soak", help="where to put samples and logs")
     add("--check", type=Path, metavar="FILE", help="only judge and plot the samples in this file")
     options = parser.parse_args()
     samples: Path = options.check or options.folder.resolve() / "samples.jsonl"
     if not options.check:
-        if not cluster.PROC.is_dir():
+        if not system.PROC.is_dir():
             parser.error("the soak test needs Linux, because it reads /proc")
+        file_system = system.file_system(samples.parent)
+        if file_system in system.IN_MEMORY:
+            parser.error(f"{samples.parent} is on {file_system}; choose a --folder on a real disk")
         shutil.rmtree(samples.with_name("shop"), ignore_errors=True)
         samples.parent.mkdir(parents=True, exist_ok=True)
         samples.write_bytes(b"")
         for number in STOP_SIGNALS:
             signal.signal(number, _interrupt)
-        soak(_setup(options.minutes, options.rate), samples, options.port)
+        soak(_setup(options.minutes, options.rate, file_system), samples, options.port)
 
     run = Run(records.read(samples))
     report = run.report()
@@ -70,21 +80,22 @@ def _interrupt(number: int, frame: object) -> None:
     sys.exit(128 + number)
 
 
-def _setup(minutes: float, rate: float) -> records.Setup:
-    defaults = microos.Settings.local()
+def _setup(minutes: float, rate: float, file_system: str) -> records.Setup:
+    settings = msgspec.structs.asdict(microos.Settings.local())
+    defaults = SimpleNamespace(**settings, limits=limits)
     shortened = [
         f"{name} = {value} (default {attrgetter(name)(defaults):.0f})"
         for name, value in cluster.SHORTENED.items()
     ]
     shortened += [
-        "--log-file none (by default, each data directory holds up to 8 MB of rotated logs)",
+        f"SQLite's page cache = {records.SQLITE_CACHE} KiB per connection (default 2000)",
         f"event retention = {load.EVENT_RETENTION} s (default one day)",
         f"the shop's review mail is sent after {load.REVIEW_DELAY} s (default three days)",
         f"the shop's reservations are settled after {load.RESERVATION_AGE} s (default nightly)",
     ]
     environment = (
         f"microos {microos.__version__}, Python {platform.python_version()}, "
-        f"{platform.system()}, {os.cpu_count()} cores"
+        f"{platform.system()}, {os.cpu_count()} cores, data directories on {file_system}"
     )
     return records.Setup(minutes, rate, environment, shortened)
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from math import ceil, floor, log10
+from math import ceil, floor, isnan, log10
 
-from tests.soak.verdict import MEASURES, Measure, Run
+from tests.soak.verdict import Measure, Run
 
 WIDTH, HEIGHT = 380, 120
 """The size in pixels of a plot area."""
@@ -22,15 +22,15 @@ def render(run: Run) -> str:
     setup = run.setup
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{COLUMNS * across + 30}" '
-        f'height="{HEADER + ceil(len(MEASURES) / COLUMNS) * down + 10}" '
+        f'height="{HEADER + ceil(len(run.measures) / COLUMNS) * down + 10}" '
         'font-family="sans-serif" font-size="13" fill="#222">',
         '<rect width="100%" height="100%" fill="#fff"/>',
         f'<text x="12" y="22" font-weight="bold">The example shop for {setup.minutes:g} minutes '
         f"at {setup.rate:g} requests per second</text>",
-        '<text x="12" y="42">The steady member is never restarted. Black lines are the medians '
-        "of the middle and last thirds, and orange ticks are kills.</text>",
+        '<text x="12" y="42">Black lines are the two medians that are compared, '
+        "and orange ticks are kills.</text>",
     ]
-    for number, measure in enumerate(MEASURES):
+    for number, measure in enumerate(run.measures):
         row, column = divmod(number, COLUMNS)
         origin = f"{column * across + LEFT} {HEADER + row * down + TOP}"
         lines += [f'<g transform="translate({origin})">', *_plot(run, measure), "</g>"]
@@ -61,14 +61,13 @@ def _plot(run: Run, measure: Measure) -> Iterator[str]:
     for tick in ticks:
         yield f'<path d="M0 {y(tick)}h{WIDTH}" stroke="#ddd"/>'
         yield f'<text x="-6" y="{y(tick)}" dy="4" text-anchor="end">{tick:,g}</text>'
-    for time in (run.seconds * number / 3 for number in range(4)):
+    for time in (run.seconds * number / 4 for number in range(5)):
         label = f"{time / 60:.3g} min"
         yield f'<text x="{x(time)}" y="{HEIGHT + 18}" text-anchor="middle">{label}</text>'
     kills = "".join(f"M{x(f.time)} {HEIGHT}v-6" for f in run.faults if f.kind.endswith("kill"))
     yield f'<path d="{kills}" stroke="{KILL}"/>'
     points = " ".join(f"{x(s.time)},{y(v)}" for s, v in zip(run.samples, values, strict=True))
     yield f'<polyline points="{points}" fill="none" stroke="{LINE}"/>'
-    for third, value in enumerate(run.medians(measure)):
-        if third and run.thirds[third]:
-            start = f"{x(run.seconds * third / 3)} {y(value)}"
-            yield f'<path d="M{start}h{WIDTH // 3 - 2}" stroke="{MEDIAN}"/>'
+    for (start, end), value in zip(run.windows, run.medians(measure.of), strict=True):
+        if not isnan(value):
+            yield f'<path d="M{x(start)} {y(value)}H{x(end)}" stroke="{MEDIAN}" stroke-width="2"/>'

@@ -1,4 +1,4 @@
-"""The shop's processes: three members that serve its services, and the gateway in client mode."""
+"""The shop's processes: three uvicorn servers, whose workers form the cluster themselves."""
 
 from __future__ import annotations
 
@@ -6,26 +6,29 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
+from microos._net.local import NAME, listener_pid
 from microos.auth import generate_secret
 from microos.errors import MicroosError
 from tests.proc.processes import Process, eventually
-from tests.soak.records import STEADY, Usage
+from tests.soak import system
+from tests.soak.records import STEADY, Role, Usage
 from tests.tuning import tuned_environment
 
 CLUSTER = "soak"
-SHOP = Path(__file__).parents[2] / "examples" / "shop"
-PROC = Path("/proc")
+ROOT = Path(__file__).parents[2]
 
 SERVICES = ("orders", "stock", "mail")
-WORKERS = 3
 
-WORKER_REQUESTS = 400
-"""A worker is recycled after one to two times this many requests."""
+PORTS = 10
+"""The ports of one server: one for HTTP, and the rest for its nodes."""
+
+WORKER_REQUESTS = 200
+"""A worker of a restartable server is recycled after one to two times this many requests."""
 
 RECOVERY_TIMEOUT = 120.0
 
@@ -35,24 +38,56 @@ SHORTENED = {
     "task.result_ttl": 180,
     "trace.ttl": 300,
     "kv.tombstone_window": 300,
+    "gossip.reconnect_timeout": 600,
+    "limits.INSTANCE_CHANGES_MAX": 500,
+    "limits.LOG_RECENT_MAX": 200,
 }
-"""The fields whose defaults would keep memory growing beyond the first third of an hour."""
+"""The settings and limits whose defaults would keep memory growing after half an hour."""
 
 
-class ShopProcess(Process):
-    """A command that runs in a process group of its own, together with any workers."""
+class Server(Process):
+    """A uvicorn server with a data directory, which stands for one machine.
+
+    Its `address`, and therefore every admin operation, leads to the directory's member.
+
+    Args:
+        port: The first of its `PORTS`.
+        options: Further options for uvicorn.
+    """
 
     def __init__(
-        self, name: str, port: int, folder: Path, command: Sequence[str], env: Mapping[str, str]
+        self,
+        name: str,
+        port: int,
+        folder: Path,
+        environment: Mapping[str, str],
+        *,
+        workers: int,
+        options: Sequence[str] = (),
     ) -> None:
-        super().__init__(name, port, folder, (), env, CLUSTER)
-        self._command = command
+        own = {
+            "MICROOS_BIND": f"127.0.0.1:{port + 1}-{port + PORTS - 1}",
+            "MICROOS_DATA_DIR": str(folder / name),
+            "SHOP_LOG_FILE": str(folder / "logs" / f"{name}.json"),
+        }
+        super().__init__(name, port + 1, folder, options, {**environment, **own}, CLUSTER)
+        self.http_port = port
+        self.worker_count = workers
+        self.is_draining = False
+        """Whether the customers must stay away, as a load balancer has them do for a restart."""
 
     def spawn(self, options: Sequence[str | Path], log: IO[bytes]) -> subprocess.Popen[bytes]:
-        program, *arguments = self._command
         return subprocess.Popen(
-            [Path(sys.executable).with_name(program), *arguments],
-            cwd=SHOP,
+            [
+                Path(sys.executable).with_name("uvicorn"),
+                "tests.soak.app:app",
+                f"--app-dir={ROOT}",
+                f"--port={self.http_port}",
+                f"--workers={self.worker_count}",
+                # By default, uvicorn kills a worker that takes five seconds to start or to respond.
+                f"--timeout-worker-healthcheck={RECOVERY_TIMEOUT:.0f}",
+                *self._arguments,
+            ],
             env={**os.environ, **self._environment},
             stdin=subprocess.DEVNULL,
             stdout=log,
@@ -60,111 +95,114 @@ class ShopProcess(Process):
             start_new_session=True,
         )
 
+    def _signal(self, number: signal.Signals) -> None:
+        """Send a signal to the workers too, unless the supervisor passes it on."""
+        if number == signal.SIGTERM:
+            os.kill(self.pid, number)
+        else:
+            os.killpg(self.pid, number)
+
     def end(self) -> None:
-        """Kill the whole process group, because workers outlive their supervisor."""
+        """Kill the workers even if their supervisor has exited, because they outlive it."""
         if self._process is not None:
             with suppress(ProcessLookupError):
-                os.killpg(self.pid, signal.SIGKILL)
-            self.wait()
+                self.kill()
 
-    def _group(self) -> Iterator[Path]:
-        """Yield the /proc directory of each process in the group."""
-        for directory in PROC.glob("[0-9]*"):
-            with suppress(OSError):
-                if os.getpgid(int(directory.name)) == self.pid:
-                    yield directory
+    def member_pid(self) -> int | None:
+        """Return the worker that holds the data directory, or None during a takeover."""
+        return listener_pid(self.data / NAME)
 
     def workers(self) -> list[int]:
         """Return the process IDs of uvicorn's workers."""
-        found = []
-        for directory in self._group():
-            with suppress(OSError):
-                if b"spawn_main" in (directory / "cmdline").read_bytes():
-                    found.append(int(directory.name))
-        return found
+        return [pid for pid in system.descendants(self.pid) if _is_worker(pid)]
 
-    def usage(self) -> Usage:
-        """Measure the group, skipping the processes and files that disappear meanwhile."""
-        pages = descriptors = disk = 0
-        for directory in self._group():
-            with suppress(OSError):
-                pages += int((directory / "statm").read_bytes().split()[1])
-                descriptors += len(os.listdir(directory / "fd"))
-        for parent, _, names in os.walk(self.data):
-            for name in names:
-                with suppress(OSError):
-                    disk += Path(parent, name).stat().st_size
-        return Usage(pages * os.sysconf("SC_PAGESIZE"), descriptors, disk)
+    def usage(self) -> list[Usage]:
+        """Measure each of the server's processes."""
+        member_pid = self.member_pid()
+        measured = []
+        for pid in (self.pid, *system.descendants(self.pid)):
+            with suppress(ProcessLookupError):
+                role = self._role(pid, member_pid)
+                memory, rss = system.memory(pid)
+                measured.append(Usage(pid, self.name, role, memory, rss, system.descriptors(pid)))
+        return measured
+
+    def _role(self, pid: int, member_pid: int | None) -> Role:
+        if pid == self.pid:
+            return "supervisor"
+        if _is_worker(pid):
+            return "member" if pid == member_pid else "observer"
+        if b"microos._task_process" in system.command_line(pid):
+            return "task child"
+        return "helper"
+
+
+def _is_worker(pid: int) -> bool:
+    return b"spawn_main" in system.command_line(pid)
 
 
 class Shop:
-    """The gateway listens on `port`, and the members on the next three ports."""
+    """The three servers, which use `3 * PORTS` ports, beginning with `port`."""
 
     def __init__(self, folder: Path, port: int) -> None:
-        ports = {STEADY: port + 1, "second": port + 2, "third": port + 3}
-        shared = {
+        self.logs = folder / "logs"
+        ports = [port, port + PORTS, port + 2 * PORTS]
+        environment = tuned_environment(SHORTENED)
+        environment["PYTHONPATH"] += f"{os.pathsep}{ROOT / 'examples' / 'shop'}"
+        environment |= {
             "MICROOS_CLUSTER": CLUSTER,
-            "MICROOS_SEEDS": ",".join(f"127.0.0.1:{each}" for each in ports.values()),
+            "MICROOS_SEEDS": ",".join(f"127.0.0.1:{first + 1}" for first in ports),
             "MICROOS_SECRET": generate_secret(),
             "SHOP_DATABASE": f"sqlite:///{folder / 'shop.db'}",
         }
-        shared |= tuned_environment(SHORTENED)
-        run = ["microos", "run", "--log-file=none", *(f"shop.{name}:service" for name in SERVICES)]
-        self.members = []
-        for name, own_port in ports.items():
-            own = {
-                "MICROOS_NAME": name,
-                "MICROOS_BIND": f"127.0.0.1:{own_port}",
-                "MICROOS_DATA_DIR": str(folder / name),
-            }
-            self.members.append(ShopProcess(name, own_port, folder, run, shared | own))
-        self.steady, *self.restartable = self.members
-        uvicorn = [
-            *("uvicorn", "shop.gateway:app", f"--port={port}", f"--workers={WORKERS}"),
+        recycling = [
             f"--limit-max-requests={WORKER_REQUESTS}",
             f"--limit-max-requests-jitter={WORKER_REQUESTS}",
-            "--no-access-log",
         ]
-        client = {"MICROOS_CLIENT": "true"}
-        self.gateway = ShopProcess("gateway", port, folder, uvicorn, shared | client)
-        self.all = [*self.members, self.gateway]
+        self.steady = Server(STEADY, ports[0], folder, environment, workers=3)
+        self.restartable = [
+            Server("second", ports[1], folder, environment, workers=2, options=recycling),
+            Server("third", ports[2], folder, environment, workers=2, options=recycling),
+        ]
+        self.all = [self.steady, *self.restartable]
 
     def end(self) -> None:
-        for process in self.all:
-            process.end()
+        for server in self.all:
+            server.end()
 
-    def leader(self) -> ShopProcess:
-        """Return the leader once all members are ready voters that agree on it."""
+    def leader(self) -> Server:
+        """Return the leader's server once all members are ready voters that agree on it."""
 
-        def agreed() -> ShopProcess | None:
-            statuses = [member.status() for member in self.members]
-            if not all(s["ready"] and len(s["voters"]) == len(statuses) for s in statuses):
+        def agreed() -> Server | None:
+            statuses = {server: server.status() for server in self.all}
+            if not all(s["ready"] and len(s["voters"]) == len(statuses) for s in statuses.values()):
                 return None
-            named = {status["leader"] for status in statuses}
-            return next((member for member in self.members if named == {member.name}), None)
+            named = {status["leader"] for status in statuses.values()}
+            return next((s for s, status in statuses.items() if named == {status["name"]}), None)
 
         leader = eventually(agreed, "all members agree on a leader", timeout=RECOVERY_TIMEOUT)
         assert leader is not None
         return leader
 
     def wait_until_healthy(self) -> None:
-        """Wait until another member can fail without an outage or a loss of data."""
+        """Wait until another server can fail without an outage or a loss of data."""
+        workers = sum(server.worker_count for server in self.all)
 
         def is_healthy() -> bool:
             ring = self.steady.ring()
             instances = {each["service"]: each["instances"] for each in self.steady.ask("services")}
             counts = {len(ring["members"]), *(instances.get(name) for name in SERVICES)}
-            return counts == {len(self.members)} and not ring["under_replicated"]
+            return counts == {workers} and not ring["under_replicated"]
 
         self.leader()
         eventually(is_healthy, "all keys and services are replicated", timeout=RECOVERY_TIMEOUT)
 
     def depose_steady(self) -> None:
-        """Suspend the steady member until another one has taken over as leader."""
+        """Suspend the steady server until another one's member has taken over as leader."""
 
         def has_successor() -> bool:
             with suppress(MicroosError):
-                return any(member.status()["role"] == "leader" for member in self.restartable)
+                return any(server.status()["role"] == "leader" for server in self.restartable)
             return False
 
         with self.steady.suspended():

@@ -8,15 +8,16 @@ import random
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from http.client import HTTPConnection
 from typing import Any
 
 from microos._admin.client import ControlClient
-from tests.soak.cluster import CLUSTER, ShopProcess
+from tests.soak.cluster import CLUSTER, Server
 from tests.soak.records import Books, Purchase, mail_ids
 
 CUSTOMERS = [f"customer{number}@example.com" for number in range(10)]
@@ -40,14 +41,14 @@ EVENT_RETENTION = 300
 
 
 class RequestFailedError(Exception):
-    """The gateway responded with an error status."""
+    """The shop responded with an error status."""
 
 
 class Customers:
     """Sends requests without retrying them, each on a new connection as a proxy would."""
 
-    def __init__(self, gateway: ShopProcess) -> None:
-        self._address = gateway.address
+    def __init__(self, servers: Sequence[Server]) -> None:
+        self._servers = servers
         self._pool = ThreadPoolExecutor(max_workers=512)
         self._tokens: dict[str, str] = {}
         self._order_numbers = itertools.count(1)
@@ -62,7 +63,7 @@ class Customers:
         if customer:
             headers["Authorization"] = f"Bearer {self._tokens[customer]}"
         method, data = ("GET", None) if body is None else ("POST", json.dumps(body))
-        connection = HTTPConnection(self._address, timeout=TIMEOUT)
+        connection = self._connect()
         try:
             connection.request(method, path, data, headers)
             response = connection.getresponse()
@@ -72,6 +73,21 @@ class Customers:
         if response.status >= 300:
             raise RequestFailedError(f"{method} {path}: {response.status} {content[:300]!r}")
         return json.loads(content)
+
+    def _connect(self) -> HTTPConnection:
+        """Connect to a random server, choosing it in proportion to its workers.
+
+        Like a load balancer, this skips those that are being restarted or refuse the connection.
+        """
+        servers = [server for server in self._servers for _ in range(server.worker_count)]
+        random.shuffle(servers)
+        for server in servers:
+            if not server.is_draining:
+                connection = HTTPConnection("127.0.0.1", server.http_port, timeout=TIMEOUT)
+                with suppress(ConnectionRefusedError):
+                    connection.connect()
+                    return connection
+        raise ConnectionRefusedError("no server accepts connections")
 
     def sign_up(self) -> None:
         for customer in CUSTOMERS:
@@ -149,8 +165,8 @@ class Bookkeeper:
     the results of the mail tasks expire. Every step can be repeated after a failure.
     """
 
-    def __init__(self, member: ShopProcess) -> None:
-        self._connect = partial(ControlClient, member.address, cluster=CLUSTER, timeout=TIMEOUT)
+    def __init__(self, server: Server) -> None:
+        self._connect = partial(ControlClient, server.address, cluster=CLUSTER, timeout=TIMEOUT)
         self._awaited: set[str] = set()
         self._mails: set[str] = set()
 

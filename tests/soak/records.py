@@ -5,11 +5,20 @@ from __future__ import annotations
 import threading
 import time
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
 STEADY = "steady"
-"""The name of the member that is never restarted, because restarts would hide a leak."""
+"""The name of the server that is never restarted, because restarts would hide a leak."""
+
+SQLITE_CACHE = 64
+"""The size in KiB of the page cache of each connection to the shop's database."""
+
+Role = Literal["supervisor", "member", "observer", "task child", "helper"]
+"""What a process is. A `member` is the worker that holds the data directory, the other workers are
+observers, and a `helper` is anything else, such as the resource tracker of `multiprocessing`.
+"""
 
 
 class Setup(msgspec.Struct, frozen=True, tag="setup"):
@@ -21,24 +30,33 @@ class Setup(msgspec.Struct, frozen=True, tag="setup"):
     shortened: list[str]
 
 
-class Usage(msgspec.Struct, frozen=True):
-    """The resources of one member, or of the gateway with its workers. Sizes are in bytes."""
+class Usage(msgspec.Struct, frozen=True, array_like=True):
+    """The resources of one process. Sizes are in bytes."""
 
+    pid: int
+    server: str
+    role: Role
     memory: int
+    """The anonymous memory, whether it is resident or swapped out.
+
+    The kernel may drop the rest of the RSS at any time, which would offset a leak.
+    """
+    rss: int
     descriptors: int
-    disk: int
 
 
 class Sample(msgspec.Struct, frozen=True, tag="sample"):
     """The current resource use, and the requests that ended since the previous sample."""
 
     time: float
-    usage: dict[str, Usage]
+    processes: list[Usage]
+    disk: dict[str, int]
+    """The size in bytes of each server's data directory."""
+    logged: int
+    """The size in bytes of all log files."""
     latencies: list[float]
     """Milliseconds from when each request was due until it succeeded or failed."""
     errors: list[str]
-    workers: list[int]
-    """The process IDs of the gateway's workers."""
 
 
 class Fault(msgspec.Struct, frozen=True, tag="fault"):

@@ -15,15 +15,19 @@ from functools import partial
 from pathlib import Path
 
 from tests.proc.processes import eventually
-from tests.soak.cluster import RECOVERY_TIMEOUT, Shop, ShopProcess
+from tests.soak import system
+from tests.soak.cluster import RECOVERY_TIMEOUT, Server, Shop
 from tests.soak.load import Bookkeeper, Customers, RequestFailedError
 from tests.soak.records import Fault, Journal, Problem, Sample, Setup
-from tests.soak.verdict import SAMPLE_INTERVAL
+from tests.soak.verdict import CYCLE, SAMPLE_INTERVAL
 
 RECONCILE_INTERVAL = 3.0
 
-FAULT_INTERVAL = 75.0
-"""The four faults then repeat every five minutes, so each third of an hour gets the same ones."""
+FAULT_INTERVAL = CYCLE / 4
+"""Seconds from one of the four faults to the next."""
+
+DRAIN_TIME = 1.0
+"""Seconds between taking a server out of the load balancer and stopping it."""
 
 
 class Faults:
@@ -33,10 +37,14 @@ class Faults:
         self._shop = shop
         self._customers = customers
         self._journal = journal
+        # Restarts would hide a leak, so these two of the steady server's workers are left alone.
+        member_pid = shop.steady.member_pid()
+        observer_pid = next(pid for pid in shop.steady.workers() if pid != member_pid)
+        self._spared = {member_pid, observer_pid}
 
     def run(self, seconds: float) -> None:
         faults = itertools.cycle(
-            [self._kill_leader, self._restart_all, self._kill_worker, self._kill_follower]
+            [self._kill_leader, self._restart_all, self._kill_workers, self._kill_follower]
         )
         due = FAULT_INTERVAL / 2
         while due < seconds:
@@ -57,21 +65,32 @@ class Faults:
         self._journal.add(Fault(self._journal.now(), kind, victim, in_flight))
 
     def _restart_crashed(self) -> None:
-        for process in self._shop.all:
-            if not process.is_running:
-                self._report(f"{process.name} exited with status {process.wait()}")
-                process.end()
-                process.start()
+        for server in self._shop.all:
+            if not server.is_running:
+                self._report(f"{server.name} exited with status {server.wait()}")
+                server.end()
+                self._start(server)
+
+    def _start(self, server: Server) -> None:
+        server.start()
+        server.is_draining = False
+        self._shop.wait_until_healthy()
 
     def _restart_all(self) -> None:
-        for member in self._shop.restartable:
-            self._record("member restart", member.name)
-            if status := member.terminate(RECOVERY_TIMEOUT):
-                self._report(f"{member.name} exited with status {status} after SIGTERM")
-            member.start()
-            self._shop.wait_until_healthy()
-        self._record("gateway reload", self._shop.gateway.name)
-        os.kill(self._shop.gateway.pid, signal.SIGHUP)
+        for server in self._shop.restartable:
+            self._record("server restart", server.name)
+            server.is_draining = True
+            time.sleep(DRAIN_TIME)
+            if status := server.terminate(RECOVERY_TIMEOUT):
+                self._report(f"{server.name} exited with status {status} after SIGTERM")
+            self._start(server)
+
+        self._record("worker restart", self._shop.steady.name)
+        os.kill(self._expendable_worker(), signal.SIGTERM)
+
+        reloaded = random.choice(self._shop.restartable)
+        self._record("server reload", reloaded.name)
+        os.kill(reloaded.pid, signal.SIGHUP)
 
     def _kill_leader(self) -> None:
         while (leader := self._shop.leader()) is self._shop.steady:
@@ -82,27 +101,42 @@ class Faults:
 
     def _kill_follower(self) -> None:
         leader = self._shop.leader()
-        followers = [member for member in self._shop.restartable if member is not leader]
+        followers = [server for server in self._shop.restartable if server is not leader]
         self._kill("follower kill", random.choice(followers))
 
-    def _kill(self, kind: str, member: ShopProcess) -> None:
-        self._record(kind, member.name, self._customers.interrupt(member.kill))
-        member.start()
-        self._shop.wait_until_healthy()
+    def _kill(self, kind: str, server: Server) -> None:
+        """Kill a server with all of its workers, as if its machine had crashed."""
+        self._record(kind, server.name, self._customers.interrupt(server.kill))
+        self._start(server)
 
-    def _kill_worker(self) -> None:
-        gateway = self._shop.gateway
-        pid = random.choice(eventually(gateway.workers, "the gateway has a worker"))
+    def _kill_workers(self) -> None:
+        """Kill a sibling of the spared workers, and a worker whose directory must be taken over."""
+        self._kill_worker("observer kill", self._shop.steady, self._expendable_worker())
+        server = random.choice(self._shop.restartable)
+        member_pid = eventually(server.member_pid, "a worker holds the directory")
+        assert member_pid is not None
+        self._kill_worker("member kill", server, member_pid)
+
+    def _kill_worker(self, kind: str, server: Server, pid: int) -> None:
         with suppress(ProcessLookupError):  # It may have just been recycled.
             kill = partial(os.kill, pid, signal.SIGKILL)
-            self._record("worker kill", gateway.name, self._customers.interrupt(kill))
+            self._record(kind, server.name, self._customers.interrupt(kill))
+        eventually(lambda: pid not in server.workers(), "the worker is gone")
+        self._shop.wait_until_healthy()
+
+    def _expendable_worker(self) -> int:
+        def expendable() -> set[int]:
+            return set(self._shop.steady.workers()) - self._spared
+
+        return eventually(expendable, "the steady server has a third worker").pop()
 
 
 def soak(setup: Setup, samples: Path, port: int) -> None:
     """Run the shop next to the file `samples`, and append the records of the run to that file."""
     shop = Shop(samples.parent / "shop", port)
-    shop.gateway.log.parent.mkdir()
-    customers, bookkeeper = Customers(shop.gateway), Bookkeeper(shop.steady)
+    shop.logs.mkdir(parents=True)
+    customers = Customers(shop.all)
+    bookkeeper = Bookkeeper(shop.steady)
     stopping = threading.Event()
 
     def is_serving() -> bool:
@@ -111,32 +145,31 @@ def soak(setup: Setup, samples: Path, port: int) -> None:
         return False
 
     def sample() -> None:
-        usage = {process.name: process.usage() for process in shop.all}
-        workers = shop.gateway.workers()
+        processes = [usage for server in shop.all for usage in server.usage()]
+        disk = {server.name: system.size_of(server.data) for server in shop.all}
+        logged = system.size_of(shop.logs)
         outcomes = [customers.outcomes.popleft() for _ in range(len(customers.outcomes))]
         latencies = [latency for latency, _ in outcomes]
         errors = [error for _, error in outcomes if error]
-        journal.add(Sample(journal.now(), usage, latencies, errors, workers))
+        journal.add(Sample(journal.now(), processes, disk, logged, latencies, errors))
 
     def repeat(measurement: Callable[[], object], interval: float) -> None:
         while not stopping.wait(interval):
             try:
                 measurement()
-            except (
-                Exception
-            ) as error:  # Faults break measurements too. The verdict notices lasting gaps.
+            except Exception as error:
+                # Faults break measurements too. The verdict notices lasting gaps.
                 print(
                     f"{journal.now():.0f} s: will retry {measurement.__name__}: {error!r}",
                     flush=True,
                 )
 
     try:
-        for member in shop.members:
-            member.start()
+        for server in shop.all:
+            server.start()
         shop.wait_until_healthy()
         bookkeeper.open_shop()
-        shop.gateway.start()
-        eventually(is_serving, "the gateway serves requests", timeout=RECOVERY_TIMEOUT)
+        eventually(is_serving, "the shop serves requests", timeout=RECOVERY_TIMEOUT)
         customers.sign_up()
 
         journal = Journal(samples)

@@ -10,9 +10,9 @@ from xml.etree import ElementTree
 import pytest
 from msgspec.structs import replace
 
-from tests.soak import chart, records
+from tests.soak import chart, records, system
 from tests.soak.records import STEADY, Books, Fault, Problem, Purchase, Record, Sample, Setup, Usage
-from tests.soak.verdict import MEASURES, MIB, Run
+from tests.soak.verdict import MIB, Run
 
 PEN = Purchase("o1", "ann", "pen", 2)
 BOOK = Purchase("o2", "bob", "book", 1)
@@ -22,12 +22,26 @@ MAILS = ["confirm-o1", "review-o1", "confirm-o2", "review-o2"]
 BOOKS = Books([PEN], [BOOK, ABANDONED], [PEN, BOOK], {"pen": 2, "book": 1}, MAILS)
 
 
+MEMBER, OBSERVER, CHILD, SUPERVISOR = 1, 2, 3, 4
+"""The IDs of the steady server's lasting processes."""
+
+
 def healthy(minute: float) -> Sample:
     """Return a sample of a run that warms up for 15 minutes, and compacts its logs every 7."""
     memory = int((100 + min(minute, 15)) * MIB)
-    usage = Usage(memory, 40, (16 if minute % 7 < 1 else 8) * MIB)
+    # This worker is replaced every two minutes, and grows by a tenth in that time.
+    restarts, age = divmod(minute, 2)
+    young_memory = int((100 + 5 * age) * MIB)
+    processes = [
+        Usage(MEMBER, STEADY, "member", memory, memory, 40),
+        Usage(OBSERVER, STEADY, "observer", memory, memory, 40),
+        Usage(CHILD, STEADY, "task child", memory, memory, 10),
+        Usage(SUPERVISOR, STEADY, "supervisor", memory, memory, 10),
+        Usage(100 + int(restarts), "second", "member", young_memory, young_memory, 40),
+    ]
+    disk = dict.fromkeys([STEADY, "second"], (16 if minute % 7 < 1 else 8) * MIB)
     latency = 900.0 if minute % 5 < 0.5 else 20.0
-    return Sample(60 * minute, {STEADY: usage, "second": usage}, [latency] * 100, [], [1, 2])
+    return Sample(60 * minute, processes, disk, MIB, [latency] * 100, [])
 
 
 def hour(sample: Callable[[float], Sample] = healthy, books: Books = BOOKS) -> list[Record]:
@@ -40,30 +54,52 @@ def test_a_run_that_levels_off_passes() -> None:
 
 
 @pytest.mark.parametrize(
-    ("process", "field", "per_minute", "expected"),
+    ("index", "field", "per_minute", "expected"),
     [
-        (STEADY, "memory", 0.3 * MIB, "RSS in MiB, steady member"),
-        ("second", "memory", 0.5 * MIB, "RSS in MiB, all processes"),
-        (STEADY, "descriptors", 0.3, "File descriptors, steady member"),
-        (STEADY, "disk", 0.07 * MIB, "Data directory in MiB, steady member"),
+        # This is 1.1% in half an hour. The RSS stays flat, as if the kernel had dropped file pages.
+        (0, "memory", 0.043 * MIB, "Memory in MiB, steady member"),
+        (1, "memory", 0.043 * MIB, "Memory in MiB, steady observer"),
+        (2, "memory", 0.043 * MIB, "Memory in MiB, steady task child"),
+        (4, "memory", 0.2 * MIB, "Memory in MiB, average restarted worker"),
+        (0, "descriptors", 0.5, "File descriptors, steady server"),
     ],
 )
-def test_a_leak_fails(process: str, field: str, per_minute: float, expected: str) -> None:
+def test_a_leak_in_one_process_fails(
+    index: int, field: str, per_minute: float, expected: str
+) -> None:
     def leaking(minute: float) -> Sample:
         sample = healthy(minute)
-        usage = sample.usage[process]
-        usage = replace(usage, **{field: getattr(usage, field) + int(per_minute * minute)})
-        return replace(sample, usage=sample.usage | {process: usage})
+        usage = sample.processes[index]
+        leaked = getattr(usage, field) + int(per_minute * minute)
+        sample.processes[index] = replace(usage, **{field: leaked})
+        return sample
 
     (failure,) = Run(hour(leaking)).failures()
 
     assert failure.startswith(expected)
 
 
+def test_a_restart_cannot_hide_a_leak() -> None:
+    def restarted(minute: float) -> Sample:
+        sample = healthy(minute)
+        if minute > 50:
+            sample.processes[2] = replace(sample.processes[2], pid=5)
+        return sample
+
+    assert Run(hour(restarted)).failures() == ["no task child lived through the second half"]
+
+
+@pytest.mark.linux("/proc")
+def test_a_folder_in_memory_is_recognized() -> None:
+    assert system.file_system(Path("/dev/shm/not/created/yet")) in system.IN_MEMORY
+
+
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
         (lambda minute: {"latencies": [minute] * 100}, "p99 latency"),
+        (lambda minute: {"disk": {STEADY: int(minute * MIB), "second": 1 << 30}}, "Data directory"),
+        (lambda minute: {"logged": 0}, "log files"),
         (lambda minute: {"errors": ["503"]}, "of the requests failed"),
         (lambda minute: {"latencies": [20.0] * (100 if minute < 50 else 0)}, "are missing"),
     ],
@@ -106,8 +142,10 @@ def test_an_aborted_run_fails_but_can_be_read_and_plotted(tmp_path: Path) -> Non
 
     assert run.failures() == [
         "too many samples or requests are missing",
+        "no supervisor or member or observer or task child lived through the second half",
         "no leader was killed while requests were in flight",
         "the run ended before the books were read",
     ]
     assert "FAILED" in run.report()
-    assert len(ElementTree.fromstring(chart.render(run)).findall(".//{*}polyline")) == len(MEASURES)
+    plots = ElementTree.fromstring(chart.render(run)).findall(".//{*}polyline")
+    assert len(plots) == len(run.measures)

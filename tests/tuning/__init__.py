@@ -25,7 +25,10 @@ def set_limits(monkeypatch: pytest.MonkeyPatch, **values: int) -> None:
 
 
 def tuned_environment(values: Mapping[str, Any]) -> dict[str, str]:
-    """Return the variables that put values, by dotted name, in a subprocess's `local` preset."""
+    """Return the variables that put values, by dotted name, in a subprocess's `local` preset.
+
+    A name such as `limits.SPANS_MAX` changes a built-in limit instead.
+    """
     paths = [str(Path(__file__).parent), os.environ.get("PYTHONPATH", "")]
     return {"PYTHONPATH": os.pathsep.join(filter(None, paths)), "TUNED_PRESET": json.dumps(values)}
 
