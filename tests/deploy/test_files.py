@@ -15,6 +15,7 @@ import pytest
 import yaml
 
 import microos
+from microos._base import limits
 from microos.settings import Settings
 from tests.deploy import files
 from tests.deploy.files import CHART, DEPLOY, PAGE, ROOT, run
@@ -46,6 +47,27 @@ def test_the_chart_and_the_guide_name_the_version_of_the_package() -> None:
 
     assert metadata["version"] == metadata["appVersion"] == microos.__version__
     assert set(re.findall(r"/microos:(\S+)", PAGE)) == {microos.__version__}
+
+
+def test_the_chart_requests_enough_memory_for_full_quotas() -> None:
+    """If this fails after a quota has changed, run `benchmarks/full_quotas.py --save` again."""
+    result = (ROOT / "benchmarks/results/full_quotas.txt").read_text(encoding="utf-8")
+    quotas = [int(size) * limits.MIB for size in re.findall(r"(?m)^\D+ (\d+)$", result)]
+    peak = max(map(int, re.findall(r"(?m)^\D+ \d+ +(\d+)$", result)))
+    resources = files.load("helm/microos/values.yaml")["resources"]
+    requested = int(resources["requests"]["memory"].removesuffix("Mi"))
+    defaults = Settings.lan()
+
+    assert quotas == [
+        defaults.kv.memory,
+        defaults.kv.durable_quota,
+        defaults.task.quota,
+        limits.DOCUMENTS_BYTES_MAX,
+        limits.EVENTS_IN_MEMORY,
+    ]
+    assert requested >= 1.1 * peak
+    assert int(resources["limits"]["memory"].removesuffix("Mi")) >= requested
+    assert f"{requested:,} MiB" in PAGE
 
 
 def test_the_guide_links_to_each_file_that_it_includes() -> None:

@@ -29,11 +29,11 @@ storage:
   size: 5Gi
   className: "" # Defaults to the cluster's default class.
 
-# There is no CPU limit, because throttling delays heartbeats. In-memory buckets count toward the
-# memory limit.
+# There is no CPU limit, because throttling delays heartbeats. The memory request covers a node whose
+# default quotas are all full. If you change them, see "Memory" in docs/deployment.md.
 resources:
-  requests: {cpu: 250m, memory: 256Mi}
-  limits: {memory: 1Gi}
+  requests: {cpu: 250m, memory: 1536Mi}
+  limits: {memory: 2048Mi}
 
 # A pod exits as soon as it has handed over its data.
 terminationGracePeriodSeconds: 600
