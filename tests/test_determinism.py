@@ -17,6 +17,7 @@ ROOT = Path(__file__).parents[1] / "microos"
 # Maps a file or directory to its exempt definitions ("*" for all) and the reason.
 EXEMPT = {
     "_base/clock.py": ("SystemClock", "the real clock; everything else takes a Clock"),
+    "_base/reading.py": ("_unused_buffers", "scratch space for reading real sockets"),
     "_net/system.py": ("*", "real sockets"),
     "_net/local.py": ("*", "real sockets of the command line"),
     "_security/user_credential.py": ("*", "real files; the simulator passes its own key"),

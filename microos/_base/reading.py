@@ -16,7 +16,7 @@ BUFFER_SIZE = limits.RPC_WINDOW + limits.RPC_FRAME_MAX
 """The most that one read returns, which is as much as a link ever asks for."""
 
 # A buffer per thread wouldn't do, because a signal handler may read in the middle of another read.
-_unused_buffers: list[memoryview] = []  # det: their contents are never read again
+_unused_buffers: list[memoryview] = []
 
 
 def read_some(read_into: Callable[[memoryview], int], size_max: int) -> bytes:
