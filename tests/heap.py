@@ -56,7 +56,7 @@ def _referents(value: object) -> Iterator[tuple[str, object]]:
         yield "", value.__closure__  # Its globals belong to the whole process.
     elif kind.__module__.startswith("microos") and hasattr(kind, "__struct_fields__"):
         # The garbage collector doesn't see the fields of every struct.
-        for field in kind.__struct_fields__:  # type: ignore[attr-defined]
+        for field in kind.__struct_fields__:
             yield "", getattr(value, field, None)
     elif kind.__module__.startswith("microos") and kind.__dictoffset__:
         for name, referent in vars(value).items():

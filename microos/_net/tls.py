@@ -224,7 +224,7 @@ class OpenSslSession:
 
     def _read_record(self, buffer: memoryview) -> int:
         # Given a buffer, `read` returns the number of bytes, which its type stub doesn't say.
-        return self._ssl.read(len(buffer), buffer)  # type: ignore[arg-type, return-value]
+        return self._ssl.read(len(buffer), buffer)  # type: ignore[return-value]
 
     def write(self, data: Buffer) -> None:
         """Encrypt data, making it available from `data_to_send`.
