@@ -19,7 +19,6 @@ from contextlib import suppress
 
 import trio
 
-from microos._base.types import NodeId
 from microos._cluster.kernel import Kernel
 from microos._cluster.local_node import SAVED_KEYS
 from microos._cluster.membership.ring_ownership import OwnershipStateMachine
@@ -29,7 +28,7 @@ from microos.errors import MicroosError, StorageError
 from microos.kv._driver import StoreDriver
 from microos.kv._handover import count_application_keys, is_ring_in_directory, recipients_of
 from microos.ring.epochs import RestoreRing
-from microos.ring.ring import SLOTS, Ring
+from microos.ring.ring import SLOTS, ReplicaOwner, Ring
 from microos.ring.saved import ReplicaMerge, UnusableReplicasError, current_owners, freeze
 
 POLL_INTERVAL = 0.02
@@ -80,16 +79,18 @@ class SavedKeys:
 
         # Keep the directory locked until all files are there, or its next holder would find an
         # incomplete set and discard it.
-        owner_ids = {owner.node_id for owner in current_owners(ring)}
+        owners = current_owners(ring)
         with self._clock.timeout_at(self._clock.now() + kernel.settings.shutdown.stall_timeout):
-            while self._has_any_yet_to_save(owner_ids):
+            while self._has_any_yet_to_save(owners):
                 await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
         return is_saved
 
-    def _has_any_yet_to_save(self, node_ids: set[NodeId]) -> bool:
+    def _has_any_yet_to_save(self, owners: set[ReplicaOwner]) -> bool:
+        # The boot ID matters, because the successor of a crashed owner has nothing to save.
         return any(
-            view.node_id in node_ids and view.is_up and view.stage in ("working", "drained")
+            ReplicaOwner(view.node_id, view.boot) in owners
             for view in self._kernel.members.adverts.views()
+            if view.is_up and view.stage in ("working", "drained")
         )
 
     async def _write(self, write_file: Callable[[str, Sequence[bytes]], Awaitable[None]]) -> bool:
