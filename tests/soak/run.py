@@ -86,11 +86,15 @@ class Faults:
             self._start(server)
 
         self._record("worker restart", self._shop.steady.name)
-        os.kill(self._expendable_worker(), signal.SIGTERM)
+        pid = self._expendable_worker()
+        os.kill(pid, signal.SIGTERM)
+        self._wait_until_replaced(self._shop.steady, {pid})
 
         reloaded = random.choice(self._shop.restartable)
         self._record("server reload", reloaded.name)
+        old_workers = set(reloaded.workers())
         os.kill(reloaded.pid, signal.SIGHUP)
+        self._wait_until_replaced(reloaded, old_workers)
 
     def _kill_leader(self) -> None:
         while (leader := self._shop.leader()) is self._shop.steady:
@@ -121,7 +125,14 @@ class Faults:
         with suppress(ProcessLookupError):  # It may have just been recycled.
             kill = partial(os.kill, pid, signal.SIGKILL)
             self._record(kind, server.name, self._customers.interrupt(kill))
-        eventually(lambda: pid not in server.workers(), "the worker is gone")
+        self._wait_until_replaced(server, {pid})
+
+    def _wait_until_replaced(self, server: Server, pids: set[int]) -> None:
+        def are_gone() -> bool:
+            time.sleep(0.5)  # Each check reads all of /proc.
+            return pids.isdisjoint(server.workers())
+
+        eventually(are_gone, "the old workers have exited", timeout=RECOVERY_TIMEOUT)
         self._shop.wait_until_healthy()
 
     def _expendable_worker(self) -> int:
