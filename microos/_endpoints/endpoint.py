@@ -232,6 +232,8 @@ class Endpoint(TypedContract):
     is_subscriber = False
     """Whether the handler receives messages or events instead of calls."""
     is_task = False
+    usage = "it is a call handler; use node.call(...), or declare it with @service.task"
+    """What to tell someone who has mistaken the handler for one of another kind."""
 
     def __init__(
         self,
@@ -644,6 +646,7 @@ class Endpoint(TypedContract):
         except TypeError as error:
             if not isinstance(error.__cause__, InvalidValueError):
                 raise  # A property of the returned object raised this error.
+            types.require_awaited(self.name, value)
             raise TypeError(
                 f"{self.name}: the handler's return value does not match its declared type "
                 f"{type_name(self.returns)}: {error.__cause__}; fix the return value or the "

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from functools import wraps
+from types import CoroutineType
 from typing import Any, Generic, ParamSpec, TypeVar, overload
 
 import msgspec
@@ -29,7 +30,7 @@ from microos._endpoints import types
 from microos._endpoints.endpoint import Endpoint, TypedContract
 from microos._endpoints.stream import Stream
 from microos._execution.current_node import current_node
-from microos._execution.handle import Handle, any_thread
+from microos._execution.handle import Handle, any_thread, awaited
 from microos.router._selection import Fallback, InstanceSelector, select
 
 P = ParamSpec("P")
@@ -129,6 +130,7 @@ class Caller(Handle):
         self, callee: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
     ) -> Coroutine[Any, Any, R]: ...
     @any_thread
+    @awaited
     def call(self, callee: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Call an endpoint and return its result. Errors and cancellation are as for `Node.call`.
 
@@ -330,9 +332,11 @@ def contract_of(callee: object) -> TypedContract:
     """Return the `TypedContract` of a client stub or a declared handler.
 
     Raises:
-        TypeError: If `callee` is neither a stub nor a declared handler.
+        TypeError: If `callee` is neither a stub nor a handler that receives calls.
     """
     declared = getattr(callee, DECLARATION, None)
+    if isinstance(declared, Endpoint) and declared.is_subscriber:
+        raise TypeError(f"cannot call {declared.name}: {declared.usage}")
     if isinstance(declared, TypedContract):
         return declared
     if isinstance(callee, RemoteDecorator):
@@ -340,7 +344,18 @@ def contract_of(callee: object) -> TypedContract:
             f'cannot call {callee.name}: microos.remote("{callee.name}") has no return type; '
             "specify one with returns=..., or use the stub as a function decorator"
         )
+    reject_coroutine(callee, "call")
     raise TypeError(
         f"cannot call {callee!r}: expected a client stub or a declared handler; pass "
         'microos.remote("service.function", returns=...), or decorate it with @service.rpc'
     )
+
+
+def reject_coroutine(given: object, method: str) -> None:
+    """Raise `TypeError` if the application wrote `method(f(x))` instead of `method(f, x)`."""
+    if isinstance(given, CoroutineType):
+        given.close()  # The error makes Python's "never awaited" warning redundant.
+        raise TypeError(
+            f"{method} needs a function, not a coroutine; pass the arguments separately, as in "
+            f"{method}({given.__name__}, ...)"
+        )

@@ -83,6 +83,20 @@ def is_async(function: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
+def require_awaited(name: str, value: object) -> None:
+    """Raise `TypeError` if the function `name` has returned a coroutine, whose work is left undone.
+
+    This can't be checked when the function is declared, because a `def` wrapper around an
+    `async def` function may well run it, as with `asyncio.run`.
+    """
+    if inspect.iscoroutine(value):
+        value.close()  # The error makes Python's "never awaited" warning redundant.
+        raise TypeError(
+            f"{name} returned the coroutine {value.__qualname__}() without running it; add the "
+            "missing `await`, or if the function has a decorator, make its wrapper `async def`"
+        )
+
+
 def signature(name: str, handler: Handler, *, needs_hints: bool = True) -> HandlerSignature:
     """Inspect and validate a handler's signature.
 

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import Context, ContextVar, copy_context
+from inspect import iscoroutinefunction
 from typing import Any, TypeVar
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -28,6 +29,7 @@ H = TypeVar("H", bound="Handle")
 R = TypeVar("R")
 
 ANY_THREAD_MARKER = "__any_thread__"
+AWAITED_MARKER = "__awaited__"
 
 call_depth: ContextVar[int] = ContextVar("call_depth", default=0)
 """The nesting depth of the current call, which is the number of handlers waiting on it.
@@ -68,6 +70,17 @@ def any_thread(method: F) -> F:
 def is_thread_safe(method: Callable[..., Any]) -> bool:
     """Return whether a method was marked with `any_thread`."""
     return hasattr(method, ANY_THREAD_MARKER)
+
+
+def awaited(method: F) -> F:
+    """Mark a handle's `def` method whose result is awaited, like that of an `async def` method."""
+    setattr(method, AWAITED_MARKER, True)
+    return method
+
+
+def is_awaited(method: Callable[..., Any]) -> bool:
+    """Return whether a method is `async def`, or was marked with `awaited`."""
+    return iscoroutinefunction(method) or hasattr(method, AWAITED_MARKER)
 
 
 Executor = Callable[[Callable[[], Any]], Awaitable[Any]]

@@ -31,7 +31,7 @@ from microos._endpoints.remote import (
 )
 from microos._endpoints.stream import Stream
 from microos._execution import current_node as current
-from microos._execution.handle import any_thread, in_caller, in_node
+from microos._execution.handle import any_thread, awaited, in_caller, in_node
 from microos._execution.portal.front_ends import (
     AdapterFactory,
     NodeHandle,
@@ -228,6 +228,7 @@ class Node(NodeHandle):
         self, callee: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
     ) -> Coroutine[Any, Any, R]: ...
     @any_thread  # type: ignore[misc]  # mypy can't match `*Arguments` against `Any`.
+    @awaited
     def call(self, callee: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Call an endpoint on the best available instance of its service.
 

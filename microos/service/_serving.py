@@ -44,7 +44,7 @@ from microos._cluster.calls.incoming import NO_METADATA, Handler, HandlerStreams
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.protection import BY_SERVICE, ConcurrencyLimiter, RateLimiter
-from microos._endpoints.types import is_async
+from microos._endpoints.types import is_async, require_awaited
 from microos._execution.handle import run_inline
 from microos._execution.portal.activity import activity_context
 from microos._execution.portal.proxy import Adapter, SameLoopAdapter
@@ -754,7 +754,9 @@ async def _run_as_call(
         endpoint=f"{declared.service}.{declared.name}",
     )
     with call_context(node, call):
-        return await function(*arguments)
+        value = await function(*arguments)
+    require_awaited(call.endpoint, value)
+    return value
 
 
 # These functions run in the application's thread. Each has an async and a sync variant.

@@ -8,6 +8,7 @@ from typing import Any, get_origin
 import msgspec
 
 from microos._endpoints.endpoint import Endpoint
+from microos._endpoints.types import require_awaited
 from microos.event._record import Event
 
 
@@ -15,6 +16,7 @@ class SubscriberEndpoint(Endpoint):
     """The endpoint for a message or event handler, whose return value is ignored."""
 
     is_subscriber = True
+    usage = "it is a subscriber; publish to one of its topics instead"
 
     def __init__(self, service: str, handler: Callable[..., Any], timeout: float) -> None:
         super().__init__(service, handler, internal=True, timeout=timeout)
@@ -53,4 +55,5 @@ class SubscriberEndpoint(Endpoint):
         return value, msgspec.structs.replace(event, value=value)
 
     def result(self, value: Any, *, is_json: bool = False) -> bytes:
+        require_awaited(self.name, value)
         return b""

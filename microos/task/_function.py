@@ -13,7 +13,7 @@ from microos._base.arguments import require_count, require_seconds, require_str
 from microos._base.backoff import Backoff
 from microos._cluster.calls.incoming import Handler
 from microos._endpoints.endpoint import Endpoint
-from microos._endpoints.types import is_async
+from microos._endpoints.types import is_async, require_awaited
 from microos._values.times import is_datetime_type
 from microos.errors import LimitError
 from microos.task._commands import FunctionSpec
@@ -122,6 +122,7 @@ class TaskEndpoint(Endpoint):
 
     is_subscriber = True
     is_task = True
+    usage = "it is a task; use node.tasks.enqueue(...), whose handle gives you the result"
 
     def __init__(self, service: str, function: Callable[..., Any], options: TaskOptions) -> None:
         super().__init__(
@@ -132,7 +133,7 @@ class TaskEndpoint(Endpoint):
             raise TypeError(f"{self.name}: a task cannot take or return a stream")
         self.options = options
         self.is_async = is_async(function)
-        self.invoke = _noting_return(self.invoke, is_async=self.is_async)
+        self.invoke = _noting_return(self.name, self.invoke, is_async=self.is_async)
 
     def result(self, value: Any, *, is_json: bool = False) -> bytes:
         """Hand the encoded result to the running attempt, and return an empty response.
@@ -164,8 +165,9 @@ def takes_tick(endpoint: Endpoint) -> bool:
     return is_datetime_type(first.kind) and not first.is_keyword_only
 
 
-def _noting_return(invoke: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:
+def _noting_return(name: str, invoke: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:
     def note(value: object) -> object:
+        require_awaited(name, value)  # Once its return is noted, the task counts as succeeded.
         running = running_attempt.get()
         assert running is not None
         running.note_return()

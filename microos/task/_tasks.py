@@ -28,7 +28,7 @@ from microos._base.codec import encode
 from microos._base.exceptions import MultiStepChange
 from microos._cluster.consensus.batches import in_batches
 from microos._endpoints.endpoint import Endpoint, TypedContract
-from microos._endpoints.remote import DECLARATION, take_options
+from microos._endpoints.remote import DECLARATION, reject_coroutine, take_options
 from microos._execution.handle import Handle, any_thread, current_front_end, in_caller, in_node
 from microos._execution.portal.proxy import handle_of
 from microos._values.times import Duration, Instant
@@ -655,10 +655,10 @@ def _name_of(task: Callable[..., Any] | str | None) -> str | None:
 def _contract_of(task: object) -> TypedContract:
     contract = getattr(task, DECLARATION, None)
     # A stub may stand for any function, but a declared handler is known to be a task or not.
-    is_other_handler = (
-        isinstance(contract, Endpoint) and contract.handler is task and not contract.is_task
-    )
-    if not isinstance(contract, TypedContract) or contract.yields or is_other_handler:
+    if isinstance(contract, Endpoint) and contract.handler is task and not contract.is_task:
+        raise TypeError(f"{contract.name} is not a task: {contract.usage}")
+    if not isinstance(contract, TypedContract) or contract.yields:
+        reject_coroutine(task, "enqueue")
         raise TypeError(
             f"{getattr(task, '__qualname__', task)!r} is not a task; decorate the function with "
             '@service.task, or pass microos.remote("service.function", returns=...)'

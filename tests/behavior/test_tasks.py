@@ -74,6 +74,8 @@ async def test_a_task_runs_once_per_id_and_reports_its_result_or_error(app: App)
         await node.tasks.get("o-2").status()
     with pytest.raises(TypeError, match="is not a task"):
         await node.tasks.enqueue(print)
+    with pytest.raises(TypeError, match=r"mailer\.crash: it is a task; use node\.tasks\.enqueue"):
+        await node.call(crash)
     with pytest.raises(ValueError, match="time zone"):
         await node.tasks.enqueue(crash, at=datetime.now(UTC).replace(tzinfo=None))
 

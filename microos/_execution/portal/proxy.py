@@ -12,6 +12,8 @@ has the same interface in every front end. Only the way of waiting for a result 
 from __future__ import annotations
 
 import functools
+import inspect
+import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from inspect import getdoc, getmembers, iscoroutinefunction, isfunction
@@ -22,7 +24,13 @@ import trio
 
 from microos._base import forks
 from microos._base.exceptions import report_incomplete_shutdown
-from microos._execution.handle import Handle, current_front_end, is_in_caller, is_thread_safe
+from microos._execution.handle import (
+    Handle,
+    current_front_end,
+    is_awaited,
+    is_in_caller,
+    is_thread_safe,
+)
 from microos._execution.portal.activity import Activity
 from microos._execution.portal.portal import Portal
 from microos.errors import ShutdownError
@@ -213,7 +221,24 @@ def _proxy_method(method: MethodType, front_end: FrontEnd) -> Callable[..., Any]
         call = _proxy_thread_safe_method(method, front_end)
     else:
         call = _proxy_node_method(method, front_end)
-    return functools.wraps(method)(call)
+    functools.update_wrapper(call, method)
+    if is_awaited(function) and not front_end.is_blocking:
+        _mark_as_coroutine_function(call)
+    return call
+
+
+def _mark_as_coroutine_function(function: Any) -> None:
+    """Tell frameworks that they have to await the result of a `def` function.
+
+    Otherwise, Starlette's `BackgroundTasks` and the like would call it in a thread and drop the
+    coroutine, so that the operation never runs.
+    """
+    if sys.version_info >= (3, 12):
+        inspect.markcoroutinefunction(function)
+    else:
+        import asyncio.coroutines  # Applications with other front ends needn't load asyncio.
+
+        function._is_coroutine = asyncio.coroutines._is_coroutine  # type: ignore[attr-defined]
 
 
 def _proxy_coroutine_method(method: MethodType, front_end: FrontEnd) -> Callable[..., Any]:
