@@ -181,10 +181,17 @@ class _TaskProcess:
         self._node: Node | None = None
         """The node that runs the attempts, once it is open."""
         self._early_client: Any = None
-        """A second node, which is only opened if the application uses one while it is imported."""
+        """A second node, for an application that uses one while it is imported, or in a fork."""
         self._early_boots: list[BootId] = []
         """The boot ID of `_early_client`, if there is one."""
         self._cleanup = ExitStack()
+        self._is_fork = False
+        """Whether a task has forked this process, for example with `multiprocessing.Pool`."""
+        os.register_at_fork(after_in_child=self._forget_nodes)
+
+    def _forget_nodes(self) -> None:
+        self._is_fork = True
+        self._early_client = None
 
     def run(self) -> None:
         if self._setup.test_run is not None:
@@ -225,9 +232,10 @@ class _TaskProcess:
     def _node_for_lazy(self) -> Any:
         """Return the node that stands in for the application's `blocking.lazy` node."""
         node = self._node or hosting_node.get()  # Lifespan hooks run before `_node` is set.
-        if node is not None:
+        if node is not None and not self._is_fork:
             return front_ends_of(node).node_for_threads
-        # The application is still being imported, so the node for its tasks can't exist yet.
+        # Either the application is still being imported, so the node for its tasks can't exist
+        # yet, or this is a fork, which doesn't have that node's thread.
         if self._early_client is None:
             self._open_early_client()
         return self._early_client

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import random
 import threading
+import time
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any
@@ -16,6 +18,9 @@ from microos.errors import SettingsError
 
 POLL_INTERVAL = 0.1
 """Seconds between checks of whether the main thread has exited."""
+
+UPTIME = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
+"""The system clock behind `time.perf_counter`, which has the first name on macOS."""
 
 
 def check_system() -> None:
@@ -31,6 +36,27 @@ def check_system() -> None:
                 "monkey-patching; use threaded workers (gunicorn -k gthread) or an asyncio server"
             ]
         )
+
+
+class UnfreezableClock(trio.abc.Clock):
+    """Like trio's default clock, but it keeps running while an application's test freezes time.
+
+    freezegun replaces `perf_counter` in every module and for every thread. With trio's own clock,
+    none of the node's timers would fire, so the test would wait for the node forever.
+    """
+
+    def __init__(self) -> None:
+        # As in trio, a random origin exposes code that compares the times of different nodes.
+        self._origin = random.SystemRandom().uniform(10_000, 200_000)
+
+    def start_clock(self) -> None:
+        pass
+
+    def current_time(self) -> float:
+        return self._origin + time.clock_gettime(UPTIME)
+
+    def deadline_to_sleep_time(self, deadline: float) -> float:
+        return deadline - self.current_time()
 
 
 class NodeThread:
@@ -58,7 +84,7 @@ class NodeThread:
 
     def _run(self) -> None:
         try:
-            trio.run(self._main)
+            trio.run(self._main, clock=UnfreezableClock())
         except BaseException as error:
             self._error = error
         finally:

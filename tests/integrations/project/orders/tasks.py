@@ -1,5 +1,6 @@
 import asyncio
 import math
+import multiprocessing
 import os
 import sys
 import threading
@@ -10,6 +11,7 @@ from pathlib import Path
 import django
 from asgiref.sync import async_to_sync, sync_to_async
 from django.contrib.auth.models import Group
+from django.core.cache import cache
 from django.db import connection
 
 import microos
@@ -144,6 +146,17 @@ def double_in_both_ways():
         return await microos.current_node().call(double, 2)
 
     return [microos.current_node().call(double, 1), async_to_sync(in_loop)()]
+
+
+def read_cache(key):
+    return cache.get(key)
+
+
+@task
+def read_cache_in_a_fork():
+    cache.set("colour", "red")
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        return [pool.apply(read_cache, ["colour"]), read_cache("colour")]
 
 
 @task

@@ -51,6 +51,9 @@ class BackendChecks:
     def check_that_a_child_gets_the_api_that_suits_its_code(self):
         expect.assertEqual(finished(tasks.double_in_both_ways.enqueue()).return_value, [2, 4])
 
+    def check_that_a_task_can_fork(self):
+        expect.assertEqual(finished(tasks.read_cache_in_a_fork.enqueue()).return_value, ["red"] * 2)
+
     def check_errors(self):
         (error,) = finished(tasks.decline.enqueue()).errors
         expect.assertIs(error.exception_class, tasks.DeclinedError)
