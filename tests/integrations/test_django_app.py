@@ -170,6 +170,14 @@ def test_web_workers_can_leave_the_tasks_to_the_worker_command(site: Site) -> No
     assert worker.returncode == 0, site.log
 
 
+def test_a_process_that_a_view_forks_serves_nothing(site: Site) -> None:
+    site.start("gunicorn mysite.wsgi --preload")
+    site.wait_ready()
+
+    with site.client() as client:
+        assert client.get("/fork").json() == 1
+
+
 def test_django_tasks_run_in_child_processes(site: Site) -> None:
     site.variables["OPTIONS"] = '{"TASK": {"PROCESSES": 1}}'
     site.start("gunicorn mysite.wsgi")

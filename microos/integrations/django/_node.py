@@ -6,7 +6,7 @@
 | a task's child process | `lazy_substitutes` | is the one that runs the task |
 | a web server | it creates a WSGI or ASGI handler | opens at once, and serves |
 | the worker command | it says so | opens at once, and serves |
-| any other command or script | | opens on first use, and serves nothing |
+| any other command, script or fork | | opens on first use, and serves nothing |
 
 Every process starts in the last row, so a server that uses the cache while Django is still being
 set up gets a node that serves nothing. `_serve` replaces that node.
@@ -59,11 +59,16 @@ class ProjectNode(_LazyNode):  # type: ignore[misc]
         super().__init__(self._block_for_role)
         self._command = ""
         """The management command that this process runs, if any."""
-        self._is_serving = False
         self._has_project_services = False
         self._opened_for_test = False
         self._task_backends: list[str] | None = None
         """The entries of `TASKS` that a test's node serves, or None if it opened during setup."""
+
+    def _forget(self) -> None:
+        super()._forget()
+        # What a server forks, such as a view's `multiprocessing.Pool`, mustn't take tasks. A fork
+        # that is a web worker after all says so again, at the latest on its first request.
+        self._is_serving = False
 
     def _note_command(self) -> None:
         """Record the management command. Call this while Django is being set up."""

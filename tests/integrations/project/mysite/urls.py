@@ -1,3 +1,4 @@
+import multiprocessing
 import os
 from pathlib import Path
 
@@ -47,6 +48,15 @@ def instances(request):
     return respond([each.node for each in node.discovery.instances("orders")])
 
 
+def count_instances():
+    return len(node.discovery.instances("orders"))
+
+
+def instances_in_a_fork(request):
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        return respond(pool.apply(count_instances))
+
+
 def trace(request, id):
     return respond([span.name for span in node.traces.read(id, timeout=20).spans])
 
@@ -58,5 +68,6 @@ urlpatterns = [
     path("orders/<int:number>", order),
     path("visits", visits),
     path("instances", instances),
+    path("fork", instances_in_a_fork),
     path("traces/<id>", trace),
 ]
