@@ -7,7 +7,8 @@ them to `RemoteProtocolError`. Application values use a separate codec, in `micr
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
 from typing import Annotated, Any, Generic, TypeVar, get_origin
 
 import msgspec
@@ -25,6 +26,47 @@ encode_in_order: Callable[[Any], bytes] = msgspec.msgpack.Encoder().encode
 
 ENCODE_ERRORS = (TypeError, ValueError, OverflowError, RecursionError)
 """The exceptions that encoding an arbitrary object may raise."""
+
+
+def encode_in_parts(state: msgspec.Struct, *path: str) -> Iterator[bytes]:
+    """Like `encode_in_order`, but encode the items of one large field only as they are consumed.
+
+    The parts describe `state` as it is now, even if it changes meanwhile.
+
+    Args:
+        state: An array-like struct without a tag, as is every struct on the way to the field.
+        path: The attribute names that lead to a list or a dict whose items are immutable.
+    """
+    name, *rest = path
+    fields: list[Iterable[bytes]] = []
+    for field in state.__struct_fields__:
+        value = getattr(state, field)
+        if field != name:
+            fields.append([encode_in_order(value)])
+        elif rest:
+            fields.append(encode_in_parts(value, *rest))
+        else:
+            fields.append(_encode_items(value.copy()))
+    return chain([_collection_header(len(fields), is_map=False)], *fields)
+
+
+def _encode_items(collection: list[Any] | dict[Any, Any]) -> Iterator[bytes]:
+    items: Iterable[Any] = collection
+    if isinstance(collection, dict):
+        items = chain.from_iterable(collection.items())
+    yield _collection_header(len(collection), is_map=isinstance(collection, dict))
+    encoded = map(encode_in_order, items)
+    while part := b"".join(islice(encoded, 16)):  # One at a time would be slow for small items.
+        yield part
+
+
+def _collection_header(length: int, *, is_map: bool) -> bytes:
+    """Return the MessagePack header of a map or an array, which msgspec can't produce alone."""
+    if length < 16:
+        return bytes([(0x80 if is_map else 0x90) + length])
+    if length < 1 << 16:
+        return (b"\xde" if is_map else b"\xdc") + length.to_bytes(2)
+    return (b"\xdf" if is_map else b"\xdd") + length.to_bytes(4)
 
 
 def type_name(of: Any) -> str:

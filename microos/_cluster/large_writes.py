@@ -13,12 +13,15 @@ link, a disk, a CPU or another node's burst is the cause, so what is sent comple
 
 A write that gives up in the queue has certainly had no effect. The default timeout exists to detect
 an outage, so it only limits how long the queue may stand still. An explicit timeout is a deadline.
+
+What is written is always the value as it was at the time of the call.
 """
 
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import NoReturn, TypeVar
@@ -27,6 +30,7 @@ import msgspec
 
 from microos._base import limits, shared_state
 from microos._base.callbacks import do_nothing
+from microos._base.hashing import xxh3
 from microos._base.window import TransferWindow
 from microos._cluster.calls.data_path import DataPath
 from microos._cluster.statistics import QueueStatistics
@@ -34,7 +38,7 @@ from microos._execution.data_paths import DataPaths
 from microos._execution.handle import in_caller
 from microos._execution.portal.portal import Portal
 from microos._execution.scheduler import Scheduler, WaitQueue
-from microos.errors import OverloadedError, RejectedError
+from microos.errors import NoQuorumError, OverloadedError, RejectedError, UncertainError
 
 E = TypeVar("E")
 R = TypeVar("R")
@@ -50,6 +54,7 @@ class _Permit(msgspec.Struct, eq=False):
     """One write's place in the queue, and then in the window."""
 
     size: int
+    keys: Collection[str]
     timeout: float
     """The seconds that the write gets once it has been admitted, at most."""
     waiting_since: float
@@ -90,11 +95,13 @@ class LargeWriteQueue:
         self._admitted: dict[_Permit, int] = {}
         """The writes in flight, and how many bytes of the window each one takes."""
         self._admitted_bytes = 0
+        self._starting: set[_Permit] = set()
+        """The admitted writes whose callers have yet to resume and start them."""
 
         self._waiting: OrderedDict[_Permit, None] = OrderedDict()
         self._waiting_bytes = 0
         self._held_keys: Counter[str] = Counter()
-        """The keys of the writes that have had to wait, until their callers have resumed."""
+        """The keys of the writes in `_waiting` and `_starting`."""
         self._moved_at = -inf
         self._drops = 0
 
@@ -120,6 +127,7 @@ class LargeWriteQueue:
 
         Raises:
             OverloadedError: If the write gave up waiting, and so had no effect.
+            RuntimeError: If the value was changed while the write waited. It had no effect either.
         """
         encoded = encode()
         size = size_of(encoded)
@@ -129,22 +137,24 @@ class LargeWriteQueue:
             return await write(encoded, time_left)
 
         started_at = self._now()
-        permit = _Permit(size, time_left, waiting_since=started_at)
+        permit = _Permit(size, keys, time_left, waiting_since=started_at)
         try:
             self._enter(permit)
-            if must_follow or permit not in self._admitted:
-                # Far back in the queue, hold nothing but the caller's own value. That only works
-                # if encoding is repeatable, which it isn't if it has used up an iterator.
+            if permit not in self._admitted:
                 is_far_back = self._waiting_bytes > limits.WAITING_WRITE_BYTES_MAX
-                if is_far_back and encode() == encoded:
+                if is_far_back and _is_repeatable(encode, encoded):
+                    # Hold nothing but the caller's own value, which the caller can still change.
+                    checksum = _checksum(encoded)
                     del encoded
-                    await self._wait(permit, timeout, default_timeout, keys)
-                    encoded = encode()
+                    await self._wait(permit, timeout, default_timeout)
+                    encoded = self._encode_again(encode, checksum)
                 else:
-                    await self._wait(permit, timeout, default_timeout, keys)
+                    await self._wait(permit, timeout, default_timeout)
                 if timeout is not None:
                     time_left = started_at + timeout - self._now()
 
+            # Nothing may be awaited between these two, or the key's next write could overtake.
+            self._start(permit)
             result = await write(encoded, time_left)
             self._adapt_window(permit)
             return result
@@ -153,6 +163,15 @@ class LargeWriteQueue:
             raise
         finally:
             self._leave(permit)
+
+    def _encode_again(self, encode: Callable[[], E], checksum: int) -> E:
+        encoded = encode()
+        if _checksum(encoded) != checksum:
+            raise RuntimeError(
+                "nothing was written: the value was changed while it waited in this node's "
+                f"{self._name} queue; leave it unchanged until the call returns, or pass a copy"
+            )
+        return encoded
 
     def report_progress(self, size: int) -> None:
         """Record that `size` bytes were written, which may be one batch of a long bulk write."""
@@ -175,7 +194,22 @@ class LargeWriteQueue:
                 )
             self._waiting[permit] = None
             self._waiting_bytes += permit.size
+            self._held_keys.update(permit.keys)
             self._admit_waiting()
+
+    def _start(self, permit: _Permit) -> None:
+        """Let the later writes with the same keys follow this one."""
+        with shared_state.lock:
+            if permit in self._starting:
+                self._starting.remove(permit)
+                self._release_keys(permit)
+                self._admit_waiting()
+
+    def _release_keys(self, permit: _Permit) -> None:
+        for key in permit.keys:
+            self._held_keys[key] -= 1
+            if not self._held_keys[key]:
+                del self._held_keys[key]
 
     def _leave(self, permit: _Permit) -> None:
         """Give up a place in the queue or in the window. Idempotent."""
@@ -183,6 +217,8 @@ class LargeWriteQueue:
             if permit in self._waiting:
                 del self._waiting[permit]
                 self._waiting_bytes -= permit.size
+                self._release_keys(permit)
+            self._start(permit)
             self._admitted_bytes -= self._admitted.pop(permit, 0)
             self._admit_waiting()
 
@@ -196,10 +232,15 @@ class LargeWriteQueue:
             share = min(permit.size, window // 2)
             if self._admitted and self._admitted_bytes + share > window:
                 return
+            # Callers that are woken together may resume in any order, as they do in trio.
+            keys = set(permit.keys)
+            if keys and any(not keys.isdisjoint(other.keys) for other in self._starting):
+                return
             del self._waiting[permit]
             self._waiting_bytes -= permit.size
             self._admitted[permit] = share
             self._admitted_bytes += share
+            self._starting.add(permit)
             permit.admitted_at = self._now()
             permit.wake()
 
@@ -217,19 +258,14 @@ class LargeWriteQueue:
         """
         now = self._now()
         with shared_state.lock:
-            self._admitted = {
-                permit: share
-                for permit, share in self._admitted.items()
-                if now < permit.admitted_at + permit.timeout
-            }
-            self._admitted_bytes = sum(self._admitted.values())
+            for permit in list(self._admitted):
+                if now >= permit.admitted_at + permit.timeout:
+                    self._leave(permit)
 
     # Waiting.
 
     @in_caller
-    async def _wait(
-        self, permit: _Permit, timeout: float | None, default_timeout: float, keys: Collection[str]
-    ) -> None:
+    async def _wait(self, permit: _Permit, timeout: float | None, default_timeout: float) -> None:
         """Wait until a write is admitted, or raise `OverloadedError`."""
         deadline = None
         if timeout is not None:
@@ -237,19 +273,13 @@ class LargeWriteQueue:
             reserve = min(timeout / 2, default_timeout)
             deadline = permit.waiting_since + timeout - reserve
 
-        with shared_state.lock:
-            self._held_keys.update(keys)
         try:
             await self._paths.run(self._wait_on, permit, deadline, needs_loop=True)
-        finally:
-            self._release_keys(keys)
-
-    def _release_keys(self, keys: Collection[str]) -> None:
-        with shared_state.lock:
-            for key in keys:
-                self._held_keys[key] -= 1
-                if not self._held_keys[key]:
-                    del self._held_keys[key]
+        except UncertainError as error:
+            # A stopping node reports this for all that it was running, but we were only waiting.
+            raise NoQuorumError(
+                "nothing was written: the node has stopped; open a new node", reason="stopped"
+            ) from error
 
     async def _wait_on(
         self, path: DataPath | None, permit: _Permit, deadline: float | None
@@ -257,7 +287,6 @@ class LargeWriteQueue:
         """Wait in an event loop, until `deadline` or else for as long as the queue moves."""
         scheduler = self._scheduler if path is None else path.scheduler
         caller = _WaitingCaller(scheduler)
-        # Waking the callers through their loop's queue of callbacks keeps them in order.
         wake: Callable[[], object]
         if path is None:
             wake = self._portal.marshal(caller.wake)
@@ -265,7 +294,7 @@ class LargeWriteQueue:
             wake = partial(scheduler.call_threadsafe, caller.wake)
         with shared_state.lock:
             permit.wake = wake
-            if permit in self._admitted:
+            if permit not in self._waiting:  # It was admitted on the way here.
                 permit.wake()
 
         # Encoding the rest of a burst blocks this loop, so the queue can't move until that is over.
@@ -299,6 +328,20 @@ class LargeWriteQueue:
             f"{problem}",
             reason="pending",
         )
+
+
+def _is_repeatable(encode: Callable[[], E], encoded: E) -> bool:
+    """Return whether encoding gives the same result again, unlike if it has used up an iterator."""
+    with suppress(Exception):  # The first attempt has shown that the value is valid.
+        return encode() == encoded
+    return False
+
+
+def _checksum(encoded: object) -> int:
+    if isinstance(encoded, bytes):
+        return xxh3(encoded)
+    # The hook covers keys that are subclasses of `str` or `bytes`.
+    return xxh3(msgspec.msgpack.encode(encoded, enc_hook=repr))
 
 
 class _WaitingCaller:

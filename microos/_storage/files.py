@@ -37,6 +37,9 @@ from microos._storage.disk import Disk, DiskFile
 from microos.errors import RemoteProtocolError, StorageError
 
 MAGIC = b"MICROFIL"
+UNSYNCED_BYTES_MAX = 4 * limits.MIB
+"""A large file is synced in steps, because the Raft log's writes wait for each sync to finish."""
+
 TEMPORARY_SUFFIX = ".new"
 """The suffix of temporary files, which are incomplete and safe to delete."""
 
@@ -212,7 +215,11 @@ async def _create_synced(disk: Disk, name: str, parts: Iterable[bytes], allocate
         if allocated > 0:
             await file.resize(allocated, allocate=True)
         offset = 0
+        synced = 0
         for part in parts:
+            if offset - synced >= UNSYNCED_BYTES_MAX:
+                await file.sync()
+                synced = offset
             await file.write([part], offset)
             offset += len(part)
         await file.sync()

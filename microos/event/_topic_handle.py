@@ -161,11 +161,16 @@ class Topic(Handle, Generic[T]):
         """
         self._writer.check_publishable(self.name)
 
+        # The caller may reuse its lists while the events wait their turn.
+        values = list(values)
+        keys = list(keys or ())
+        ids = list(ids or ())
+
         all_metadata: Sequence[Mapping[str, str]]
         if isinstance(metadata, Mapping | None):
             all_metadata = [metadata or {}] * len(values)
         else:
-            all_metadata = metadata
+            all_metadata = list(metadata)
         # Each of the three must have one item per value, or be empty for the default.
         for name, items in (("keys", keys), ("ids", ids), ("metadata", all_metadata)):
             if items and len(items) != len(values):

@@ -497,6 +497,7 @@ class Bucket(Handle, Generic[T]):
             TypeError: If a value doesn't match the bucket's type. Nothing was written.
         """
         ttl_ms = ttl_to_ms(validate_ttl(ttl) or self._ttl)
+        values = dict(values)  # The caller may reuse its mapping while the write waits its turn.
 
         def encode() -> dict[K, tuple[bytes, bytes]]:
             return {

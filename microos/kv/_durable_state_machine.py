@@ -23,7 +23,7 @@ Invariants:
   so a busy counter would otherwise starve every `update` and `expire` of that key.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import islice, takewhile
 from typing import Annotated, Any
 
@@ -32,7 +32,7 @@ from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
 from microos._base import limits
 from microos._base.callbacks import do_nothing
-from microos._base.codec import DECODE_ERRORS, encode
+from microos._base.codec import DECODE_ERRORS, encode, encode_in_parts
 from microos._base.types import SessionId, pack_position, unpack_position
 from microos._security.access import Authorizer
 from microos.errors import LimitError, RejectedError, RemoteProtocolError
@@ -207,6 +207,9 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
             wall_offsets=list(self.clock.offsets.items()),
             contended=list(self.contended.items()),
         )
+
+    def snapshot_parts(self) -> Iterable[bytes]:
+        return encode_in_parts(self.dump(), "entries")
 
     def authorize(self, command: Command, access: Authorizer) -> None:
         if isinstance(command, DurableIncrement):

@@ -333,7 +333,7 @@ class CompositeStateMachine:
     def snapshot_lazily(
         self, without: Collection[int] = (), *, hides_results: bool = False
     ) -> Iterator[bytes]:
-        """Like `snapshot`, but copy the serialized state into chunks only as they are consumed."""
+        """Like `snapshot`, but produce the chunks only as they are consumed."""
         system = _SystemState(
             index=self.applied,
             time=self.time,
@@ -342,13 +342,13 @@ class CompositeStateMachine:
             cluster_version=self.cluster_version,
             tenures=self.tenures,
         )
-        chunk_iterators = [_encode_chunks(SYSTEM, SYSTEM_VERSION, encode(system))]
+        chunk_iterators = [_encode_chunks(SYSTEM, SYSTEM_VERSION, [encode(system)])]
 
         for number, state_machine in self._state_machines.items():
             if number not in without:
-                # Serialize the state now, because entries may be applied while the caller is still
+                # Capture the state now, because entries may be applied while the caller is still
                 # consuming the chunks. That is why this method must not be a generator itself.
-                state = state_machine.snapshot()
+                state = state_machine.snapshot_parts()
                 chunk_iterators.append(_encode_chunks(number, state_machine.version, state))
         return chain.from_iterable(chunk_iterators)
 
@@ -357,7 +357,7 @@ class CompositeStateMachine:
         chunks: list[bytes] = []
         for number in numbers:
             state_machine = self._state_machines[number]
-            chunks += _encode_chunks(number, state_machine.version, state_machine.snapshot())
+            chunks += _encode_chunks(number, state_machine.version, state_machine.snapshot_parts())
         return chunks
 
     def replace(self, chunks: Sequence[bytes]) -> None:
@@ -407,12 +407,12 @@ class CompositeStateMachine:
             cluster_version=self.cluster_version,
             tenures=self.tenures[-1:],  # Only the latest leader's.
         )
-        chunks = list(_encode_chunks(SYSTEM, SYSTEM_VERSION, encode(system)))
+        chunks = list(_encode_chunks(SYSTEM, SYSTEM_VERSION, [encode(system)]))
 
         for number, projection in projections.items():
             version = self._state_machines[number].version
             if projection:
-                chunks += _encode_chunks(number, version, projection)
+                chunks += _encode_chunks(number, version, [projection])
             else:
                 # Without any chunk, `load_projections` would leave this state machine untouched.
                 chunks.append(encode(_SnapshotChunk(number, version, b"")))
@@ -517,9 +517,17 @@ class CompositeStateMachine:
             state_machine.check()
 
 
-def _encode_chunks(state_machine: int, version: int, state: bytes) -> Iterator[bytes]:
-    for start in range(0, len(state), _PAYLOAD_MAX):
-        yield encode(_SnapshotChunk(state_machine, version, state[start : start + _PAYLOAD_MAX]))
+def _encode_chunks(state_machine: int, version: int, parts: Iterable[bytes]) -> Iterator[bytes]:
+    """Cut a serialized state into chunks, which don't depend on where its parts end."""
+    rest = b""
+    for part in parts:
+        data = rest + part
+        end = len(data) - len(data) % _PAYLOAD_MAX
+        for start in range(0, end, _PAYLOAD_MAX):
+            yield encode(_SnapshotChunk(state_machine, version, data[start : start + _PAYLOAD_MAX]))
+        rest = data[end:]
+    if rest:
+        yield encode(_SnapshotChunk(state_machine, version, rest))
 
 
 def _system_command_or_none(body: bytes) -> SystemCommand | None:

@@ -7,6 +7,7 @@ exception halts the node, because stopping a replica is safer than letting it di
 """
 
 from abc import ABC, abstractmethod
+from collections.abc import Iterable
 from typing import Any, Generic, Protocol, TypeAlias, TypeVar, get_args
 
 import msgspec
@@ -104,8 +105,12 @@ class StateMachine(Protocol):
     def on_admission_changed(self, change: AdmissionChange) -> tuple[object, ...]:
         """Release what revoked machines hold beyond their sessions, and return the events."""
 
-    def snapshot(self) -> bytes:
-        """Serialize the current state. Equal states must produce identical bytes."""
+    def snapshot_parts(self) -> Iterable[bytes]:
+        """Serialize the current state. Equal states must produce identical bytes.
+
+        A large state should be encoded lazily, so that it doesn't block the event loop. Commands
+        that are applied while the parts are being consumed must not affect them.
+        """
 
     def restore(self, data: bytes) -> None:
         """Restore the state from a snapshot of the same version, or reset it if `data` is empty.
@@ -218,8 +223,11 @@ class TypedStateMachine(ABC, Generic[C, R, S]):
     def on_admission_changed(self, change: AdmissionChange) -> tuple[object, ...]:
         return ()
 
+    def snapshot_parts(self) -> Iterable[bytes]:
+        return [encode(self.dump())]
+
     def snapshot(self) -> bytes:
-        return encode(self.dump())
+        return b"".join(self.snapshot_parts())
 
     def restore(self, data: bytes) -> None:
         self.load(self._decode_state(data) if data else self._empty_state())

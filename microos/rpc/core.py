@@ -102,6 +102,13 @@ CHUNK = limits.RPC_CHUNK
 NOT_CHUNKED = 0
 """The `size` field of a frame that carries its whole body."""
 
+SEND_RESERVE_MAX = 1.0
+"""A queued call of several frames needs a quarter of its timeout left, but at most these seconds.
+
+In a burst, the oldest call is always about to expire. Without a reserve, the link would carry only
+calls that time out on their way, and each of them would be uncertain.
+"""
+
 TRANSFER_IDLE = 10.0
 """Seconds that a call to one of the `TRANSFERS` waits for the next part of its response."""
 
@@ -278,12 +285,12 @@ class RpcConnection:
             self._untaken[id] = None
             self._emit(frame)
         else:
-            # `_first_call_frame` fills in the time budget, the size and the body, and abbreviates
-            # the token, when the call leaves the queue.
+            # `_first_call_frame` updates the time budget, fills in the size and the body, and
+            # abbreviates the token, when the call leaves the queue.
             header = CallFrame(
                 id,
                 endpoint,
-                budget_ms=0,
+                budget_ms=budget_ms,
                 attempt=attempt,
                 metadata=valid_metadata,
                 size=0,
@@ -497,6 +504,9 @@ class RpcConnection:
         remaining = self._pending[header.id] - now
         budget_ms = int(remaining * 1000.0) if remaining < FOREVER else FOREVER_MS
         if budget_ms <= 0:
+            return None
+        timeout = header.budget_ms / 1000.0
+        if size != NOT_CHUNKED and remaining < min(timeout / 4, SEND_RESERVE_MAX):
             return None
         token = header.token
         # The callee neither caches nor resolves the token of a chunked call (see `_on_call`).

@@ -55,7 +55,9 @@ class RaftSettings(Section, frozen=True, kw_only=True):
     """Take a snapshot after this many Raft log entries have been applied."""
 
     snapshot_after_bytes: PresetOnly[Number] = 4 * 1024 * 1024
-    """Take a snapshot after the Raft log has grown by this many bytes."""
+    """Take a snapshot after the Raft log has grown by this many bytes, or by half the size of the
+    previous snapshot if that is more.
+    """
 
     trailing_bytes: PresetOnly[_Size] = 8 * 1024 * 1024
     """The number of bytes of the Raft log to retain in memory after a snapshot, so that slow

@@ -21,14 +21,14 @@ Invariants:
 Models: the queues, limits and unique jobs of Oban and River, and RQ's `depends_on`.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from heapq import heapify, heappop, heapreplace
 from math import inf
 
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import encode_in_order
+from microos._base.codec import encode_in_parts
 from microos._base.types import SessionId, pack_position
 from microos._security.access import Authorizer, current_client
 from microos.errors import RemoteProtocolError
@@ -151,9 +151,9 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             schedules=self.schedules,
         )
 
-    def snapshot(self) -> bytes:
+    def snapshot_parts(self) -> Iterable[bytes]:
         # The order of the dicts is part of the state, and the same on every replica.
-        return encode_in_order(self.dump())
+        return encode_in_parts(self.dump(), "tasks", "records")
 
     def authorize(self, command: Command, access: Authorizer) -> None:
         if isinstance(command, AdvanceSchedule):

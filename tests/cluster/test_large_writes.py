@@ -31,7 +31,7 @@ class Writes:
         self._nursery = nursery
         self.sent: dict[object, tuple[Any, float]] = {}
         """Each write's value and timeout, in the order in which they were sent."""
-        self.errors: dict[object, type[MicroosError]] = {}
+        self.errors: dict[object, type[Exception]] = {}
         self.scopes: dict[object, trio.CancelScope] = {}
 
     async def start(
@@ -55,7 +55,7 @@ class Writes:
                 try:
                     keys = [key] if key else []
                     await self.queue.run(encode, len, write, timeout, DEFAULT_TIMEOUT, keys)
-                except MicroosError as raised:
+                except (MicroosError, RuntimeError) as raised:
                     self.errors[name] = type(raised)
 
         self._nursery.start_soon(run)
@@ -134,6 +134,33 @@ async def test_waiting_writes_hold_a_bounded_number_of_encoded_values(
         await writes.start("iterator", partial(bytes, iter(LARGE)))
 
     assert [value for value, _ in writes.sent.values()] == [LARGE] * 21
+
+
+async def test_a_value_that_changes_while_it_waits_is_never_sent_changed(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_limits(monkeypatch, WAITING_WRITE_BYTES_MAX=len(LARGE))
+    buffer = bytearray(LARGE)
+    async with open_writes() as writes:
+        for name in ["a", "b", "copy kept", "far back"]:
+            await writes.start(name, lambda: bytes(buffer))
+        await writes.start("used up", iter([LARGE]).__next__)
+        buffer[-1] = 0
+
+    assert [value for value, _ in writes.sent.values()] == [LARGE] * 4
+    assert writes.errors == {"far back": RuntimeError}
+
+
+@pytest.mark.guarantee("backpressure", "Large writes")
+async def test_writes_of_one_key_that_have_room_at_the_same_time_stay_in_order(
+    autojump_clock: MockClock,
+) -> None:
+    async with open_writes() as writes:
+        for number in range(100):
+            value = LARGE if number < 3 or number % 5 == 0 else b"small"
+            await writes.start(number, partial(bytes, value), key="k")
+
+    assert list(writes.sent) == list(range(100))
 
 
 async def test_a_cancelled_write_gives_up_its_place(autojump_clock: MockClock) -> None:

@@ -56,8 +56,8 @@ class Notebook:
     def on_admission_changed(self, change: object) -> tuple[object, ...]:
         return ()
 
-    def snapshot(self) -> bytes:
-        return encode(self.lines)
+    def snapshot_parts(self) -> list[bytes]:
+        return [encode(self.lines)]
 
     def restore(self, data: bytes) -> None:
         self.lines = _decode(data) if data else []

@@ -72,6 +72,20 @@ def test_a_call_gets_a_response() -> None:
     assert pair.a.core.take() == NO_EFFECTS
 
 
+def test_a_large_call_is_not_sent_at_its_last_moment() -> None:
+    pair = Pair()
+    late = pair.call(LONG, timeout=4.0)
+    patient = pair.call(LONG, timeout=5.0)
+    small = pair.call(timeout=4.0)
+
+    effects = drain(pair.a.core, now=pair.now + 3.5)
+
+    failure = failed(list(effects.events))
+    assert (failure.id, type(failure.error)) == (late, OverloadedError)
+    frames = map(decode_frame, effects.frames)
+    assert {frame.id for frame in frames if isinstance(frame, CallFrame)} == {patient, small}
+
+
 def test_a_call_fails_with_the_error_of_the_callee() -> None:
     pair = Pair()
     id = pair.call()

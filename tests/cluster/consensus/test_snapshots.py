@@ -1,11 +1,14 @@
-"""A member can restart from its disk at any point while it takes a snapshot."""
+"""Snapshots cost little, and a member can restart from its disk at any point while it takes one."""
 
 from __future__ import annotations
 
 from functools import partial
 
+import msgspec
 import pytest
 
+from microos._base.codec import encode_in_order, encode_in_parts
+from microos._storage import files as storage_files
 from microos._storage.files import load_identity
 from microos._storage.memory import MemoryDisk
 from microos._storage.snapshot import snapshot_name
@@ -58,3 +61,56 @@ def test_the_snapshot_that_the_log_refers_to_is_always_on_disk(
             assert name is None or name in list(files)
 
     run_cluster(scenario, 1, settings=tune(Settings.local(), raft={"snapshot_after_entries": 3}))
+
+
+def test_a_growing_state_is_rewritten_less_and_less_often() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        bucket = cluster[0].kv.bucket("files", bytes, durable=True)
+        snapshots: set[str] = set()
+        for number in range(60):
+            await bucket.put(str(number), bytes(10_000))
+            await cluster.sleep(0.1)
+            names = cluster.machines[0].memory_disk.seen()
+            snapshots.update(name for name in names if name.endswith(".snap"))
+        assert 5 < len(snapshots) < 15
+
+    settings = tune(Settings.local(), raft={"snapshot_after_bytes": 10_000})
+    run_cluster(scenario, 1, settings=settings)
+
+
+async def test_a_large_file_is_synced_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(storage_files, "UNSYNCED_BYTES_MAX", 200)
+    memory_disk = MemoryDisk()
+    operations: list[str] = []
+
+    async def record(operation: str, name: str) -> None:
+        if operation in ("write", "sync"):
+            operations.append(operation)
+
+    memory_disk.before = record
+    await storage_files.replace_file(memory_disk.attach(), "large", [bytes(100)] * 6)
+
+    assert operations == ["write", "write", "sync"] * 3
+
+
+class Table(msgspec.Struct, array_like=True):
+    rows: list[bytes] | dict[int, bytes]
+    counts: list[int]
+
+
+class State(msgspec.Struct, array_like=True):
+    version: int
+    table: Table
+
+
+@pytest.mark.parametrize("length", [0, 15, 16, 65_535, 65_536])
+def test_a_state_that_is_encoded_in_parts_is_unaffected_by_later_changes(length: int) -> None:
+    rows = [b"row"] * length
+    for table in (Table(rows, [1]), Table(dict(enumerate(rows)), [1])):
+        state = State(1, table)
+        expected = encode_in_order(state)
+        parts = encode_in_parts(state, "table", "rows")
+        table.rows.clear()
+        table.counts.clear()
+        assert b"".join(parts) == expected

@@ -7,7 +7,7 @@ either the old snapshot with its log or the new one.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 
 import trio
 
@@ -54,6 +54,8 @@ class RaftSnapshots:
 
         self._mark = raft.log.mark
         """The position of the newest snapshot on disk."""
+        self._snapshot_size = 0
+        """The size of the latest snapshot in bytes, or 0 if there has been none since the start."""
         self._received: dict[SnapshotMark, tuple[bytes, ...]] = {}
         """Snapshots received from the leader that haven't been written to disk yet."""
         self._is_taking_snapshot = False
@@ -82,9 +84,12 @@ class RaftSnapshots:
             return
         covered = self._mark.index if self._mark else 0
         new_entries = self._state_machines.applied - covered
+        # With a fixed threshold, a large state would be rewritten over and over for a little log,
+        # and leave no time for anything else (dissertation §5.1.2).
+        bytes_max = max(self._settings.snapshot_after_bytes, self._snapshot_size // 2)
         if (
             new_entries >= self._settings.snapshot_after_entries
-            or self.bytes_since_mark >= self._settings.snapshot_after_bytes
+            or self.bytes_since_mark >= bytes_max
             or (new_entries > 0 and is_disk_full)
         ):
             self._is_taking_snapshot = True
@@ -119,7 +124,7 @@ class RaftSnapshots:
         )
 
         # Capture the state before the first `await`, while it still matches `mark`.
-        state = self._state_machines.snapshot_lazily()
+        state = self._measure(self._state_machines.snapshot_lazily())
 
         # This order makes a crash safe at any point. The snapshot refers to the files, and the log
         # and the older snapshots are needed until the new snapshot is on disk.
@@ -138,6 +143,14 @@ class RaftSnapshots:
         self._mark = mark
         self.compaction = mark
         self._schedule_turn()
+
+    def _measure(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        """Pass on a snapshot's chunks, and record their total size."""
+        size = 0
+        for chunk in chunks:
+            size += len(chunk)
+            yield chunk
+        self._snapshot_size = size
 
     def _release_memory_if_due(self, compacted_bytes: int) -> None:
         """Count compacted bytes, and return free memory to the OS once there are enough of them."""
@@ -169,7 +182,7 @@ class RaftSnapshots:
     async def write_received(self, mark: SnapshotMark) -> None:
         """Write a received snapshot to its file, which must exist before the log refers to it."""
         if mark in self._received:  # A previous attempt may already have written the file.
-            await write_snapshot(self._runtime.disk, mark, self._received[mark])
+            await write_snapshot(self._runtime.disk, mark, self._measure(self._received[mark]))
             if sum(map(len, self._received.pop(mark))) > RELEASE_MEMORY_ABOVE:
                 release_free_memory()
         self._mark = mark
