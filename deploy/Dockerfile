@@ -20,6 +20,7 @@ EXPOSE 7946/tcp 7946/udp 7980/tcp
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["python", "-c", \
     "import urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:7980/health/ready')"]
 
-# Without a shell in between, SIGTERM reaches the node.
-ENTRYPOINT ["microos-node"]
+# The node is PID 1, which would lose a SIGTERM that arrives while Python is starting. Blocking the
+# signal keeps it pending until the node can handle it.
+ENTRYPOINT ["env", "--block-signal=TERM", "microos-node"]
 CMD ["--http", "0.0.0.0:7980"]

@@ -8,12 +8,14 @@ import sys
 
 from microos._base.extras import missing_extra
 from microos._cli.runners import RUNNERS, run_runner
+from microos._cli.signals import make_terminable
 
 OPTIONAL = ("click", "rich")
 
 
 def main() -> None:
     """Run `microos` and exit with one of the codes in `_cli/exits.py`."""
+    make_terminable()
     if sys.argv[1:] and sys.argv[1] in RUNNERS:
         sys.exit(run_runner(sys.argv[1], sys.argv[2:]))
     try:

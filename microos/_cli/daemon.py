@@ -28,7 +28,7 @@ from microos._base.types import Address, parse_address
 from microos._base.version import microos_version
 from microos._cli.exits import report_error, report_write_error
 from microos._cli.secrets import read_secret
-from microos._cli.signals import StopRequests
+from microos._cli.signals import StopRequests, make_terminable
 from microos._node.internals import features_of
 from microos._telemetry.log_record import record
 from microos.errors import MicroosError, RejectedError, SettingsError, UnavailableError
@@ -77,6 +77,7 @@ exit codes:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run `microos-node` and exit with one of the codes in `_cli/exits.py`."""
+    make_terminable()
     if arguments is None:
         arguments = sys.argv[1:]
 

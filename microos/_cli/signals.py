@@ -19,6 +19,18 @@ def signal_handlers(handlers: Mapping[int, Any]) -> Iterator[None]:
         yield
 
 
+def make_terminable() -> None:
+    """Let SIGTERM end this process while it has no handler, even as the PID 1 of a container.
+
+    The kernel discards a signal for PID 1 unless it is handled or blocked, and a container runtime
+    sends only one. `deploy/Dockerfile` therefore blocks SIGTERM while Python is starting.
+    """
+    if os.getpid() == 1:
+        signal.signal(signal.SIGTERM, lambda number, frame: os._exit(128 + number))
+    # This delivers a pending signal, so it must come after the handler.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+
 class StopRequests:
     """Collects the requests to stop a node, whichever thread that node runs in.
 

@@ -132,6 +132,10 @@ class Container:
 
         until(check, f"the health commands of {self.host.name} pass")
 
+    def wait_executed(self, program: str) -> None:
+        """Return as soon as the process has become `program`, long before that has started up."""
+        self.host.run(f"until grep -qsx {program} /proc/{self._pid}/comm; do :; done 2> /dev/null")
+
     def signal(self, name: str) -> None:
         self.host.run(f"kill -{name} {self._pid}")
 

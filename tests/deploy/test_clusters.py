@@ -10,6 +10,7 @@ import json
 import os
 import re
 import shlex
+import signal
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -26,8 +27,8 @@ from tests.chaos.isolation import reason_to_skip
 from tests.deploy import files
 from tests.deploy.containers import APP, Container, Spec, installation, request, until, volume
 from tests.deploy.files import DEPLOY, PAGE
-from tests.deploy.supervisors import Compose, Kubernetes, Supervisor
-from tests.network.deployment import App
+from tests.deploy.supervisors import Compose, Kubernetes, Supervisor, from_image
+from tests.network.deployment import TIMEOUT, App
 from tests.network.hosts import DNS, KERNEL_TRIAL, Host, Lan, open_lan
 from tests.servers.programs import program
 
@@ -208,6 +209,18 @@ def test_the_compose_services_survive_a_rolling_restart_and_a_lost_majority(lan:
 
     check_dedicated(nodes, client, prometheus, compose.restart)
     check_quorum_recovery(compose, client, "With Compose")
+
+
+def test_a_container_that_is_stopped_while_python_is_starting_exits(lan: Lan) -> None:
+    host = lan.add_host("node")
+    spec = from_image(None, {})
+    spec.volumes = {"/data": volume(host, spec.user)}
+    container = Container(host, spec)
+    container.wait_executed("microos-node")
+
+    container.signal("TERM")
+
+    assert container.process.wait(TIMEOUT) in (0, 128 + signal.SIGTERM)
 
 
 def test_the_systemd_units_survive_a_rolling_restart(lan: Lan) -> None:

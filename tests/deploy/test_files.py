@@ -16,6 +16,8 @@ import yaml
 
 import microos
 from microos._base import limits
+from microos._base.types import parse_port_range
+from microos._cli import daemon
 from microos.settings import Settings
 from tests.deploy import files
 from tests.deploy.files import CHART, DEPLOY, PAGE, ROOT, run
@@ -169,6 +171,16 @@ def test_the_chart_renders_valid_manifests(values: dict[str, Any], tmp_path: Pat
 def test_the_chart_rejects_invalid_values(value: str) -> None:
     with pytest.raises(RuntimeError, match="schema"):
         files.chart("--set", value)
+
+
+@pytest.mark.srv
+def test_the_chart_listens_on_ipv6_if_asked() -> None:
+    pod = files.chart("--set", "ipv6=true")["StatefulSet"]["spec"]["template"]["spec"]
+    [container] = pod["containers"]
+    [bind] = [each["value"] for each in container["env"] if each["name"] == "MICROOS_BIND"]
+
+    assert parse_port_range(bind.replace("$(POD_IP)", "fd00::7")).host == "fd00::7"
+    assert daemon.parser().parse_args(container["args"]).http.host == "::"
 
 
 @pytest.mark.srv

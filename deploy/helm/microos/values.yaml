@@ -16,6 +16,9 @@ maintenance: []
 # The cluster label, which your applications must use too.
 cluster: shop
 
+# Whether a pod's first or only address is an IPv6 address.
+ipv6: false
+
 # An existing Secret with the output of `microos keygen`. The chart never generates one, because a
 # value that changes whenever the chart is rendered would split the cluster.
 secret:

@@ -32,7 +32,7 @@ spec:
       containers:
         - name: node
           {{- include "microos.container" . | nindent 10 }}
-          args: [--http, "0.0.0.0:7980", --json-log]
+          args: [--http, "{{ ternary "[::]" "0.0.0.0" .Values.ipv6 }}:7980", --json-log]
           env:
             - name: POD_IP
               valueFrom:
@@ -40,7 +40,7 @@ spec:
             - name: MICROOS_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
-            - {name: MICROOS_BIND, value: "$(POD_IP):7946"}
+            - {name: MICROOS_BIND, value: "{{ ternary "[$(POD_IP)]" "$(POD_IP)" .Values.ipv6 }}:7946"}
             - {name: MICROOS_CLUSTER, value: {{ .Values.cluster | quote }}}
             # The seeds don't depend on `replicas`, so scaling restarts no pod.
             - name: MICROOS_SEEDS
