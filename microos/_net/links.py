@@ -157,9 +157,12 @@ class LinkManager:
         self._open: dict[HandshakeConnection, None] = {}
         self._handshakes: dict[HandshakeConnection, None] = {}
         """Inbound connections that are still in their handshake, oldest first."""
+        self._greeted: dict[HandshakeConnection, trio.Event] = {}
+        """Those that have our `Hello`, with an event that is set when their request has arrived."""
         self._live: dict[PeerLink, None] = {}
         self._dialing = 0
         self._leaving = False
+        self._has_sent_bye = False
         self._on_admission: AdmissionHandler | None = None
         self._on_control: Callable[[ByteStream], Awaitable[None]] | None = None
         self._on_reachability_test: Callable[[HandshakeConnection], Awaitable[None]] | None = None
@@ -333,6 +336,17 @@ class LinkManager:
         if peer is not None:
             peer.reset_backoff()
 
+    async def stop_accepting(self, timeout: float) -> None:
+        """Refuse new links, and wait for those whose dialers may already have sent frames.
+
+        A dialer sends its first frames as soon as it has our `Hello`. If we closed its connection
+        without reading them, it couldn't tell whether its calls had run.
+        """
+        self._leaving = True
+        with self.clock.timeout_at(self.clock.now() + timeout):
+            for requested in list(self._greeted.values()):
+                await requested.wait()
+
     async def bye(self, timeout: float) -> None:
         """Flush all links, send `Bye(leave)`, and wait for the peers to close them.
 
@@ -342,6 +356,7 @@ class LinkManager:
             timeout: Seconds after which any links that are still open are reset.
         """
         self._leaving = True
+        self._has_sent_bye = True
         for link in list(self._live):
             link.send_bye("leave")
         with self.clock.timeout_at(self.clock.now() + timeout):
@@ -379,6 +394,7 @@ class LinkManager:
                 finally:
                     # Other tasks may still call `send` while the links shut down.
                     self._leaving = True
+                    self._has_sent_bye = True
                     self._nursery = None
         finally:
             self._peers.clear()
@@ -553,9 +569,17 @@ class LinkManager:
         # simultaneous dial rather than one that the dialer has lost (see `Peer.add_link`).
         peer = self._peers.get(hello.node_id)
         link_before_dial = None if peer is None else peer.confirmed_link
-        await connection.stream.send_all(wire.pack_preface(self.label) + link_frame(self.me()))
+        if self._leaving and not self.is_linked(hello.node_id):
+            return None  # Only a linked peer can have a connection to resume.
 
-        request = await connection.message()
+        self._greeted[connection] = trio.Event()
+        try:
+            await connection.stream.send_all(wire.pack_preface(self.label) + link_frame(self.me()))
+            request = await connection.message()
+        finally:
+            # `stop_accepting` returns at our next checkpoint. A new link has delivered the frames
+            # that came with its request by then.
+            self._greeted.pop(connection).set()
         if isinstance(request, Bye):
             return None  # The dialer was only testing the address.
         # Ask `admit` again, because the dialer can delay its request until it has been revoked.
@@ -577,7 +601,7 @@ class LinkManager:
         if isinstance(request, ResumeRequest):
             # A leaving node still accepts these, because its links have yet to be flushed.
             final_reply = await self.watchdogs.accept(connection, hello, request)
-        elif self._leaving:
+        elif self._has_sent_bye:
             final_reply = link_frame(Bye("leave"))
         elif isinstance(request, UseData):
             final_reply = await self.data.accept(connection, hello, request)

@@ -397,6 +397,12 @@ class RpcConnection:
         if lane is not None:
             self._send_failure(error_to_frame(id, error, load), lane)
 
+    def fail_unstarted(self, error: MicroosError) -> None:
+        """Fail the held and partially received calls, which the driver hasn't heard of."""
+        for id in [*self._held, *self._partial_calls.bodies]:
+            self._partial_calls.pop(id)
+            self.fail(id, error, load=None)
+
     # Flow control.
 
     def resume(self, now: float) -> None:

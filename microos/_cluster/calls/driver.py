@@ -781,6 +781,12 @@ class CallDriver:
                     scope.cancel()
             self._pump(peer)
 
+    def reject_unstarted(self) -> None:
+        """Reject the calls that would need more frames from a link that is about to close."""
+        for peer in list(self._peers.values()):
+            peer.connection.fail_unstarted(self.handlers.rejection("the handler"))
+            self._pump(peer)
+
     def _all_peers(self) -> list[CallPeer]:
         peers = [*self._peers.values(), *self._attached]
         return peers + [peer.other for peer in peers if peer.other is not None]

@@ -209,6 +209,10 @@ class ShutdownSequence:
         is_announced = self._is_departure_acknowledged or self._is_untrusted
         if self._settings.client and (self._quorum_check.is_cluster_gone or not is_announced):
             timeout = min(timeout, UNREACHABLE_CLOSE_TIMEOUT)
+
+        # A call that has no response when its link closes is uncertain, even if it never started.
+        await self._transport.links.stop_accepting(timeout)
+        self._transport.calls.reject_unstarted()
         await self._transport.links.bye(timeout)
 
     async def _hand_over_vote(self, *, is_permanent: bool) -> None:
