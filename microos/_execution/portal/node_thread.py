@@ -11,16 +11,13 @@ from typing import Any
 
 import trio
 
-from microos._base.platform import missing_selector
+from microos._base.platform import MONOTONIC_CLOCK, missing_selector
 from microos._execution.portal.activity import Activity
 from microos._execution.portal.proxy import OnEntered, run_block
 from microos.errors import SettingsError
 
 POLL_INTERVAL = 0.1
 """Seconds between checks of whether the main thread has exited."""
-
-UPTIME = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
-"""The system clock behind `time.perf_counter`, which has the first name on macOS."""
 
 
 def check_system() -> None:
@@ -53,7 +50,7 @@ class UnfreezableClock(trio.abc.Clock):
         pass
 
     def current_time(self) -> float:
-        return self._origin + time.clock_gettime(UPTIME)
+        return self._origin + time.clock_gettime(MONOTONIC_CLOCK)
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
         return deadline - self.current_time()
