@@ -95,7 +95,7 @@ class LargeWriteQueue:
         self._admitted: dict[_Permit, int] = {}
         """The writes in flight, and how many bytes of the window each one takes."""
         self._admitted_bytes = 0
-        self._starting: set[_Permit] = set()
+        self._starting: dict[_Permit, None] = {}
         """The admitted writes whose callers have yet to resume and start them."""
 
         self._waiting: OrderedDict[_Permit, None] = OrderedDict()
@@ -240,7 +240,7 @@ class LargeWriteQueue:
             self._waiting_bytes -= permit.size
             self._admitted[permit] = share
             self._admitted_bytes += share
-            self._starting.add(permit)
+            self._starting[permit] = None
             permit.admitted_at = self._now()
             permit.wake()
 
