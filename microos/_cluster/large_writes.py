@@ -201,7 +201,7 @@ class LargeWriteQueue:
         """Let the later writes with the same keys follow this one."""
         with shared_state.lock:
             if permit in self._starting:
-                self._starting.remove(permit)
+                del self._starting[permit]
                 self._release_keys(permit)
                 self._admit_waiting()
 
