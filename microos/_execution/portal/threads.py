@@ -407,7 +407,7 @@ async def _run_in_thread(
             # which fails if the exception is a frozen dataclass.
             return None, error
         except BaseException as error:  # A `BaseException` would crash the node.
-            raise RuntimeError(f"a function running in a worker thread raised {error!r}") from error
+            raise RuntimeError(f"the function raised {error!r}") from error
 
     try:
         value, error = await trio.to_thread.run_sync(run, abandon_on_cancel=True, limiter=limiter)
