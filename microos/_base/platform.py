@@ -55,7 +55,7 @@ MACOS_DESCRIPTORS_MAX = 10_240
 """The highest soft limit that every release accepts."""
 
 MONOTONIC_CLOCK = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
-"""The system clock behind `time.perf_counter`, which has the first name on macOS."""
+"""The system clock behind `time.perf_counter`. Only macOS has `CLOCK_UPTIME_RAW`."""
 
 TOOL_TIMEOUT = 10.0
 """Seconds to wait for `ps` or `sysctl`."""

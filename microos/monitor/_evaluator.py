@@ -249,9 +249,8 @@ class HealthEvaluator:
         has_broken_path = any(finding.check in NETWORK_CHECKS for finding in self._findings)
         is_suspicious = has_new_symptoms or has_broken_path or self._network_results.was_delayed
         if "starved" in self._shortages().values():
-            is_suspicious = (
-                False  # Handshakes would only take more of the CPU time that is lacking.
-            )
+            # Handshakes would only take more of the CPU time that is lacking.
+            is_suspicious = False
         age = self._clock.now() - self._network_results.started
         return age > (NETWORK_TEST_INTERVAL_MIN if is_suspicious else NETWORK_TEST_INTERVAL)
 

@@ -92,7 +92,11 @@ class ReplayGuard:
         return PacketVerdict(contact=_CONTACT.pack(packet.sender, 0, waiting.challenge))
 
     def forget(self, sender: BootId) -> None:
-        """Drop the state of a process that is gone. Its packets are then challenged again."""
+        """Drop the state of a process that is gone.
+
+        This doesn't let its packets be replayed. They are challenged again, and only the process
+        itself can respond.
+        """
         self._replays.forget(sender)
         self._waiting.pop(sender, None)
 

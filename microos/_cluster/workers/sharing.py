@@ -311,6 +311,7 @@ class DirectorySharing:
         live: Sequence[WorkerRegistration],
         ended: Iterable[WorkerRegistration | None],
     ) -> None:
+        # Forget the workers whose registrations are gone, because recycling adds PIDs forever.
         self._contemporaries &= {sibling.pid for sibling in ended if sibling}
         self._contemporaries |= {sibling.pid for sibling in live}
         if self._siblings.others(live):

@@ -80,8 +80,7 @@ class LoopMonitor:
         self._ping_loop: Callable[[Callable[[], None]], None] = lambda respond: respond()
         self._response: trio.Event | None = None
         self.blocked_seconds = 0.0
-        """For how long the application has been seen to block a loop that it shares with the node.
-        """
+        """The total time for which the application was seen blocking the node's own loop."""
 
     def watch(self, ping: Callable[[Callable[[], None]], None]) -> None:
         """Watch the loop behind an `Adapter.ping`. Until then, every ping succeeds immediately."""

@@ -39,7 +39,7 @@ class BlockedLoopDetector:
     Args:
         handlers: Maps the code object of each handler in that loop to its name.
         observe: Receives the log event `node.loop_blocked`.
-        loop: Its `blocked_seconds` are counted up.
+        loop: The time for which the loop is blocked is added to its `blocked_seconds`.
     """
 
     def __init__(
