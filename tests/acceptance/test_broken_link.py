@@ -53,11 +53,10 @@ LINKS = [
     ]
     for how in get_args(LinkFault)
 ]
-"""Every third of these combinations still includes each link and each fault."""
 
 
 @pytest.mark.guarantee("one-broken-link", "Forwarding and failover")
-@pytest.mark.sampled(("role", "peer", "how"), LINKS, 3)
+@pytest.mark.parametrize(("role", "peer", "how"), LINKS)
 def test_leases_and_conditional_writes_survive(role: str, peer: str, how: LinkFault) -> None:
     counted: Counter[str] = Counter()
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from itertools import product
 from typing import Any
 
 import pytest
@@ -93,7 +92,8 @@ async def expect(expected: object, call: Callable[[], Awaitable[object]]) -> Non
 
 
 @pytest.mark.guarantee("calls", "Busy processes")
-@pytest.mark.sampled(("paused", "client"), list(product([CALLEE, CALLER], [False, True])), 3)
+@pytest.mark.parametrize("client", [False, True], ids=["member", "client"])
+@pytest.mark.parametrize("paused", [CALLEE, CALLER], ids=["callee", "caller"])
 def test_calls_and_streams_in_flight_survive_a_long_pause(paused: int, client: bool) -> None:
     solver = Solver()
 

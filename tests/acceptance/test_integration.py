@@ -98,9 +98,7 @@ async def use_all_packages(cluster: Cluster, machines: list[int], database: str)
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(
-    "silent", [pytest.param(True, id="silent"), pytest.param(False, id="reset")], 2
-)
+@pytest.mark.parametrize("silent", [False, True], ids=["reset", "silent"])
 def test_all_features_work_after_any_one_node_crashes(silent: bool) -> None:
     work = Work(2, 4)
 

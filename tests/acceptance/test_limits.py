@@ -171,7 +171,7 @@ def test_adaptive_limit_preserves_the_throughput_of_an_overloaded_instance() -> 
 
 
 @pytest.mark.guarantee("calls", "Rate limits")
-@pytest.mark.sampled("client", [True, False], 2)
+@pytest.mark.parametrize("client", [True, False])
 def test_a_shared_rate_limit_holds_while_workers_join_leave_and_are_partitioned(
     client: bool,
 ) -> None:

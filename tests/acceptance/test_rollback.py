@@ -47,7 +47,7 @@ def run(scenario: Any, role: str, voters: int, **options: Any) -> None:
 
 
 def cases() -> list[object]:
-    """Return all combinations. Every third still includes each role, size and length."""
+    """Return all combinations, of which `make test` runs three."""
     quick = {("client", 1, "shorter"), ("learner", 1, "shorter"), ("untrusted", 1, "longer")}
     return [
         pytest.param(*case, marks=() if case in quick else pytest.mark.system)
@@ -59,7 +59,7 @@ def cases() -> list[object]:
 
 
 @pytest.mark.guarantee("rolled-back-disks", "Each role")
-@pytest.mark.sampled(("role", "voters", "new_log"), cases(), 3)
+@pytest.mark.parametrize(("role", "voters", "new_log"), cases())
 def test_a_node_drops_its_leases_and_resynchronizes(role: str, voters: int, new_log: str) -> None:
     handled: list[str] = []
 

@@ -49,6 +49,7 @@ async def start(cluster: Cluster) -> None:
     assert await doctor(cluster) == {}
 
 
+@pytest.mark.guarantee("monitoring", "CPU starvation")
 @pytest.mark.parametrize(
     ("size", "starved", "seconds", "wait"),
     [

@@ -42,7 +42,7 @@ def on_machine(number: int, services: list[Service]) -> Any:
 
 
 @pytest.mark.guarantee("background-tasks", "At-least-once execution")
-@pytest.mark.seeds(1)
+@pytest.mark.seeds(2)
 @pytest.mark.slow
 def test_every_acknowledged_task_finishes_despite_crashes_and_partitions(seed: int) -> None:
     runs: list[int] = []

@@ -61,9 +61,11 @@ def project() -> Iterator[None]:
         yield
 
 
-@pytest.fixture(scope="class", params=["member", pytest.param("redis", marks=pytest.mark.srv)])
+@pytest.fixture(
+    scope="class", params=["member", "client", pytest.param("redis", marks=pytest.mark.srv)]
+)
 def node(request: pytest.FixtureRequest) -> Iterator[blocking.Node]:
-    """A member that stores the keys itself, or a client of a cluster that has them in Redis."""
+    """A member, a client such as a task's child, or a client whose keys are in Redis."""
     with ExitStack() as stack:
         stack.enter_context(patch("microos._startup.open.CONNECT_TIMEOUT", TIMEOUT))
         settings = SETTINGS
@@ -72,7 +74,7 @@ def node(request: pytest.FixtureRequest) -> Iterator[blocking.Node]:
             settings = settings.replace(kv={"backend": url})
         found = stack.enter_context(blocking.open(settings=settings))
         found.wait_ready(TIMEOUT)
-        if request.param == "redis":
+        if request.param != "member":
             settings = settings.replace(client=True, seeds=[found.address])
             found = stack.enter_context(blocking.open(settings=settings))
             found.wait_ready(TIMEOUT)

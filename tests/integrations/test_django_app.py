@@ -72,7 +72,7 @@ def check_views(site: Site) -> None:
 @pytest.mark.parametrize(
     "server",
     [
-        "gunicorn mysite.wsgi",
+        "gunicorn mysite.wsgi --workers 2",
         "gunicorn mysite.wsgi --workers 2 --preload",
         "uvicorn mysite.asgi:application",
         "uvicorn mysite.asgi:application --workers 2",

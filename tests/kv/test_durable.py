@@ -56,7 +56,7 @@ async def lose_power(cluster: Cluster, members: int = 3) -> None:
 
 
 @pytest.mark.guarantee("durable-buckets", "Durability and linearizability")
-@pytest.mark.seeds(1)
+@pytest.mark.seeds(2)
 @pytest.mark.slow
 def test_the_history_is_linearizable_across_crashes_partitions_and_power_loss(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:

@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from threading import Lock
+from typing import Any
 
 import pytest
 
@@ -30,9 +31,12 @@ TWO_ELECTIONS = 0.6
 
 
 @contextmanager
-def held(node: Process, name: str, *, ttl: float = 15.0, wait: float = 30.0) -> Iterator[int]:
-    """Hold a lock on `node` for the duration of the block, and yield the fencing token."""
-    with node._client() as client, client.stream("lock", name=name, ttl=ttl, wait=wait) as grants:
+def held(
+    node: Process, name: str, *, ttl: float = 15.0, wait: float = 30.0, elect: bool = False
+) -> Iterator[int]:
+    """Hold a lock or a leadership on `node` during the block, and yield the fencing token."""
+    ask: dict[str, Any] = {"name": name, "ttl": ttl, "wait": wait, "elect": elect}
+    with node._client() as client, client.stream("lock", **ask) as grants:
         yield int(next(grants)["token"])
 
 
@@ -150,6 +154,20 @@ def test_lock_never_has_two_owners(cluster: Processes) -> None:
     assert resource.overlaps == 0
     assert len(resource.tokens) == 200
     assert resource.tokens == sorted(set(resource.tokens))
+
+
+def test_a_candidate_succeeds_a_killed_leader_when_its_lease_expires(cluster: Processes) -> None:
+    owner, successor, *_ = cluster.followers()
+    with owner._client() as client:
+        first = next(client.stream("lock", name="elected", ttl=TTL, wait=30.0, elect=True))["token"]
+        started = time.monotonic()
+
+        owner.kill()
+
+        wait = 10 * (TTL + TWO_ELECTIONS)
+        with held(successor, "elected", ttl=TTL, wait=wait, elect=True) as second:
+            assert second > first
+            assert time.monotonic() - started > TTL / 3
 
 
 def test_waiter_gets_the_lock_that_its_owner_releases(cluster: Processes) -> None:

@@ -21,7 +21,7 @@ SILENT = f"10.0.0.3:{PORT}"
 NEWCOMER = f"10.0.0.2:{PORT}"
 
 
-@pytest.mark.sampled("preset", [Settings.wan, Settings.local], 2)
+@pytest.mark.parametrize("preset", [Settings.local, Settings.wan])
 @pytest.mark.parametrize(
     ("secret", "changes", "problem"),
     [
