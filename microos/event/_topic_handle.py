@@ -86,6 +86,7 @@ class Topic(Handle, Generic[T]):
             at: When to publish the event, as Unix time or an aware `datetime`, instead of `delay`.
             timeout: Seconds to wait for the event to be stored. By default, an event of more than
                 4 KiB waits for as long as earlier ones are being stored, and then gets 5 seconds.
+                On Kafka, events don't wait their turn, and the default is 5 seconds.
 
         Returns:
             The ID of the event.
