@@ -20,6 +20,7 @@ Source: Das, Gupta, Motivala, "SWIM" (DSN 2002), §4.2; memberlist, state.go.
 """
 
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from typing import NamedTuple
@@ -284,6 +285,7 @@ class GossipTable:
         """The live members other than leaves, sorted."""
         self.leaves: dict[NodeId, None] = {}
         """The live leaves."""
+        self._recent_records: deque[bytes] = deque(maxlen=16)
         self._hubs: list[RingPosition] | None = None
         """The part of the ring from which anchors are chosen, computed on demand."""
         self._anchored: dict[NodeId, list[NodeId]] = {}
@@ -348,16 +350,22 @@ class GossipTable:
                 self._index.pop(key, None)
 
     def set_record(self, entry: MemberEntry, body: bytes, hash: int) -> None:
-        """Set a member's record. Cost: O(n)."""
-        # Workers announce identical records, and each one that exits leaves a tombstone for a day.
-        # Sharing the bytes keeps those from adding up.
-        if body:
-            copies = (each.body for each in self.entries.values() if each.body_hash == hash)
-            body = next((copy for copy in copies if copy == body), body)
+        """Set a member's record."""
         self.record_bytes += len(body) - len(entry.body)
-        entry.body = body
+        entry.body = self._intern(body)
         entry.body_hash = hash
         self.invalidate(entry)
+
+    def _intern(self, record: bytes) -> bytes:
+        """Return an equal record that was seen recently, so that its members share one copy.
+
+        Workers announce identical records, and each one that exits leaves a tombstone for a day.
+        """
+        for recent in self._recent_records:
+            if recent == record:
+                return recent
+        self._recent_records.append(record)
+        return record
 
     def changed(self, entry: MemberEntry) -> None:
         """Update the digest and invalidate the cached snapshot after `entry` has changed."""
