@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import re
 import threading
 import time
@@ -429,13 +430,22 @@ def test_passwords_cannot_be_guessed(server: Server) -> None:
     assert attempt(kelvin["client_id"], PASSWORD) == 403
     assert attempt("billing", server.secrets["billing"]) == 403
 
-    found = [attempt("Bob", f"<b>{number}") for number in range(FAILURE_BURST + 1)]
-    assert found == [*[403] * FAILURE_BURST, 429]
+    # On a slow machine, Bob earns further attempts in the meantime.
+    started = time.monotonic()
+    for failures in itertools.count():
+        earned = (time.monotonic() - started) / FAILURE_INTERVAL
+        assert failures <= FAILURE_BURST + earned
+        status = attempt("Bob", f"<b>{failures}")
+        if status != 403:
+            break
+    assert status == 429
+    assert failures >= FAILURE_BURST
     assert attempt("ann", PASSWORD) == 303
     log = server.nodes.all[0].log_text()
     assert ("auth.wrong_secret account=billing" in log, "<b>" in log) == (True, False)
     form |= {"client_id": "bob"}
-    limited = server.post("token", form)
+    responses = (server.post("token", form) for _ in range(FAILURE_BURST))
+    limited = next(response for response in responses if response.status_code != 401)
     assert error_of(limited) == (429, "temporarily_unavailable")
     assert 0 < int(limited.headers["retry-after"]) <= FAILURE_INTERVAL
 

@@ -32,10 +32,11 @@ service = microos.Service("shop")
 {a}def pool():
     if os.path.exists("broken"):
         raise OSError("no database")
-    print("opened", os.getpid(), flush=True)
+    # Unlike `print`, one write is never interleaved with the log.
+    os.write(1, b"opened %d\\n" % os.getpid())
     {w}{library}.sleep(1e6 * os.path.exists("stuck"))
     yield "pool"
-    print("closed", os.getpid(), flush=True)
+    os.write(1, b"closed %d\\n" % os.getpid())
 
 @service.rpc
 {a}def work() -> str:

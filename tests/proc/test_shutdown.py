@@ -40,7 +40,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 def enter(node):
     signal.signal(signal.SIGUSR1, lambda *_: node.abort_shutdown())
-    print("opened", node.address, flush=True)
+    print(f"opened {node.address}\\n", end="", flush=True)
 
 def end():
     if ending == "fails":

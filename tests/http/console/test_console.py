@@ -516,7 +516,8 @@ def test_locks_show_the_state_of_their_holders(console: Console) -> None:
 def test_tasks_can_be_filtered_retried_cancelled_and_deleted(console: Console) -> None:
     secret = console.node.auth.accounts.create("tess", scopes=["microos:admin"])
     token = console.node.auth.issue("tess", secret, ttl=3600).access_token
-    with opened(console.browser, f"{console.url}#token={token}") as page:
+    refresh_after_delete = " 404 .*/tasks/receipt%2F0"  # The dialog polls until it has closed.
+    with opened(console.browser, f"{console.url}#token={token}", refresh_after_delete) as page:
         dialog = page.get_by_role("dialog")
         show(page, "tasks")
         expect(page.get_by_role("row", name="orders.close_books")).to_contain_text("0 3 * * *")
