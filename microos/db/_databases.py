@@ -14,9 +14,10 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
 from importlib import import_module
-from typing import Any, TypeVar, overload
+from typing import Any, Protocol, TypeVar, overload
 
 import msgspec
+import trio
 
 from microos._base.arguments import require_count, require_str
 from microos._base.codec import Decoder, encode
@@ -53,6 +54,14 @@ THREADS = 8
 IDEMPOTENT = ("read", "search", "count", "tables")
 
 _tables: Decoder[dict[str, dict[str, FieldKind]]] = Decoder(dict[str, dict[str, FieldKind]])
+
+
+class _Connections(Protocol):
+    """A served database or an outbox table. Importing the latter would require SQLAlchemy."""
+
+    async def close(self) -> None: ...
+
+    def abandon(self) -> None: ...
 
 
 class _DatabaseEndpoint(msgspec.Struct, frozen=True):
@@ -279,10 +288,29 @@ class Databases(Handle):
             raise
 
         # Announce the database last, so that no request arrives before its endpoints exist.
-        self._kernel.shutdown.on_leave(database.close)
+        self._close_with_node(database)
         self._kernel.telemetry.add_queues(database.queues)
         self._offer_service(service)
         database.announce()
+
+    def _close_with_node(self, connections: _Connections) -> None:
+        """Close connections when the node stops, even if it is cancelled or aborts its shutdown."""
+        is_closed = False
+
+        async def close_gracefully() -> None:
+            nonlocal is_closed
+            await connections.close()
+            is_closed = True
+
+        async def abandon_when_cancelled() -> None:
+            try:
+                await trio.Event().wait()  # Nothing sets it.
+            finally:
+                if not is_closed:
+                    connections.abandon()
+
+        self._kernel.shutdown.on_leave(close_gracefully)
+        self._kernel.tasks.spawn(abandon_when_cancelled)
 
     async def outbox(self, sqlalchemy_engine: Any, table: Any) -> Outbox:
         """Return an outbox for your own SQLAlchemy transactions, and start relaying its events.
@@ -327,7 +355,7 @@ class Databases(Handle):
 
         outbox = Outbox(self._events, table, kernel.runtime.entropy)
         self._outboxes[store.name] = outbox
-        kernel.shutdown.on_leave(store.close)
+        self._close_with_node(store)
         # Monitor the database server like any other external engine.
         kernel.engines.add(f"outbox {table.fullname}", store.url, store.ping)
         # The relay runs once this node is elected. A service's leader task would be paired with a

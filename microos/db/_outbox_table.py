@@ -20,7 +20,7 @@ from microos._execution.portal.activity import activity_context
 from microos.db._errors import translate
 from microos.db._outbox import POLL_INTERVAL, OutboxRow, relay
 from microos.db._sql_connections import SQLConnections, sa
-from microos.db._workers import DatabaseThreadPool
+from microos.db._workers import DatabaseThreadPool, run_unattended
 from microos.errors import MicroosError, RejectedError, UnavailableError
 from microos.event._writer import EventWriter
 from microos.sync._leader_task import LeaderTask
@@ -161,6 +161,10 @@ class ApplicationOutbox:
     async def close(self) -> None:
         """Close the connections, once the query in progress has finished."""
         await self._workers.run(self._connections.close)
+
+    def abandon(self) -> None:
+        """Start closing the connections, without waiting for that."""
+        run_unattended(self._connections.close)
 
     def _select(self, skipped: Collection[str], limit: int) -> list[OutboxRow]:
         columns = self._table.c

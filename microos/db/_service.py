@@ -40,7 +40,7 @@ from microos.db._errors import translate
 from microos.db._messages import Data, Id, SearchRequest, SearchResponse, TableDefinition, WriteMode
 from microos.db._outbox import POLL_INTERVAL as OUTBOX_INTERVAL
 from microos.db._outbox import ServedOutbox, relay
-from microos.db._workers import DatabaseThreadPool
+from microos.db._workers import DatabaseThreadPool, run_unattended
 from microos.discovery._discovery import Discovery
 from microos.errors import (
     ConflictError,
@@ -444,6 +444,16 @@ class ServedDatabase:
         """Close the database connections."""
         if self._database is not None:
             await self._maintain(self._database, _close_backend)
+
+    def abandon(self) -> None:
+        """Start closing the connections, without waiting for that."""
+        if self._database is None:
+            return
+        backend = self._database.backend
+        if backend.blocks:
+            run_unattended(backend.close)
+        else:
+            backend.close()
 
     async def discard(self) -> None:
         """Close the connections of a database that was never served, ignoring driver errors."""

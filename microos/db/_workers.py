@@ -208,3 +208,8 @@ def _execute(jobs: list[_DatabaseJob]) -> Sequence[Any]:
 def _wake(jobs: list[_DatabaseJob]) -> None:
     for job in jobs:
         job.done.set()
+
+
+def run_unattended(function: Callable[[], object]) -> None:
+    """Run a function in a daemon thread. Nobody is left to receive its result or its error."""
+    trio.lowlevel.start_thread_soon(function, deliver=lambda outcome: None)

@@ -9,7 +9,6 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any, cast
 
@@ -229,12 +228,12 @@ class Order:
 def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outage(
     server: Server, backend: SQLBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stack = ExitStack()
+    backends: list[SQLBackend] = []
 
     def opened(url: str, threads: int) -> DatabaseBackend:
         found = open_backend(url, threads)
         found.blocks = False  # Simulated time does not wait for other threads.
-        stack.callback(found.close)  # A crashed node doesn't close its backend.
+        backends.append(cast(SQLBackend, found))
         return found
 
     monkeypatch.setattr(service, "open_backend", opened)
@@ -310,8 +309,10 @@ def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outa
         assert [text for text in told if "/pw" in text or "%2Fpw" in text] == []
 
     settings = Settings.local(secret=format_key(bytes(32)))
-    with stack:
-        run_cluster(scenario, 3, seed=1, settings=settings, within=300.0)
+    run_cluster(scenario, 3, seed=1, settings=settings, within=300.0)
+
+    # None of the nodes has shut down gracefully.
+    assert {each._is_closed for each in backends} == {True}
 
 
 @pytest.mark.parametrize(("option", "checks_name"), [("", True), ("&ssl_verify_identity=0", False)])
