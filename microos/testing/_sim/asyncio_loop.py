@@ -165,6 +165,10 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
         outer_loop = asyncio._get_running_loop()
         outer_library = sniffio.thread_local.name
         outer_hooks = sys.get_asyncgen_hooks()
+        # Since Python 3.14, a thread has only one current task, however many loops it has.
+        outer_task = None if outer_loop is None else asyncio.current_task(outer_loop)
+        if outer_task is not None:
+            asyncio._leave_task(outer_task.get_loop(), outer_task)
         asyncio._set_running_loop(self)
         sniffio.thread_local.name = "asyncio"
         sys.set_asyncgen_hooks(None, self._asyncgen_finalizer_hook)  # type: ignore[attr-defined]
@@ -177,6 +181,8 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
                     handle._run()
         finally:
             asyncio._set_running_loop(outer_loop)
+            if outer_task is not None:
+                asyncio._enter_task(outer_task.get_loop(), outer_task)
             sniffio.thread_local.name = outer_library
             sys.set_asyncgen_hooks(*outer_hooks)
 
