@@ -121,9 +121,9 @@ def test_circuit_breaker_opens_at_its_threshold_then_admits_trial_calls_and_clos
             assert results.count("taken") == 2
             assert moves()[-1][:3] == (ONCE.name, "half_open", "open")
             waits.append(moves()[-1][3])
-        # The 2 s cooldown doubles each time, with ±50% jitter.
+        # The 2 s cooldown doubles each time up to 10 s, with ±50% jitter.
         for turn, wait in enumerate(waits):
-            assert 0.5 <= wait / (2.0 * 2.0**turn) <= 1.5
+            assert 0.5 <= wait / min(2.0 * 2.0**turn, 10.0) <= 1.5
 
         # Three successes close it.
         await cluster.sleep(waits[-1] + ROUNDING)

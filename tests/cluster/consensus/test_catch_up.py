@@ -39,6 +39,12 @@ def retained(cluster: Cluster) -> int:
     return sum(len(entry.data) for entry in log.slice(log.first_index, log.last_index))
 
 
+def state_size(cluster: Cluster) -> int:
+    group = cluster[0]._kernel.log.group
+    assert group is not None
+    return sum(map(len, group.state_machines.snapshot()))
+
+
 @pytest.mark.parametrize("role", ["member", system("observer"), "client"])
 def test_a_node_catches_up_after_one_snapshot(role: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -46,9 +52,7 @@ def test_a_node_catches_up_after_one_snapshot(role: str) -> None:
         await fill_config(cluster)
         cluster.start_soon(partial(keep_writing, cluster, RATE // 2))
         await cluster.sleep(3.0)
-        group = cluster[0]._kernel.log.group
-        assert group is not None
-        state = sum(map(len, group.state_machines.snapshot()))
+        state = state_size(cluster)
         cluster.throttle(1, RATE)
         cluster.start(1, ring=NO_REPLICAS, **ROLES[role])
 
@@ -58,7 +62,8 @@ def test_a_node_catches_up_after_one_snapshot(role: str) -> None:
 
         assert len(notes(cluster, SnapshotStarted)) == (role == "member")
         assert not notes(cluster, FollowerTooSlow)
-        assert retained(cluster) < 300_000
+        # The next snapshot compacts the log.
+        await cluster.wait_until(lambda: retained(cluster) < 300_000, state / RATE)
 
     run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS)
 
@@ -102,7 +107,9 @@ def test_a_link_that_is_slower_than_the_writes_is_reported_and_cannot_pin_the_lo
 
         for _ in range(40):
             await cluster.sleep(1.0)
-            assert retained(cluster) < limit + 300_000
+            # The log is only compacted by a snapshot, which waits for half the state's size.
+            between_snapshots = max(300_000, state_size(cluster) // 2)
+            assert retained(cluster) < limit + between_snapshots
 
         assert any(
             "more bandwidth" in note["reason"] for note in logged_fields(cluster, "node.not_ready")
