@@ -174,7 +174,8 @@ async def put_with(things: Bucket[int], key: str, value: int, ttl: float) -> Non
 @pytest.mark.guarantee("ttls-durability-and-memory", "TTLs")
 @pytest.mark.slow
 def test_ttl_does_not_depend_on_wall_clocks() -> None:
-    hour, ttl = 3600.0, 300.0
+    hour = 3600.0
+    ttl = 300.0
     wan = Settings.wan()
     settings = replace(wan, kv=replace(wan.kv, compare_interval=15.0))
 

@@ -22,7 +22,10 @@ MAILS = ["confirm-o1", "review-o1", "confirm-o2", "review-o2"]
 BOOKS = Books([PEN], [BOOK, ABANDONED], [PEN, BOOK], {"pen": 2, "book": 1}, MAILS)
 
 
-MEMBER, OBSERVER, CHILD, SUPERVISOR = 1, 2, 3, 4
+MEMBER = 1
+OBSERVER = 2
+CHILD = 3
+SUPERVISOR = 4
 """The IDs of the steady server's lasting processes."""
 
 

@@ -45,7 +45,8 @@ def test_the_exception_of_a_block_survives_a_simultaneous_cancellation() -> None
 def test_a_timeout_blames_this_node_only_if_it_holds_the_same_lock() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        ours, theirs = cluster[0].sync, cluster[1].sync
+        ours = cluster[0].sync
+        theirs = cluster[1].sync
         async with ours.lock("ledger", namespace="eu"), theirs.lock("ledger", namespace="us"):
             for namespace, obstacle in {"eu": "this node", "us": "another owner"}.items():
                 with pytest.raises(UnavailableError, match=obstacle):
