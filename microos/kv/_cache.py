@@ -15,6 +15,15 @@ treat the marker as a shared claim and load the value concurrently; otherwise, e
 have to wait for all earlier callers to fail one after another. A caller that arrives later replaces
 the marker with a new claim.
 
+When a loader is cancelled or crashes, the callers that have waited least get the first chance to
+take over. One that has waited long is probably close to its own deadline, so it would be cancelled
+too, and the others would have waited in vain once more.
+
+The store runs a key's conditional writes one after another. If every caller wrote a claim, a slow
+store would queue them faster than it can refuse them, and the loader's result would wait behind
+them all. So each node writes only one claim per key at a time. Claims and values are written in the
+background, because cancelling a write would leave its outcome unknown and take more to clean up.
+
 | content | meaning |
 |---|---|
 | `=` and the encoded value | a value, which may be evicted |
@@ -37,7 +46,13 @@ import trio
 from microos._base.types import Version
 from microos._cluster.kernel import Kernel
 from microos._execution.handle import in_caller, in_node
-from microos.errors import ConflictError, LimitError, MicroosError, RejectedError, UnauthorizedError
+from microos.errors import (
+    ConflictError,
+    LimitError,
+    MicroosError,
+    UnauthorizedError,
+    UncertainError,
+)
 from microos.kv._bucket import Bucket, Item
 
 if TYPE_CHECKING:
@@ -57,8 +72,21 @@ _ABSENT = Version(0)
 RELEASE_RETRY_DELAY = 0.1
 """Seconds to wait before retrying a failed attempt to release a claim."""
 
+TAKEOVER_DELAY_RATIO = 0.1
+TAKEOVER_DELAY_MAX = 0.5
+"""Once a claim is gone, a caller holds back for 10% of the time it has waited, up to 500 ms."""
+
 CLEAR_CONCURRENCY = 32
 """How many keys `clear` invalidates concurrently."""
+
+
+class _ClaimWrite:
+    """A write of a claim that is in flight, for which the node's other callers wait too."""
+
+    def __init__(self) -> None:
+        self.ended = trio.Event()
+        self.has_failed = False
+        """Whether the store has failed, as opposed to granting or refusing the claim."""
 
 
 class ResultCache(msgspec.Struct, eq=False):
@@ -70,6 +98,7 @@ class ResultCache(msgspec.Struct, eq=False):
         claims: The same bucket with both disabled.
         ttl: Seconds until a value expires.
         timeout: Seconds until a claim expires, and the total time a caller waits for other loaders.
+        claim_writes: The claims that this node is writing, by key.
     """
 
     kernel: Kernel
@@ -78,6 +107,7 @@ class ResultCache(msgspec.Struct, eq=False):
     claims: RingBucket[bytes] | EngineBucket[bytes]
     ttl: float
     timeout: float
+    claim_writes: dict[bytes, _ClaimWrite] = {}
     _reported: set[type] = set()
 
     def report_unstored(self, error: Exception) -> None:
@@ -156,8 +186,9 @@ class CacheLookup:
         """The version of the claim that this caller holds."""
         self._marker: Version | None = None
         """The version of the failure marker that this caller treats as a shared claim."""
-        self._deadline: float | None = None
-        """When this caller stops waiting for other loaders, or None if it hasn't waited yet."""
+        self._waiting_since: float | None = None
+        """When this caller began to wait for other loaders, or None if it hasn't waited yet."""
+        self._is_storing = False
         self._is_closed = False
         self.has_failed = False
         """Whether the load raised an exception, or its result couldn't be stored."""
@@ -208,7 +239,7 @@ class CacheLookup:
             has_claim_ended = await in_node(self._wait_for_loader(item))
             return not has_claim_ended  # If the wait has timed out, load without a claim.
 
-        has_waited = self._deadline is not None
+        has_waited = self._waiting_since is not None
         if item.value == FAILED and has_waited:
             # The load that we waited for has failed. All of its waiters now load together, rather
             # than each waiting its turn while the others fail.
@@ -220,10 +251,16 @@ class CacheLookup:
 
     async def store(self, data: bytes) -> None:
         """Replace the claim with a value, unless the claim has expired or been invalidated."""
-        cache = self._cache
         claim = self._claim or self._marker
         if claim is None:
             return
+        ended = trio.Event()
+        if self._cache.kernel.tasks.spawn(partial(self._write_value, data, claim, ended)):
+            self._is_storing = True
+            await ended.wait()
+
+    async def _write_value(self, data: bytes, claim: Version, ended: trio.Event) -> None:
+        cache = self._cache
         try:
             # The condition is what keeps a load that predates an invalidation out of the cache.
             with suppress(ConflictError):
@@ -234,10 +271,17 @@ class CacheLookup:
         else:
             self._claim = None
             self.is_settled = True
+        finally:
+            self._is_storing = False
+            ended.set()
+        if self._is_closed:  # The caller has been cancelled in the meantime.
+            self.close()
 
     def close(self) -> None:
         """Release the claim, if there is one, in the background."""
         self._is_closed = True
+        if self._is_storing:
+            return
         claim = self._claim
         self._claim = None
         if claim is not None:
@@ -245,30 +289,58 @@ class CacheLookup:
 
     async def _wait_for_loader(self, claim: Item[bytes]) -> bool:
         """Wait for another caller's claim to end. Return False if the wait times out."""
-        if self._deadline is None:
-            self._deadline = self._clock.now() + self._cache.timeout
-        with self._clock.timeout_at(self._deadline):
+        if self._waiting_since is None:
+            self._waiting_since = self._clock.now()
+        deadline = self._waiting_since + self._cache.timeout
+        state: Item[bytes] | None = claim
+        with self._clock.timeout_at(deadline):
             async for state in self._cache.claims.watch(self._key):
                 if state is None or state.version != claim.version:
-                    return True
-        return False
+                    break
+        if state is None:
+            await self._let_newer_callers_claim(self._waiting_since, deadline)
+        return state is None or state.version != claim.version
+
+    async def _let_newer_callers_claim(self, waiting_since: float, deadline: float) -> None:
+        """Hold back until another caller has claimed the key, or it is this one's turn."""
+        now = self._clock.now()
+        delay = min(TAKEOVER_DELAY_MAX, TAKEOVER_DELAY_RATIO * (now - waiting_since))
+        with self._clock.timeout_at(min(deadline, now + delay)):
+            async for state in self._cache.claims.watch(self._key):
+                if state is not None:
+                    return
 
     async def _try_claim(self, replaced: Version) -> bool:
-        """Replace this version with a claim, and return False if another caller was faster."""
+        """Replace this version with a claim, and return False if another caller was faster.
+
+        If the store fails, return True without holding a claim.
+        """
+        cache = self._cache
+        write = cache.claim_writes.get(self._key)
+        if write is None:
+            write = _ClaimWrite()
+            if not cache.kernel.tasks.spawn(partial(self._write_claim, write, replaced)):
+                return True  # The node has stopped.
+            cache.claim_writes[self._key] = write
+        await write.ended.wait()
+        return self._claim is not None or write.has_failed
+
+    async def _write_claim(self, write: _ClaimWrite, replaced: Version) -> None:
         token = CLAIM + self._cache.kernel.runtime.entropy(8)
         try:
             self._claim = await self._put_claim(token, replaced)
         except ConflictError:
-            return False
-        except RejectedError:
-            raise  # Nothing was written, so there is nothing to release.
-        except BaseException:
-            # The write may still take effect, and only this caller can release the claim.
-            self._cache.kernel.tasks.spawn(partial(self._release, None, token, replaced))
-            raise
-        if self._is_closed:  # The caller was cancelled just as the claim succeeded.
+            pass
+        except MicroosError as error:
+            write.has_failed = True
+            if isinstance(error, UncertainError):
+                # The write may still take effect, and only this lookup can release the claim.
+                self._cache.kernel.tasks.spawn(partial(self._release, None, token, replaced))
+        finally:
+            del self._cache.claim_writes[self._key]
+            write.ended.set()
+        if self._is_closed:  # The caller has been cancelled in the meantime.
             self.close()
-        return True
 
     async def _put_claim(self, token: bytes, replaced: Version) -> Version:
         cache = self._cache

@@ -40,15 +40,34 @@ def test_a_load_that_started_before_an_invalidation_stores_nothing() -> None:
     run(scenario)
 
 
-def test_the_claim_of_a_crashed_loader_expires() -> None:
+@pytest.mark.parametrize("arrival", [0.05 * TIMEOUT, 0.5 * TIMEOUT])
+def test_the_claim_of_a_crashed_loader_expires(arrival: float) -> None:
     async def scenario(cluster: Cluster, cache: ResultCache, loader: CacheLookup) -> None:
-        await cluster.sleep(TIMEOUT / 2)
+        await cluster.sleep(arrival)
 
         successor = CacheLookup(cache, KEY)
         assert await successor.find() is None
         await successor.store(b"fresh")
 
         assert await CacheLookup(cache, KEY).find() == b"fresh"
+
+    run(scenario)
+
+
+def test_a_caller_that_holds_back_gets_the_result_of_a_newer_one_at_once() -> None:
+    async def scenario(cluster: Cluster, cache: ResultCache, loader: CacheLookup) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(CacheLookup(cache, KEY).find)
+            await cluster.sleep(0.9 * TIMEOUT)
+            loader.close()
+            await cluster.sleep(0.02)
+
+            successor = CacheLookup(cache, KEY)
+            assert await successor.find() is None
+            await successor.store(b"fresh")
+            stored_at = cluster.now
+
+        assert cluster.now - stored_at < 0.05
 
     run(scenario)
 

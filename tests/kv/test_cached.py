@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from collections import OrderedDict, defaultdict, deque
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, timezone
@@ -161,6 +162,77 @@ def test_no_claim_is_left_behind_by_cancelled_callers_or_dead_owners() -> None:
     found: list[str] = []
     cluster = Cluster(5, seed=7, services=services)
     cluster.run(scenario, within=30.0)
+
+
+def weather_service(load: Callable[[], Awaitable[int]]) -> microos.Service:
+    service = microos.Service("weather")
+
+    @service.rpc
+    async def get() -> int:
+        return await load()
+
+    return service
+
+
+async def call_steadily(cluster: Cluster, per_second: int, seconds: int) -> float:
+    """Call the nodes in turn, and return after how many seconds the last call failed."""
+    started_at = failed_at = cluster.now
+
+    async def ask(number: int) -> None:
+        nonlocal failed_at
+        node = cluster[number % len(cluster.machines)]
+        try:
+            await node.call(GET, node=node.name, timeout=5.0)
+        except microos.MicroosError:
+            failed_at = cluster.now
+
+    async with trio.open_nursery() as nursery:
+        for number in range(per_second * seconds):
+            nursery.start_soon(ask, number)
+            await cluster.sleep(1 / per_second)
+    return failed_at - started_at
+
+
+@pytest.mark.guarantee("microoscached", "Keys, loads and invalidation")
+@pytest.mark.sim
+def test_a_caller_with_enough_time_left_takes_over_from_one_that_timed_out() -> None:
+    durations = [60.0]
+
+    @microos.cached(ttl=60.0, name="weather")
+    async def load() -> int:
+        await cluster.sleep(durations.pop() if durations else 3.0)
+        return 1
+
+    async def scenario(_: Cluster) -> None:
+        await ready(cluster)
+
+        failed_until = await call_steadily(cluster, per_second=4, seconds=15)
+
+        # The first load is cancelled after 5 s, and the second one takes 3 s.
+        assert 5.0 <= failed_until < 8.5
+
+    cluster = Cluster(3, services=lambda _: [weather_service(load)])
+    cluster.run(scenario)
+
+
+@pytest.mark.sim
+@pytest.mark.slow
+def test_a_slow_store_is_not_swamped_by_the_callers_that_miss() -> None:
+    @microos.cached(ttl=60.0, name="weather")
+    async def load() -> int:
+        await cluster.sleep(0.5)
+        return 1
+
+    async def scenario(_: Cluster) -> None:
+        await ready(cluster)
+        cluster.set_fault_profile(latency=0.15)
+
+        failed_until = await call_steadily(cluster, per_second=16, seconds=15)
+
+        assert failed_until < 12.0
+
+    cluster = Cluster(5, services=lambda _: [weather_service(load)])
+    cluster.run(scenario)
 
 
 @pytest.mark.proc
