@@ -73,6 +73,7 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 def main() -> None:
     channel, lifeline = map(int, sys.argv[1:3])
     platform.die_with_parent(lifeline)
+    platform.leave_terminal()
     _leave_signals_to_parent()
     parent = _Parent(channel)
     setup = parent.receive()

@@ -29,6 +29,7 @@ import signal
 import socket
 import struct
 import sys
+import termios
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -324,6 +325,15 @@ def die_with_parent(lifeline: int) -> None:
         os.killpg(0, signal.SIGKILL)
 
     threading.Thread(target=watch, name="microos-lifeline", daemon=True).start()
+
+
+def leave_terminal() -> None:
+    """Give up the controlling terminal, if there is one, without starting a new session.
+
+    A terminal suspends a background process group that reads from it, as a password prompt does.
+    """
+    with suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:
+        fcntl.ioctl(terminal, termios.TIOCNOTTY)
 
 
 def open_descriptors() -> int | None:

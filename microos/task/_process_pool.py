@@ -423,7 +423,10 @@ async def _start_process(channel: int, lifeline: int, registration: int | None) 
         ],
         stdin=subprocess.DEVNULL,
         pass_fds=inherited,
-        start_new_session=True,
+        # A group lets us kill whatever a task starts. A session would too, but Linux may share the
+        # CPU equally among sessions (see "autogroup" in sched(7)), so that each child would get as
+        # much as a whole web server with all of its workers.
+        process_group=0,
     )
 
 

@@ -100,6 +100,14 @@ def has_open(path: str) -> bool:
     return False
 
 
+@service.task(attempts=1)
+def session_and_terminal() -> tuple[int, bool]:
+    """Return this process's session ID, and whether it has a controlling terminal."""
+    with suppress(OSError), Path("/dev/tty").open("rb"):
+        return os.getsid(0), True
+    return os.getsid(0), False
+
+
 @service.task
 def leak(size: int) -> int:
     leaked.append(b"x" * size)

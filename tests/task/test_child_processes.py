@@ -94,6 +94,28 @@ def test_a_child_keeps_the_registration_of_its_parent_locked(tmp_path: Path) -> 
         assert handle.result(timeout=PATIENCE)
 
 
+ON_A_TERMINAL = f"""
+import fcntl, os, termios
+from microos import blocking, Settings
+from tests.task import jobs
+
+_, terminal = os.openpty()
+fcntl.ioctl(terminal, termios.TIOCSCTTY, 0)
+assert jobs.session_and_terminal() == (os.getpid(), True)
+
+with blocking.open(jobs.service, settings=Settings.local()) as node:
+    found = node.tasks.enqueue(jobs.session_and_terminal).result(timeout={PATIENCE})
+assert found == (os.getpid(), False), found
+"""
+
+
+def test_a_child_shares_the_session_of_its_parent_but_not_its_terminal() -> None:
+    """A session of its own could get as much CPU time as the web server with all its workers."""
+    command = [sys.executable, "-c", ON_A_TERMINAL]
+
+    subprocess.run(command, cwd=ROOT, start_new_session=True, check=True, timeout=2 * PATIENCE)
+
+
 @pytest.mark.guarantee("background-tasks", "Isolation")
 def test_a_crash_a_hang_or_a_leak_costs_only_its_own_child(tmp_path: Path) -> None:
     with worker(max_memory_per_child=200 * limits.MIB, max_tasks_per_child=3) as node:
