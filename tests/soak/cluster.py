@@ -79,7 +79,9 @@ class Server(Process):
     def spawn(self, options: Sequence[str | Path], log: IO[bytes]) -> subprocess.Popen[bytes]:
         return subprocess.Popen(
             [
-                Path(sys.executable).with_name("uvicorn"),
+                sys.executable,
+                "-P",  # The modules next to the script would hide those with the same name.
+                Path(__file__).with_name("server.py"),
                 "tests.soak.app:app",
                 f"--app-dir={ROOT}",
                 f"--port={self.http_port}",
