@@ -306,7 +306,10 @@ class Bucket(Handle, Generic[T]):
             decode_key=self._decode_key if isinstance(prefix, str) else None,
         )
         return Scan(
-            scanner.read_page, encoded_after, self._decode_value, refresh=scanner.unexpired_value
+            scanner.read_page,
+            encoded_after,
+            lambda key, scanned: self._decode_value(key, value_of(scanned.entry)),
+            expiry=scanner,
         )
 
     @overload

@@ -55,7 +55,7 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
         decode: Callable[[K, Any], T],
         *,
         defers_errors: bool = False,
-        refresh: Callable[[Any], Awaitable[Any]] | None = None,
+        expiry: BucketScanner | None = None,
     ) -> None:
         """Create a scan. This constructor is for internal use.
 
@@ -65,14 +65,14 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
             after: The key to start after.
             decode: Given a key and its data, returns the value or raises `RejectedError`.
             defers_errors: Whether to yield all remaining items before raising the first such error.
-            refresh: Given an item's data, returns the data to decode instead, or None to skip the
-                item. It is called when the item's turn comes, which may be much later.
+            expiry: Rereads the items that have expired when their turn comes, which may be much
+                later. None if items never expire.
         """
         self._read_page = read_page
         self._after = after
         self._decode = decode
         self._defers_errors = defers_errors
-        self._refresh = refresh
+        self._expiry = expiry
         self._error: RejectedError | None = None
         self._items: deque[tuple[K, Any]] = deque()
         self._is_last = False
@@ -80,13 +80,23 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
     @in_caller
     async def __anext__(self) -> tuple[K, T]:
         while True:
-            key, data = await in_node(self._next())
+            # A trip to the node's thread for each item would make a scan of a busy node very slow.
+            key, data = self._take_unexpired() or await in_node(self._next())
             try:
                 return key, self._decode(key, data)
             except RejectedError as error:
                 if not self._defers_errors:
                     raise
                 self._error = self._error or error
+
+    def _take_unexpired(self) -> tuple[K, Any] | None:
+        """Return the next item, unless something has to be read first."""
+        if self._is_closed or not self._items:
+            return None
+        _, data = self._items[0]
+        if self._expiry is not None and self._expiry.has_expired(data):
+            return None
+        return self._items.popleft()
 
     async def _receive(self) -> tuple[K, Any]:
         while True:
@@ -95,11 +105,11 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
                     raise self._error or StopAsyncIteration
                 items, self._after, self._is_last = await self._read_page(self._after)
                 self._items.extend(items)
-            if self._refresh is None:
+            if self._expiry is None or not self._expiry.has_expired(self._items[0][1]):
                 return self._items.popleft()
             key, stale = self._items.popleft()
             try:
-                data = await self._refresh(stale)
+                data = await self._expiry.reread(stale)
             except BaseException:
                 self._items.appendleft((key, stale))  # The caller may continue the scan.
                 raise
@@ -178,13 +188,18 @@ class BucketScanner:
             return keys
         return [self._decode_key(key) for key in keys]
 
-    async def unexpired_value(self, scanned: _ScannedEntry) -> bytes | None:
-        """Return a scanned value, rereading it if its TTL has passed since its page was read."""
+    def has_expired(self, scanned: _ScannedEntry) -> bool:
+        """Return whether an entry's TTL has passed since its page was read. Thread-safe."""
         ttl_ms = expiry_of(scanned.entry)
-        if not ttl_ms or self._now() < scanned.read_at + ttl_ms / 1000.0:
-            return value_of(scanned.entry)
+        return ttl_ms > 0 and self._now() >= scanned.read_at + ttl_ms / 1000.0
+
+    async def reread(self, scanned: _ScannedEntry) -> _ScannedEntry | None:
+        """Return the key's current entry, or None if it no longer exists."""
+        read_at = self._now()
         (entry,) = await self._read_entries([scanned.key])
-        return None if entry is None or is_tombstone(entry) else value_of(entry)
+        if entry is None or is_tombstone(entry):
+            return None
+        return _ScannedEntry(scanned.key, entry, read_at)
 
 
 def watched_state(entry: bytes | None) -> tuple[bytes, bytes]:
