@@ -166,7 +166,7 @@ async def echo(data: bytes) -> bytes:
 class NoSpan:
     """A no-op stand-in for a span."""
 
-    trace = SimpleNamespace(passed_on={})
+    trace = SimpleNamespace(propagated={})
     node = ""
 
     def __enter__(self) -> Self:
@@ -174,11 +174,13 @@ class NoSpan:
 
     def __exit__(self, *_: object) -> None: ...
     def end(self, error: BaseException | None = None) -> None: ...
-    def attempted(self, number: int, node: str, took: float, error: str) -> None: ...
-    def describe(self, error: BaseException) -> str:
-        return ""
+    def set_error(self, error: BaseException) -> None: ...
+    def record_attempt(self, number: int, node: str, took: float, error: object) -> None: ...
 
-    def packed(self, attempt: int) -> bytes:
+    def encode_context(self, attempt: int) -> bytes:
+        return b""
+
+    def encode_event_context(self) -> bytes:
         return b""
 
 
