@@ -106,15 +106,6 @@ def wait_caught_up(node: Process, leader: Process, marker: int) -> None:
     eventually(is_caught_up, f"{node.name} has caught up", timeout=TIMEOUT)
 
 
-def wait_compacted(node: Process) -> None:
-    """Wait until a node has finished the snapshots that are due."""
-
-    def is_compacted() -> bool:
-        return len(list(node.data.glob("**/*.wal"))) <= 2
-
-    eventually(is_compacted, f"{node.name} has compacted its log", timeout=TIMEOUT)
-
-
 def measure(cluster: Processes) -> list[str]:
     (first,) = cluster.form(1)
     rows = [row("empty", first)]
@@ -136,8 +127,8 @@ def measure(cluster: Processes) -> list[str]:
         wait_caught_up(second, first, marker=2)
         restored = second.log_text().count(RESTORED)
         with second.suspended():
-            publish(client, 8 * settings.raft.trailing_bytes)
-            wait_compacted(first)
+            # A snapshot is due after half of the last one's size, so this takes at least two.
+            publish(client, 256 * limits.MIB)
         wait_caught_up(second, first, marker=3)
         assert second.log_text().count(RESTORED) > restored, "the node needed no snapshot"
         rows.append(row("receiving a snapshot while full", second))
