@@ -76,12 +76,14 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
         self._error: RejectedError | None = None
         self._items: deque[tuple[K, Any]] = deque()
         self._is_last = False
+        self._has_unfinished_read = False
+        """Whether a cancelled read may hold the next item, which only another read can collect."""
 
     @in_caller
     async def __anext__(self) -> tuple[K, T]:
         while True:
             # A trip to the node's thread for each item would make a scan of a busy node very slow.
-            key, data = self._take_unexpired() or await in_node(self._next())
+            key, data = self._take_unexpired() or await self._read_in_node()
             try:
                 return key, self._decode(key, data)
             except RejectedError as error:
@@ -91,12 +93,18 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
 
     def _take_unexpired(self) -> tuple[K, Any] | None:
         """Return the next item, unless something has to be read first."""
-        if self._is_closed or not self._items:
+        if self._is_closed or self._has_unfinished_read or not self._items:
             return None
         _, data = self._items[0]
         if self._expiry is not None and self._expiry.has_expired(data):
             return None
         return self._items.popleft()
+
+    async def _read_in_node(self) -> tuple[K, Any]:
+        self._has_unfinished_read = True
+        item: tuple[K, Any] = await in_node(self._next())
+        self._has_unfinished_read = False
+        return item
 
     async def _receive(self) -> tuple[K, Any]:
         while True:

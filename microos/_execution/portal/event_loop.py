@@ -594,6 +594,7 @@ class AsyncioIteratorProxy(AsyncioBlockProxy):
 
     async def __anext__(self) -> Any:
         """Return the next item. On cancellation, an in-flight item is kept for the next read."""
+        self._front_end.check_process()  # A buffered item takes no request, which would check it.
         return await self._front_end_for_reads.run(self._handle.__anext__())  # type: ignore[attr-defined]
 
 

@@ -536,6 +536,10 @@ class ThreadIteratorProxy(ThreadBlockProxy):
         return self
 
     def __next__(self) -> Any:
+        # An item that is already buffered takes no request, which would make these checks.
+        self._front_end.check_process()
+        if is_thread_abandoned():
+            raise interruption_error(CANCELLED)
         try:
             return self._front_end.run(self._handle.__anext__())  # type: ignore[attr-defined]
         except StopAsyncIteration:
