@@ -33,6 +33,8 @@ def limit_page_cache(connection: sqlite3.Connection, _: object) -> None:
 @mail.task(attempts=10, timeout=30.0)
 def send(to: str, subject: str) -> None:
     logger.info("mail sent", to=to, subject=subject)
+    with open(os.environ["SHOP_SENT_MAILS"], "a", encoding="utf-8") as sent_mails:
+        sent_mails.write(f"{microos.current_task().id}\n")
 
 
 @mail.on("order.placed", group="mail", durable=True)

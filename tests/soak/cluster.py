@@ -148,6 +148,7 @@ class Shop:
 
     def __init__(self, folder: Path, port: int) -> None:
         self.logs = folder / "logs"
+        self.sent_mails = folder / "sent-mails.txt"
         ports = [port, port + PORTS, port + 2 * PORTS]
         environment = tuned_environment(SHORTENED)
         environment["PYTHONPATH"] += f"{os.pathsep}{ROOT / 'examples' / 'shop'}"
@@ -156,6 +157,7 @@ class Shop:
             "MICROOS_SEEDS": ",".join(f"127.0.0.1:{first + 1}" for first in ports),
             "MICROOS_SECRET": generate_secret(),
             "SHOP_DATABASE": f"sqlite:///{folder / 'shop.db'}",
+            "SHOP_SENT_MAILS": str(self.sent_mails),
         }
         recycling = [
             f"--limit-max-requests={WORKER_REQUESTS}",

@@ -14,6 +14,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from http.client import HTTPConnection
+from pathlib import Path
 from typing import Any
 
 from microos._admin.client import ControlClient
@@ -159,16 +160,19 @@ class Customers:
 
 
 class Bookkeeper:
-    """Does the work of the shop's nightly job continuously, and records the mails that were sent.
+    """Does the work of the shop's nightly job continuously, and reads the books at the end.
 
-    Both have to happen during the run, because reservations accumulate until they are settled and
-    the results of the mail tasks expire. Every step can be repeated after a failure.
+    Reservations would otherwise accumulate. Every step can be repeated after a failure.
+
+    Args:
+        sent_mails: The file to which each mail task appends its ID. The tasks' results wouldn't do,
+            because they expire before a bookkeeper who has fallen behind can read them.
     """
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: Server, sent_mails: Path) -> None:
         self._connect = partial(ControlClient, server.address, cluster=CLUSTER, timeout=TIMEOUT)
         self._awaited: set[str] = set()
-        self._mails: set[str] = set()
+        self._sent_mails = sent_mails
 
     def open_shop(self) -> None:
         with self._connect() as client:
@@ -188,12 +192,10 @@ class Bookkeeper:
                     if is_sold:
                         self._awaited |= mail_ids(each["id"])
                     _call(client, "stock.settle", reservation=each, sold=is_sold)
-            for task_id in sorted(self._awaited):
-                task = client.call("task.show", id=task_id)
-                if task is not None and task["state"] == "succeeded":
-                    self._mails.add(task_id)
-                    self._awaited.remove(task_id)
-        return not reservations and not self._awaited
+        return not reservations and self._awaited <= self._mails()
+
+    def _mails(self) -> set[str]:
+        return set(self._sent_mails.read_text(encoding="utf-8").split())
 
     def books(self, customers: Customers) -> Books:
         with self._connect() as client:
@@ -204,7 +206,7 @@ class Bookkeeper:
                 orders = [record["value"] for record in found]
         stored = [Purchase(o["id"], o["customer"], o["item"], o["count"]) for o in orders]
         taken = {item: INITIAL_STOCK - count for item, count in left.items()}
-        mails = sorted(self._mails)
+        mails = sorted(self._mails())
         return Books(customers.acknowledged, customers.uncertain, stored, taken, mails)
 
 

@@ -57,6 +57,8 @@ class Sample(msgspec.Struct, frozen=True, tag="sample"):
     latencies: list[float]
     """Milliseconds from when each request was due until it succeeded or failed."""
     errors: list[str]
+    calibration: float
+    """Milliseconds of CPU time that a fixed loop took, which measures the machine's speed."""
 
 
 class Fault(msgspec.Struct, frozen=True, tag="fault"):
@@ -91,7 +93,7 @@ class Books(msgspec.Struct, frozen=True, tag="books"):
     taken: dict[str, int]
     """How far the stock of each item has dropped."""
     mails: list[str]
-    """The IDs of the mail tasks that have succeeded."""
+    """The IDs of the mail tasks that have run."""
 
 
 Record = Setup | Sample | Fault | Problem | Books

@@ -146,8 +146,9 @@ def soak(setup: Setup, samples: Path, port: int) -> None:
     """Run the shop next to the file `samples`, and append the records of the run to that file."""
     shop = Shop(samples.parent / "shop", port)
     shop.logs.mkdir(parents=True)
+    shop.sent_mails.touch()
     customers = Customers(shop.all)
-    bookkeeper = Bookkeeper(shop.steady)
+    bookkeeper = Bookkeeper(shop.steady, shop.sent_mails)
     stopping = threading.Event()
 
     def is_serving() -> bool:
@@ -162,7 +163,8 @@ def soak(setup: Setup, samples: Path, port: int) -> None:
         outcomes = [customers.outcomes.popleft() for _ in range(len(customers.outcomes))]
         latencies = [latency for latency, _ in outcomes]
         errors = [error for _, error in outcomes if error]
-        journal.add(Sample(journal.now(), processes, disk, logged, latencies, errors))
+        calibration = system.time_fixed_loop()
+        journal.add(Sample(journal.now(), processes, disk, logged, latencies, errors, calibration))
 
     def repeat(measurement: Callable[[], object], interval: float) -> None:
         while not stopping.wait(interval):

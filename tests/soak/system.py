@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -66,6 +67,13 @@ def size_of(directory: Path) -> int:
             with suppress(OSError):
                 size += Path(parent, name).stat().st_size
     return size
+
+
+def time_fixed_loop() -> float:
+    """Return the CPU time of a fixed loop in ms, which shows when a shared host slows down."""
+    started = time.thread_time()
+    sum(number * number for number in range(50_000))
+    return 1000 * (time.thread_time() - started)
 
 
 def file_system(path: Path) -> str:

@@ -44,7 +44,7 @@ def healthy(minute: float) -> Sample:
     ]
     disk = dict.fromkeys([STEADY, "second"], (16 if minute % 7 < 1 else 8) * MIB)
     latency = 900.0 if minute % 5 < 0.5 else 20.0
-    return Sample(60 * minute, processes, disk, MIB, [latency] * 100, [])
+    return Sample(60 * minute, processes, disk, MIB, [latency] * 100, [], 5.0)
 
 
 def hour(sample: Callable[[float], Sample] = healthy, books: Books = BOOKS) -> list[Record]:

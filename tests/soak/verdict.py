@@ -224,6 +224,7 @@ class Run:
             yield _row(f"RSS in MiB, {_name(process)}", self.medians(rss))
         overall = [p99(_latencies(self._between(start, end))) for start, end in self.windows]
         yield _row("p99 of all requests in ms", overall)
+        yield _row("CPU time of a fixed loop in ms", self.medians(lambda s: s.calibration))
 
 
 def _memory_measure(process: Usage) -> Measure:
