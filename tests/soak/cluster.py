@@ -68,6 +68,8 @@ class Server(Process):
         own = {
             "MICROOS_BIND": f"127.0.0.1:{port + 1}-{port + PORTS - 1}",
             "MICROOS_DATA_DIR": str(folder / name),
+            # The servers share an IP address, so one of them could otherwise hold a key's majority.
+            "MICROOS_RING__ZONE": name,
             "SHOP_LOG_FILE": str(folder / "logs" / f"{name}.json"),
         }
         super().__init__(name, port + 1, folder, options, {**environment, **own}, CLUSTER)
