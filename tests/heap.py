@@ -5,7 +5,8 @@ from __future__ import annotations
 import gc
 from collections import Counter, deque
 from collections.abc import Iterator
-from types import CodeType, FunctionType, ModuleType
+from contextlib import contextmanager
+from types import CodeType, FrameType, FunctionType, ModuleType
 
 import trio
 
@@ -35,6 +36,31 @@ def snapshot(node: Node) -> Counter[str]:
                     seen[id(referent)] = referent
                     queue.append((referent, name or holder))
     return counts
+
+
+@contextmanager
+def without_collections() -> Iterator[None]:
+    """Keep the garbage collector from running, so that only reference counting frees objects."""
+    gc.collect()
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
+
+
+def collect_cycles() -> Counter[str]:
+    """Collect garbage, and count it by class, or by function in the case of a frame."""
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        gc.collect()
+        return Counter(
+            each.f_code.co_qualname if isinstance(each, FrameType) else type(each).__name__
+            for each in gc.garbage
+        )
+    finally:
+        gc.set_debug(0)
+        gc.garbage.clear()
 
 
 def _tasks(nursery: trio.Nursery | None) -> Iterator[trio.lowlevel.Task]:

@@ -25,6 +25,8 @@ def in_context(context: Context, running: Coroutine[Any, Any, T]) -> Generator[A
             message = context.run(step, value)
         except StopIteration as ended:
             return ended.value  # type: ignore[no-any-return]
+        finally:
+            value = None  # It may hold an exception whose traceback leads back to this frame.
         try:
             value = yield message
             step = running.send

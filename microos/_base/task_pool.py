@@ -113,6 +113,9 @@ class TaskPool:
                     request = context.run(running.throw, thrown)
             except StopIteration:
                 return
+            finally:
+                # Either may hold an exception whose traceback leads back to this frame.
+                response = thrown = None
 
             # The job may block for a long time, so every queued job needs a worker of its own.
             while self._starting < len(self._jobs):
@@ -123,5 +126,3 @@ class TaskPool:
                 response = yield request
             except BaseException as error:
                 thrown = error  # trio throws into a job that awaits a non-trio awaitable.
-            else:
-                thrown = None

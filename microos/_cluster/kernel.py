@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
@@ -35,6 +36,7 @@ from microos._cluster.denials import DenialLog
 from microos._cluster.engines import EngineMonitor
 from microos._cluster.formation.epochs import EpochMonitor
 from microos._cluster.formation.join import ClusterFinder
+from microos._cluster.free_memory import keep_releasing_free_memory
 from microos._cluster.gateway import ClientGateway
 from microos._cluster.large_writes import LargeWriteQueue
 from microos._cluster.local_node import LocalNode
@@ -91,6 +93,8 @@ class Kernel:
         self.telemetry = NodeTelemetry(local, self.tasks)
         self.state_machines = StateMachineRegistry(self.telemetry)
         self.engines = EngineMonitor(local, self.tasks, self.telemetry)
+        if self.runtime.pid:  # A simulated node has no heap of its own.
+            self.tasks.on_start(partial(keep_releasing_free_memory, self.runtime.clock))
 
         # Who may connect, and what they may do.
         self.denials = DenialLog(self.runtime, self.telemetry)

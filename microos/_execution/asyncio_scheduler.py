@@ -69,7 +69,7 @@ class AsyncioWaiter(Waiter[T]):
                 cancel()
                 raise
         if isinstance(self.result, MicroosError):
-            raise self.result
+            raise self._take_error(self.result)
         return self.result
 
 
@@ -104,6 +104,18 @@ class AsyncioCancelScope:
         # during the block as well, the exception is theirs and has to propagate.
         is_only_cause = task.uncancel() <= self._earlier_cancellations
         return is_only_cause and kind is asyncio.CancelledError
+
+
+class _JobScope:
+    """Cancels the task of a job."""
+
+    task: asyncio.Task[None] | None = None
+
+    def cancel(self) -> None:
+        if self.task is not None:
+            cancel_task(self.task)
+            # The task will keep its `CancelledError`, whose traceback leads back to this scope.
+            self.task = None
 
 
 class AsyncioTask(AsyncioCancelScope):
@@ -178,7 +190,7 @@ class AsyncioScheduler(ForeignScheduler):
 
     def start(self, job: Job, *arguments: Any) -> None:
         """Run a job in a new task with an empty context, like `TaskPool.start`."""
-        scope = AsyncioCancelScope()
+        scope = _JobScope()
         # Bypass the loop's task factory, because an eager task would run application code before
         # the scope has its task, and in the middle of processing a connection's frames.
         scope.task = asyncio.Task(job(scope, *arguments), loop=self._loop, context=Context())
@@ -235,11 +247,13 @@ class AsyncioScheduler(ForeignScheduler):
             raise asyncio.CancelledError
 
     def handler_failure(self, error: BaseException) -> Exception:
-        if isinstance(error, GeneratorExit):  # The coroutine is being closed, and can't continue.
-            raise error
+        is_closing = isinstance(error, GeneratorExit)  # The coroutine can't continue.
         is_cancellation = isinstance(error, asyncio.CancelledError)
-        if is_cancellation and asyncio.current_task() in _cancelled_by_microos:
-            raise error
+        if is_closing or (is_cancellation and asyncio.current_task() in _cancelled_by_microos):
+            try:
+                raise error
+            finally:
+                del error  # Its traceback leads back to this frame.
         activity = current_activity.get()
         if activity is not None and _is_interruption(error):
             activity.was_interrupted = True

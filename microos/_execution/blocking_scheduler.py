@@ -39,7 +39,7 @@ class BlockingWaiter(Waiter[T]):
             cancel()
             raise
         if isinstance(self.result, MicroosError):
-            raise self.result
+            raise self._take_error(self.result)
         return self.result
 
 

@@ -39,6 +39,22 @@ callers hold (`rpc/lanes.py`).
 """
 
 
+class HandlerDeadline:
+    """The deadline of the running handler."""
+
+    __slots__ = ("deadline",)
+
+    def __init__(self, deadline: float) -> None:
+        self.deadline = deadline
+        """The deadline, according to the node's clock. It is reset to `inf` when the handler
+        returns, so that it no longer applies to any background tasks that the handler spawned.
+        """
+
+
+current_deadline: ContextVar[HandlerDeadline | None] = ContextVar("current_deadline", default=None)
+"""The running handler's deadline, set by `call_context`."""
+
+
 class Handle:
     """An object whose methods run in the node's thread, unless they are marked `any_thread`."""
 

@@ -61,8 +61,13 @@ class Waiter(Generic[T]):
             self._task = trio.lowlevel.current_task()
             await trio.lowlevel.wait_task_rescheduled(abort)
         if isinstance(self.result, MicroosError):
-            raise self.result
+            raise self._take_error(self.result)
         return self.result
+
+    def _take_error(self, error: MicroosError) -> MicroosError:
+        """Forget the error that is about to be raised, whose traceback will lead back here."""
+        del self.result
+        return error
 
 
 class Scheduler(Clock, Protocol):
@@ -248,7 +253,10 @@ class TrioScheduler:
         pass
 
     def handler_failure(self, error: BaseException) -> Exception:
-        raise error
+        try:
+            raise error
+        finally:
+            del error  # Its traceback leads back to this frame.
 
     async def run(self) -> NoReturn:
         try:

@@ -68,6 +68,34 @@ async def _flush(stream: ByteStream, session: TlsSession) -> None:
         await stream.send_all(data)
 
 
+class _ClosedSession:
+    """Replaces the session of a closed stream, which frees OpenSSL's buffers right away.
+
+    The stream itself is part of a reference cycle, so it lasts until the next full collection.
+    """
+
+    peer = service = ""
+    key = b""
+
+    def feed(self, data: bytes) -> None:
+        pass
+
+    def data_to_send(self) -> bytes:
+        return b""
+
+    def do_handshake(self) -> bool:
+        return True
+
+    def read(self, size_max: int) -> bytes:
+        return b""
+
+    def write(self, data: Buffer) -> None:
+        pass
+
+    def end(self) -> None:
+        pass
+
+
 class TlsStream:
     """A connection encrypted with TLS."""
 
@@ -193,6 +221,7 @@ class TlsStream:
                     await _flush(self._stream, self._session)
                 except (trio.BrokenResourceError, trio.ClosedResourceError):
                     pass
+        self._session = _ClosedSession()
         await self._stream.aclose()
 
     def channel_binding(self) -> str:
@@ -203,10 +232,12 @@ class TlsStream:
 
     def close(self) -> None:
         self._closed = True
+        self._session = _ClosedSession()
         self._stream.close()
 
     def abort(self) -> None:
         self._closed = True
+        self._session = _ClosedSession()
         self._stream.abort()
 
     def _require_open(self) -> None:

@@ -24,6 +24,9 @@ store would queue them faster than it can refuse them, and the loader's result w
 them all. So each node writes only one claim per key at a time. Claims and values are written in the
 background, because cancelling a write would leave its outcome unknown and take more to clean up.
 
+A store whose replicas have just crashed doesn't fail, but stays silent. Inside a handler, each step
+therefore gets only part of the time that is left, so that the caller can still load and respond.
+
 | content | meaning |
 |---|---|
 | `=` and the encoded value | a value, which may be evicted |
@@ -38,6 +41,7 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, cast
 
 import msgspec
@@ -45,7 +49,7 @@ import trio
 
 from microos._base.types import Version
 from microos._cluster.kernel import Kernel
-from microos._execution.handle import in_caller, in_node
+from microos._execution.handle import current_deadline, in_caller, in_node
 from microos.errors import (
     ConflictError,
     LimitError,
@@ -75,6 +79,14 @@ RELEASE_RETRY_DELAY = 0.1
 TAKEOVER_DELAY_RATIO = 0.1
 TAKEOVER_DELAY_MAX = 0.5
 """Once a claim is gone, a caller holds back for 10% of the time it has waited, up to 500 ms."""
+
+STORE_TIME_RATIO = 0.5
+STORE_TIME_MIN = 1.0
+"""A handler waits for the store for half of its remaining time, but for at least one second.
+
+Without the minimum, a caller that is nearly out of time would give up on a healthy store, and load
+the value alongside the claim's holder.
+"""
 
 CLEAR_CONCURRENCY = 32
 """How many keys `clear` invalidates concurrently."""
@@ -188,6 +200,8 @@ class CacheLookup:
         """The version of the failure marker that this caller treats as a shared claim."""
         self._waiting_since: float | None = None
         """When this caller began to wait for other loaders, or None if it hasn't waited yet."""
+        self._may_store = True
+        """False if the load began before the claim was written, and could miss an invalidation."""
         self._is_storing = False
         self._is_closed = False
         self.has_failed = False
@@ -207,8 +221,9 @@ class CacheLookup:
         self.is_settled = False
         try:
             while True:
+                timeout = min(self._store_time(), self._cache.kernel.settings.kv.timeout)
                 # Use a quorum read, because a single replica may have missed an invalidation.
-                item = await self._cache.values.read(self._key)
+                item = await self._cache.values.read(self._key, timeout=timeout)
                 if item is not None and self._is_hit(item):
                     self._returned = item.version
                     self.is_settled = True
@@ -219,6 +234,14 @@ class CacheLookup:
                     return None
         except MicroosError:
             return None  # The store has failed, so load without a claim.
+
+    def _store_time(self) -> float:
+        """Return the seconds that the caller's deadline leaves for one step, or `inf`."""
+        handler = current_deadline.get()
+        if handler is None:
+            return inf
+        time_left = handler.deadline - self._clock.now()
+        return max(STORE_TIME_MIN, STORE_TIME_RATIO * time_left)
 
     def _is_hit(self, item: Item[bytes]) -> bool:
         """Return whether an item is a value, other than one that the caller couldn't decode."""
@@ -252,12 +275,13 @@ class CacheLookup:
     async def store(self, data: bytes) -> None:
         """Replace the claim with a value, unless the claim has expired or been invalidated."""
         claim = self._claim or self._marker
-        if claim is None:
+        if claim is None or not self._may_store:
             return
         ended = trio.Event()
         if self._cache.kernel.tasks.spawn(partial(self._write_value, data, claim, ended)):
             self._is_storing = True
-            await ended.wait()
+            with self._clock.timeout_at(self._clock.now() + self._store_time()):
+                await ended.wait()
 
     async def _write_value(self, data: bytes, claim: Version, ended: trio.Event) -> None:
         cache = self._cache
@@ -274,7 +298,7 @@ class CacheLookup:
         finally:
             self._is_storing = False
             ended.set()
-        if self._is_closed:  # The caller has been cancelled in the meantime.
+        if self._is_closed:  # The caller has stopped waiting in the meantime.
             self.close()
 
     def close(self) -> None:
@@ -313,7 +337,7 @@ class CacheLookup:
     async def _try_claim(self, replaced: Version) -> bool:
         """Replace this version with a claim, and return False if another caller was faster.
 
-        If the store fails, return True without holding a claim.
+        If the store fails or takes too long, return True without holding a claim.
         """
         cache = self._cache
         write = cache.claim_writes.get(self._key)
@@ -322,8 +346,11 @@ class CacheLookup:
             if not cache.kernel.tasks.spawn(partial(self._write_claim, write, replaced)):
                 return True  # The node has stopped.
             cache.claim_writes[self._key] = write
-        await write.ended.wait()
-        return self._claim is not None or write.has_failed
+        with self._clock.timeout_at(self._clock.now() + self._store_time()):
+            await write.ended.wait()
+            return self._claim is not None or write.has_failed
+        self._may_store = False
+        return True
 
     async def _write_claim(self, write: _ClaimWrite, replaced: Version) -> None:
         token = CLAIM + self._cache.kernel.runtime.entropy(8)
@@ -339,7 +366,7 @@ class CacheLookup:
         finally:
             del self._cache.claim_writes[self._key]
             write.ended.set()
-        if self._is_closed:  # The caller has been cancelled in the meantime.
+        if self._is_closed:  # The caller has stopped waiting in the meantime.
             self.close()
 
     async def _put_claim(self, token: bytes, replaced: Version) -> Version:

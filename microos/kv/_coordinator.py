@@ -171,12 +171,17 @@ class StoreCoordinator:
                     self._waiting[number] = waiter
             self._pump(core)
 
+            results: list[object] = []
             for waiter in waiters:
+                # The last one is always awaited, which makes this a checkpoint.
                 if waiter.is_settled and waiter is not waiters[-1]:
-                    continue  # The last one is always awaited, which makes this a checkpoint.
-                with suppress(MicroosError):  # The error is returned as the result.
-                    await waiter.wait(do_nothing)
-            return [waiter.result for waiter in waiters]
+                    results.append(waiter.result)
+                    continue
+                try:
+                    results.append(await waiter.wait(do_nothing))
+                except MicroosError as error:
+                    results.append(error.with_traceback(None))  # It would lead back to `results`.
+            return results
         finally:
             # This has no effect on the operations that have finished.
             for number in operation_numbers:

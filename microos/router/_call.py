@@ -18,7 +18,6 @@ A call has no retry state until an attempt fails or becomes overdue (`_encoded_c
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextvars import ContextVar
 from functools import partial
 from math import inf
 from typing import Any
@@ -29,7 +28,7 @@ from microos._base import shared_state
 from microos._base.types import RandomSource
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.outgoing import CallerStreams, OutcomeWaiter, command_flags
-from microos._execution.handle import Executor, run_inline
+from microos._execution.handle import Executor, current_deadline, run_inline
 from microos._security.access import Authorizer, actor, acts_for_operator
 from microos._telemetry.durations import FAILED, SpanDurations, outcome_of
 from microos._telemetry.log_record import safe_str
@@ -52,22 +51,6 @@ from microos.router._state import RoutedAttempt, RoutedEndpoint
 from microos.rpc.failure import load_of
 from microos.rpc.messages import ResponseFrame
 from microos.rpc.metadata import Metadata
-
-
-class HandlerDeadline:
-    """The deadline of the running handler."""
-
-    __slots__ = ("deadline",)
-
-    def __init__(self, deadline: float) -> None:
-        self.deadline = deadline
-        """The deadline, according to the node's clock. It is reset to `inf` when the handler
-        returns, so that it no longer applies to any background tasks that the handler spawned.
-        """
-
-
-current_deadline: ContextVar[HandlerDeadline | None] = ContextVar("current_deadline", default=None)
-"""The running handler's deadline, set by `call_context`."""
 
 MARGIN_MIN = 0.002
 MARGIN_RATIO = 0.05
@@ -403,6 +386,7 @@ class CallDispatcher:
                 # A plain `raise` would add `error` to the traceback, as the context.
                 raise restored from restored.__cause__
             if to_raise is error:
+                del to_raise  # Its traceback leads back to this frame.
                 raise
             raise to_raise from error
 

@@ -7,10 +7,10 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from microos._execution.current_node import hosting_node
+from microos._execution.handle import HandlerDeadline, current_deadline
 from microos._execution.portal.proxy import handle_of
 from microos._execution.portal.threads import after_abandoned
 from microos._security.access import Identity, _acting, acting_as, end_acting
-from microos.router._call import HandlerDeadline, current_deadline
 
 T_co = TypeVar("T_co", covariant=True)
 

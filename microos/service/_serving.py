@@ -82,7 +82,10 @@ Unlike middleware, they run in the function's own thread, where Django keeps its
 def _exit_as_failure(error: BaseException) -> SystemExit:
     if isinstance(error, SystemExit):  # A handler must not terminate the process.
         return error
-    raise error
+    try:
+        raise error
+    finally:
+        del error  # Its traceback leads back to this frame.
 
 
 class HandlerRunner(NamedTuple):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from functools import partial
 from typing import Any, cast
 
@@ -10,7 +12,16 @@ import pytest
 from pydantic import BaseModel
 
 import microos
-from microos import ConflictError, NoMemberError, RejectedError, Service, UncertainError, blocking
+from microos import (
+    ConflictError,
+    NoMemberError,
+    RejectedError,
+    Service,
+    UnavailableError,
+    UncertainError,
+    blocking,
+)
+from tests import heap
 from tests.behavior.app import PATIENCE, App
 
 
@@ -284,3 +295,25 @@ async def test_metadata_travels_in_both_directions_and_ignores_case(app: App) ->
     await node.call(reply, "hit")
 
     assert seen == [{"x-tenant": "ann"}, "ann", {"x-cache": "hit"}, "hit"]
+
+
+@pytest.mark.app(front_ends=["asyncio", "trio"])
+async def test_the_variables_of_a_cancelled_handler_are_freed_at_once(app: App) -> None:
+    shop = Service("shop")
+    variables: list[weakref.ref[Order]] = []
+
+    @shop.rpc
+    async def place(order: Order) -> None:
+        variables.append(weakref.ref(order))
+        await app.sleep(PATIENCE)
+
+    async def has_timed_out_in_handler() -> bool:
+        with suppress(UncertainError, UnavailableError):
+            await node.call(place, Order(item="book"), timeout=0.1)
+        return bool(variables)
+
+    node = await app.open(shop)
+
+    with heap.without_collections():
+        await app.eventually(has_timed_out_in_handler)
+        await app.eventually(lambda: all(variable() is None for variable in variables))

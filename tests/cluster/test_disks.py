@@ -9,7 +9,6 @@ import pytest
 from msgspec.structs import replace
 
 from microos._base.limits import MIB
-from microos._cluster.consensus.disk import snapshots as raft_snapshots
 from microos._cluster.diagnostics import DiskFull
 from microos._storage.files import TEMPORARY_SUFFIX
 from microos.errors import LimitError
@@ -223,19 +222,3 @@ def test_a_leader_whose_disk_alone_becomes_slow_hands_over() -> None:
         )
 
     run_cluster(scenario, 3, seed=4)
-
-
-def test_free_memory_is_released_even_if_every_snapshot_is_small(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    releases: list[None] = []
-    monkeypatch.setattr(raft_snapshots, "release_free_memory", lambda: releases.append(None))
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        for number in range(60):
-            await cluster[0].config.set("document", [number, bytes(50_000)])
-
-    run_cluster(scenario, 1, settings=settings_with(snapshot_after_bytes=MIB // 8))
-
-    assert len(releases) == 2

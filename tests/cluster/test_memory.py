@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import suppress
 from itertools import pairwise
 
 import pytest
+import trio
 
-from microos import Node, Service, Settings
+from microos import ConflictError, Node, Service, Settings
 from microos._telemetry import span_recorder
 from microos.auth import generate_secret
 from microos.ring import coordination, transit
 from tests import heap
 from tests.kv.test_worker_restarts import Site
-from tests.sim.scenario import Cluster
+from tests.sim.scenario import Cluster, run_cluster
 from tests.tuning import set_limits, tune
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -56,6 +58,11 @@ shop = Service("shop")
 @shop.rpc
 async def echo(number: int) -> int:
     return number
+
+
+@shop.rpc
+async def hang() -> None:
+    await trio.sleep_forever()
 
 
 @shop.task
@@ -136,3 +143,28 @@ def test_nothing_accumulates_in_the_workers_that_outlive_their_siblings(
 
     found = leaks(of_member) + leaks(of_observer)
     assert not found, "\n".join(found)
+
+
+def test_everyday_work_leaves_no_reference_cycles() -> None:
+    """They would pile up between full collections, which are minutes apart in a large process."""
+    repetitions = 20
+
+    async def work(node: Node, number: int) -> None:
+        await node.config.set("counter", number)
+        with suppress(ConflictError):
+            await node.kv.bucket("volatile", int).put("count", 0, if_version=1)
+        with trio.move_on_after(0.05):
+            await node.call(hang)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        follower = cluster[(cluster.leader() + 1) % 3]
+        await work(follower, 0)
+        with heap.without_collections():
+            for number in range(repetitions):
+                await work(follower, number)
+            await cluster.sleep(1.0)
+            garbage = heap.collect_cycles()
+        assert [name for name, count in garbage.items() if count >= repetitions] == []
+
+    run_cluster(scenario, 3, services=lambda _: [shop])

@@ -7,7 +7,9 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from microos.kv._cache import CacheLookup, ResultCache
+from microos._base.types import Version
+from microos._execution.handle import HandlerDeadline, current_deadline
+from microos.kv._cache import STORE_TIME_MIN, CacheLookup, ResultCache
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -36,6 +38,32 @@ def test_a_load_that_started_before_an_invalidation_stores_nothing() -> None:
         await loader.store(b"stale")
 
         assert await CacheLookup(cache, KEY).find() is None
+
+    run(scenario)
+
+
+def test_a_load_that_started_before_its_slow_claim_arrived_stores_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def scenario(cluster: Cluster, cache: ResultCache, _: CacheLookup) -> None:
+        put_claim = CacheLookup._put_claim
+
+        async def put_slowly(lookup: CacheLookup, token: bytes, replaced: Version) -> Version:
+            await cluster.sleep(1.5 * STORE_TIME_MIN)
+            return await put_claim(lookup, token, replaced)
+
+        monkeypatch.setattr(CacheLookup, "_put_claim", put_slowly)
+        current_deadline.set(HandlerDeadline(cluster.monotonic_clock(0) + 2 * STORE_TIME_MIN))
+        impatient = CacheLookup(cache, b"another key")
+        assert await impatient.find() is None
+        await cache.invalidate(b"another key")
+        await cluster.sleep(STORE_TIME_MIN)
+
+        await impatient.store(b"stale")
+        impatient.close()
+        await cluster.sleep(0.1)
+
+        assert await cache.claims.read(b"another key") is None
 
     run(scenario)
 

@@ -10,6 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from microos._execution.handle import HandlerDeadline, current_deadline
 from microos._security.access import Identity, acting_as
 from microos.errors import (
     CircuitOpenError,
@@ -25,7 +26,6 @@ from microos.gossip.members import MemberState
 from microos.router import Breaker, LeastLoad, Policy, Random, Retry, RoundRobin
 from microos.router._breaker import CircuitStateChanged
 from microos.router._budget import RESERVE
-from microos.router._call import HandlerDeadline, current_deadline
 from microos.router._middleware import OutgoingCall, middleware
 from microos.router._router import Router
 from microos.router._state import SUGGESTION_CANDIDATES_MAX

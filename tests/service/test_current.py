@@ -7,7 +7,7 @@ from math import inf
 import pytest
 
 from microos._execution.current_node import current_node
-from microos.router._call import current_deadline
+from microos._execution.handle import current_deadline
 from microos.service._current import Call, call_context, current_call
 from tests.service.nodes import open_now
 

@@ -11,8 +11,8 @@ import trio
 from microos._base import limits
 from microos._endpoints.remote import contract_of
 from microos._execution.current_node import current_node
+from microos._execution.handle import current_deadline
 from microos.errors import ConflictError, NoQuorumError, RejectedError, RemoteError
-from microos.router._call import current_deadline
 from microos.service._current import Call, current_call
 from microos.service._service import Service
 from microos.service._serving import HandlerCall, Middleware, Proceed

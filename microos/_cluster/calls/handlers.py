@@ -167,6 +167,7 @@ class HandlerSupervisor:
                 # A shutdown waits for this entry to disappear. If we removed it before responding,
                 # the node's thread could go on to close the connection, and lose the response.
                 del self.scopes[scope]
+                del result  # An error's traceback leads back to this frame.
                 if self.draining:
                     self.progressed.set()
 

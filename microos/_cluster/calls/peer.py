@@ -106,10 +106,16 @@ class CallPeer:
         return bool(self.waiting or (store is not None and store.pending))
 
 
+class _OnCancel(msgspec.Struct, eq=False):
+    """A `Cancellable` that calls a function."""
+
+    cancel: Callable[[], None]
+
+
 class DeferredResponder:
     """Sends the response to a request that an inline handler couldn't complete immediately."""
 
-    __slots__ = ("_id", "_pump", "cancel", "peer")
+    __slots__ = ("_id", "_pump", "peer")
 
     def __init__(self, pump: Callable[[CallPeer], None], peer: CallPeer, id: int) -> None:
         self._pump = pump
@@ -118,8 +124,8 @@ class DeferredResponder:
 
     def on_cancel(self, cancel: Callable[[], None]) -> None:
         """Call `cancel` if the caller cancels, times out or disconnects before the response."""
-        self.cancel = cancel
-        self.peer.scopes[self._id] = self
+        # `cancel` usually refers to this object, so keeping it here would form a reference cycle.
+        self.peer.scopes[self._id] = _OnCancel(cancel)
 
     def __call__(self, body: bytes) -> None:
         self.peer.scopes.pop(self._id, None)

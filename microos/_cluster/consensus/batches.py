@@ -377,6 +377,7 @@ class _RequestQueue(Generic[T, R]):
         self._on_idle()
         if self._alarm is not None:
             self._alarm.stop()
+            self._alarm = None  # It refers back to this queue.
         for request in (*self._sent, *self._waiting):
             stopped = NoQuorumError(
                 "the request was not sent: the node has stopped; open a new node", reason="stopped"

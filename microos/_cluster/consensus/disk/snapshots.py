@@ -59,8 +59,6 @@ class RaftSnapshots:
         self._received: dict[SnapshotMark, tuple[bytes, ...]] = {}
         """Snapshots received from the leader that haven't been written to disk yet."""
         self._is_taking_snapshot = False
-        self._unreleased_bytes = 0
-        """Bytes of log that have been compacted since free memory was last returned to the OS."""
 
         # These two are set by `attach`.
         self._nursery: trio.Nursery
@@ -132,7 +130,8 @@ class RaftSnapshots:
             await self._save_files()
         await write_snapshot(self._runtime.disk, mark, state)
         await self._wal.compact(mark)
-        self._release_memory_if_due(covered_bytes)
+        if covered_bytes > RELEASE_MEMORY_ABOVE:
+            release_free_memory()
         await drop_older(self._runtime.disk, mark)
 
         # Entries that were applied during the writes count toward the next snapshot. The result
@@ -151,13 +150,6 @@ class RaftSnapshots:
             size += len(chunk)
             yield chunk
         self._snapshot_size = size
-
-    def _release_memory_if_due(self, compacted_bytes: int) -> None:
-        """Count compacted bytes, and return free memory to the OS once there are enough of them."""
-        self._unreleased_bytes += compacted_bytes
-        if self._unreleased_bytes > RELEASE_MEMORY_ABOVE:
-            self._unreleased_bytes = 0
-            release_free_memory()
 
     def compact(self) -> None:
         """Let the core drop the entries that the newest snapshot covers and no stream needs."""
