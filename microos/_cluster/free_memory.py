@@ -11,7 +11,7 @@ from typing import NoReturn
 
 from microos._base.clock import Clock, next_second
 from microos._base.platform import release_free_memory
-from microos._telemetry.process_metrics import cpu_time
+from microos._telemetry.process_metrics import thread_cpu_time
 
 INTERVAL = 60.0
 """Seconds between releases, unless the heap is so fragmented that they take long."""
@@ -24,7 +24,7 @@ async def keep_releasing_free_memory(clock: Clock) -> NoReturn:
     interval = INTERVAL
     while True:
         await clock.sleep_until(next_second(clock.now() + interval))
-        started = cpu_time()
+        started = thread_cpu_time()
         release_free_memory()
-        duration = cpu_time() - started
+        duration = thread_cpu_time() - started
         interval = max(INTERVAL, duration / TIME_SHARE)

@@ -110,12 +110,20 @@ class _JobScope:
     """Cancels the task of a job."""
 
     task: asyncio.Task[None] | None = None
+    _is_cancelled = False
 
     def cancel(self) -> None:
-        if self.task is not None:
+        if self.task is not None and not self._is_cancelled:
+            self._is_cancelled = True
             cancel_task(self.task)
-            # The task will keep its `CancelledError`, whose traceback leads back to this scope.
-            self.task = None
+            self.task.add_done_callback(self._forget_task)
+
+    def _forget_task(self, _: object) -> None:
+        """Break the cycle through the traceback of the `CancelledError` that the task keeps.
+
+        Until the task has ended, this scope may be all that keeps it from being collected.
+        """
+        self.task = None
 
 
 class AsyncioTask(AsyncioCancelScope):

@@ -45,6 +45,11 @@ def cpu_time() -> float:
     return time.process_time()
 
 
+def thread_cpu_time() -> float:
+    """Return the CPU time that the current thread has used, in seconds."""
+    return time.thread_time()
+
+
 def collect() -> Iterator[MetricFamily]:
     """Yield a snapshot of the process metrics."""
     yield _family("process_cpu_seconds", "counter", "Total CPU time used, in seconds.", cpu_time())

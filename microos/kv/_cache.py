@@ -81,11 +81,11 @@ TAKEOVER_DELAY_MAX = 0.5
 """Once a claim is gone, a caller holds back for 10% of the time it has waited, up to 500 ms."""
 
 STORE_TIME_RATIO = 0.5
-STORE_TIME_MIN = 1.0
-"""A handler waits for the store for half of its remaining time, but for at least one second.
+STORE_TIME_MIN = 0.5
+"""A handler waits for the store for half of its remaining time, but for at least 500 ms.
 
 Without the minimum, a caller that is nearly out of time would give up on a healthy store, and load
-the value alongside the claim's holder.
+the value alongside the claim's holder. It therefore doesn't apply once the value has been loaded.
 """
 
 CLEAR_CONCURRENCY = 32
@@ -200,8 +200,6 @@ class CacheLookup:
         """The version of the failure marker that this caller treats as a shared claim."""
         self._waiting_since: float | None = None
         """When this caller began to wait for other loaders, or None if it hasn't waited yet."""
-        self._may_store = True
-        """False if the load began before the claim was written, and could miss an invalidation."""
         self._is_storing = False
         self._is_closed = False
         self.has_failed = False
@@ -221,9 +219,8 @@ class CacheLookup:
         self.is_settled = False
         try:
             while True:
-                timeout = min(self._store_time(), self._cache.kernel.settings.kv.timeout)
                 # Use a quorum read, because a single replica may have missed an invalidation.
-                item = await self._cache.values.read(self._key, timeout=timeout)
+                item = await self._cache.values.read(self._key, timeout=self._read_timeout())
                 if item is not None and self._is_hit(item):
                     self._returned = item.version
                     self.is_settled = True
@@ -235,13 +232,16 @@ class CacheLookup:
         except MicroosError:
             return None  # The store has failed, so load without a claim.
 
-    def _store_time(self) -> float:
+    def _store_time(self, at_least: float = STORE_TIME_MIN) -> float:
         """Return the seconds that the caller's deadline leaves for one step, or `inf`."""
         handler = current_deadline.get()
         if handler is None:
             return inf
         time_left = handler.deadline - self._clock.now()
-        return max(STORE_TIME_MIN, STORE_TIME_RATIO * time_left)
+        return max(at_least, STORE_TIME_RATIO * time_left)
+
+    def _read_timeout(self) -> float:
+        return min(self._store_time(), self._cache.kernel.settings.kv.timeout)
 
     def _is_hit(self, item: Item[bytes]) -> bool:
         """Return whether an item is a value, other than one that the caller couldn't decode."""
@@ -275,12 +275,12 @@ class CacheLookup:
     async def store(self, data: bytes) -> None:
         """Replace the claim with a value, unless the claim has expired or been invalidated."""
         claim = self._claim or self._marker
-        if claim is None or not self._may_store:
+        if claim is None:
             return
         ended = trio.Event()
         if self._cache.kernel.tasks.spawn(partial(self._write_value, data, claim, ended)):
             self._is_storing = True
-            with self._clock.timeout_at(self._clock.now() + self._store_time()):
+            with self._clock.timeout_at(self._clock.now() + self._store_time(at_least=0.0)):
                 await ended.wait()
 
     async def _write_value(self, data: bytes, claim: Version, ended: trio.Event) -> None:
@@ -318,12 +318,20 @@ class CacheLookup:
         deadline = self._waiting_since + self._cache.timeout
         state: Item[bytes] | None = claim
         with self._clock.timeout_at(deadline):
-            async for state in self._cache.claims.watch(self._key):
-                if state is None or state.version != claim.version:
-                    break
+            state = await self._wait_for_change(claim)
         if state is None:
             await self._let_newer_callers_claim(self._waiting_since, deadline)
         return state is None or state.version != claim.version
+
+    async def _wait_for_change(self, claim: Item[bytes]) -> Item[bytes] | None:
+        """Return what replaces a claim, or raise `MicroosError` if the store stops responding."""
+        while True:
+            with self._clock.timeout_at(self._clock.now() + self._store_time()):
+                async for state in self._cache.claims.watch(self._key):
+                    if state is None or state.version != claim.version:
+                        return state
+            # A watch can't tell a slow loader from a silent store, but a read can.
+            await self._cache.claims.read(self._key, timeout=self._read_timeout())
 
     async def _let_newer_callers_claim(self, waiting_since: float, deadline: float) -> None:
         """Hold back until another caller has claimed the key, or it is this one's turn."""
@@ -349,7 +357,9 @@ class CacheLookup:
         with self._clock.timeout_at(self._clock.now() + self._store_time()):
             await write.ended.wait()
             return self._claim is not None or write.has_failed
-        self._may_store = False
+        # Release the claim if it still arrives. A load that began before it could have missed an
+        # invalidation, so its result must not be stored.
+        self.close()
         return True
 
     async def _write_claim(self, write: _ClaimWrite, replaced: Version) -> None:

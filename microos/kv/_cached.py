@@ -137,8 +137,9 @@ def cached(
     callers all run the function concurrently. If the caller that is running the function is
     cancelled, one of the waiting callers takes over. A waiting caller that is cancelled, or whose
     handler's deadline passes, raises without running the function. The least recently used results
-    are evicted under memory pressure. If the KV store fails, or doesn't respond within half of the
-    time that the calling handler has left, each caller runs the function itself.
+    are evicted under memory pressure. If the KV store fails, each caller runs the function itself.
+    So does a handler that has waited for the store for half of its remaining time, or at least
+    half a second.
 
     The results are stored in a bucket that has the cache's `name`, so the authorization policy
     covers them as `kv.read/NAME` and `kv.write/NAME`. A caller that is denied runs the function.

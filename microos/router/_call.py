@@ -273,26 +273,33 @@ class CallDispatcher:
     async def _retry(self, encoded: EncodedCall, failure: MicroosError) -> Any:
         """Retry a call whose first attempt has failed, for as long as the policy allows."""
         call = encoded.call
-        while True:
-            retry_at = await self._prepare_retry(encoded, failure)
-            if retry_at > self._scheduler.now():
-                await self._scheduler.sleep_until(retry_at)
-            with shared_state.lock:
-                attempt = call._latest_attempt = _route_retry(encoded, self._scheduler.now())
-            call.attempt += 1
-            call.instance = attempt.instance
-            try:
-                return await self._through_middleware(encoded, attempt)
-            except MicroosError as error:
-                failure = error
+        try:
+            while True:
+                retry_at = await self._prepare_retry(encoded, failure)
+                if retry_at is None:
+                    raise encoded.retry_state.final_error(failure)
+                if retry_at > self._scheduler.now():
+                    await self._scheduler.sleep_until(retry_at)
+                with shared_state.lock:
+                    attempt = call._latest_attempt = _route_retry(encoded, self._scheduler.now())
+                call.attempt += 1
+                call.instance = attempt.instance
+                try:
+                    return await self._through_middleware(encoded, attempt)
+                except MicroosError as error:
+                    failure = error
+        finally:
+            # The errors' tracebacks lead back here, which would keep the request in memory.
+            encoded.retry_state.forget_errors()
+            del failure
 
-    async def _prepare_retry(self, encoded: EncodedCall, error: MicroosError) -> float:
-        """Return when to retry a failed attempt, or raise the call's final error."""
+    async def _prepare_retry(self, encoded: EncodedCall, error: MicroosError) -> float | None:
+        """Return when to retry a failed attempt, or None if its error is final."""
         call = encoded.call
         endpoint = encoded.endpoint
         retry_state = encoded.retry_state
         if call._streams is not None and call._streams.have_started:
-            raise retry_state.final_error(error)  # The items can't be transferred again.
+            return None  # The items can't be transferred again.
 
         # A rejected token is renewed once per call, and doesn't count as a failure or a retry.
         if not encoded.has_renewed_token and self._access.is_token_rejection(call.endpoint, error):
@@ -315,7 +322,7 @@ class CallDispatcher:
                 now, endpoint.service.budget, self._random, has_untried=has_untried
             )
         if delay is None:
-            raise retry_state.final_error(error)
+            return None
         endpoint.retries += 1
         return now + delay
 
@@ -379,16 +386,18 @@ class CallDispatcher:
             to_raise = _explained(call, attempt, error)
             call._span.record_attempt(number, attempt.instance.name, now - attempt.since, to_raise)
 
-            if isinstance(to_raise, MicroosError) and has_application_errors(to_raise):
-                # Rebuilding the application's exception class runs its code, so it needs the
-                # executor.
-                restored = await self._executor(partial(restore, to_raise))
-                # A plain `raise` would add `error` to the traceback, as the context.
-                raise restored from restored.__cause__
-            if to_raise is error:
+            try:
+                if isinstance(to_raise, MicroosError) and has_application_errors(to_raise):
+                    # Rebuilding the application's exception class runs its code, so it needs the
+                    # executor.
+                    to_raise = await self._executor(partial(restore, to_raise))
+                    # A plain `raise` would add `error` to the traceback, as the context.
+                    raise to_raise from to_raise.__cause__
+                if to_raise is error:
+                    raise
+                raise to_raise from error
+            finally:
                 del to_raise  # Its traceback leads back to this frame.
-                raise
-            raise to_raise from error
 
         # The call has succeeded. Tell its span what became of this attempt.
         instance = attempt.instance

@@ -164,6 +164,10 @@ class RetryState:
             error.facts["retried"] = True  # This stops upstream callers (see `is_retryable`).
         return error
 
+    def forget_errors(self) -> None:
+        """Drop the attempts' errors, once the call has ended."""
+        self.last = self._uncertain = self._handler_failure = None
+
     def check(self) -> None:
         """Assert all invariants."""
         assert self.retries < self._retry.attempts

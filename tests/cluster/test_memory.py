@@ -9,7 +9,7 @@ from itertools import pairwise
 import pytest
 import trio
 
-from microos import ConflictError, Node, Service, Settings
+from microos import ConflictError, Node, Service, Settings, UncertainError
 from microos._telemetry import span_recorder
 from microos.auth import generate_secret
 from microos.ring import coordination, transit
@@ -155,6 +155,9 @@ def test_everyday_work_leaves_no_reference_cycles() -> None:
             await node.kv.bucket("volatile", int).put("count", 0, if_version=1)
         with trio.move_on_after(0.05):
             await node.call(hang)
+        with suppress(UncertainError):
+            await node.call(hang, timeout=0.05)
+        await node.call(echo, number)  # This keeps the circuits closed.
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

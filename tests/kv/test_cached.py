@@ -237,26 +237,31 @@ def test_a_slow_store_is_not_swamped_by_the_callers_that_miss() -> None:
 
 @pytest.mark.guarantee("microoscached", "Keys, loads and invalidation")
 @pytest.mark.sim
-@pytest.mark.parametrize("crashes_during_load", [False, True])
+@pytest.mark.parametrize("fails_during_load", [False, True])
 def test_a_handler_responds_in_time_although_the_store_has_gone_silent(
-    crashes_during_load: bool,
+    fails_during_load: bool,
 ) -> None:
-    def crash_the_other_replicas() -> None:
-        cluster.crash(1, silent=True)
-        cluster.crash(2, silent=True)
+    def cut_off_the_other_replicas() -> None:
+        cluster.partition([0], [1, 2])
 
     @microos.cached(ttl=60.0, name="weather")
     async def load() -> int:
-        if crashes_during_load:
-            crash_the_other_replicas()
+        await cluster.sleep(0.1)
+        if fails_during_load:
+            cut_off_the_other_replicas()
         return 1
+
+    async def ask() -> None:
+        assert await cluster[0].call(GET, node=cluster[0].name, timeout=3.0) == 1
 
     async def scenario(_: Cluster) -> None:
         await ready(cluster)
-        if not crashes_during_load:
-            crash_the_other_replicas()
+        if not fails_during_load:
+            cut_off_the_other_replicas()
 
-        assert await cluster[0].call(GET, node=cluster[0].name, timeout=2.0) == 1
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(ask)
+            nursery.start_soon(ask)
 
     cluster = Cluster(3, services=lambda _: [weather_service(load)])
     cluster.run(scenario)
