@@ -5,7 +5,8 @@
 Three daemons and 47 asyncio clients run on this machine, so the result includes the time that all
 of them spend on responding. The clients host five services with four endpoints each, and have the
 metrics of calls to two services, plus a counter and a histogram of their own. Each client replaces
-a predecessor that had the same traffic, and all of its metrics change between scrapes.
+a predecessor that had the same traffic, and all of its metrics change between scrapes. They start
+changing once all clients have joined, because two cores are too few for both at the same time.
 
 The goal is a median below one second. The benchmark also reports the longest time for which the
 scraped node was unable to respond to a liveness request.
@@ -74,7 +75,7 @@ def record_traffic(node: Any, number: int, count: int) -> None:
         checkout.observe(random.lognormvariate(-2.0, 1.0))
 
 
-async def run_client(number: int, seed: str) -> None:
+async def run_client(number: int, seed: str, all_started: Path) -> None:
     settings = microos.Settings.load(bind="127.0.0.1:0")
     for is_predecessor in (True, False):
         opening = microos.aio.open(
@@ -87,7 +88,8 @@ async def run_client(number: int, seed: str) -> None:
                 print("ready", flush=True)
             while not is_predecessor:
                 await asyncio.sleep(2.0)
-                record_traffic(node, number, 20)
+                if all_started.exists():
+                    record_traffic(node, number, 20)
 
 
 def get(url: str) -> tuple[float, str]:
@@ -132,8 +134,11 @@ def measure(processes: int, rounds: int) -> tuple[str, bool]:
                     get(f"http://{server}/health/ready")
                     break
                 time.sleep(0.2)
+        all_started = folder / "all-started"
         for number in range(processes - DAEMONS):
-            harness.server(stack, folder, __file__, f"client{number}", str(number), seeds[0])
+            arguments = (str(number), seeds[0], str(all_started))
+            harness.server(stack, folder, __file__, f"client{number}", *arguments)
+        all_started.touch()
         stalls, times, text = [0.0], [], ""
         for server in servers:
             get(f"http://{server}/metrics/cluster")  # Warm up.
@@ -158,7 +163,7 @@ def measure(processes: int, rounds: int) -> tuple[str, bool]:
 
 def main() -> int:
     if sys.argv[1:2] == ["--worker"]:
-        asyncio.run(run_client(int(sys.argv[3]), sys.argv[4]))
+        asyncio.run(run_client(int(sys.argv[3]), sys.argv[4], Path(sys.argv[5])))
         return 0
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--processes", type=int, default=50, help="including the three daemons")
