@@ -86,10 +86,17 @@ async def run_client(number: int, seed: str, all_started: Path) -> None:
             record_traffic(node, number, SAMPLES)
             if not is_predecessor:
                 print("ready", flush=True)
-            while not is_predecessor:
-                await asyncio.sleep(2.0)
-                if all_started.exists():
-                    record_traffic(node, number, 20)
+                await keep_recording(node, number, all_started)
+
+
+async def keep_recording(node: Any, number: int, all_started: Path) -> None:
+    """Change the metrics every two seconds, from when the file `all_started` exists."""
+    has_started = False
+    while True:
+        await asyncio.sleep(2.0)
+        has_started = has_started or await asyncio.to_thread(all_started.exists)
+        if has_started:
+            record_traffic(node, number, 20)
 
 
 def get(url: str) -> tuple[float, str]:
