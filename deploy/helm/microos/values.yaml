@@ -35,7 +35,7 @@ storage:
 # There is no CPU limit, because throttling delays heartbeats. The memory request covers a node whose
 # default quotas are all full. If you change them, see "Memory" in docs/deployment.md.
 resources:
-  requests: {cpu: 250m, memory: 1536Mi}
+  requests: {cpu: 250m, memory: 1792Mi}
   limits: {memory: 2048Mi}
 
 # A pod exits as soon as it has handed over its data.
