@@ -132,6 +132,7 @@ class ControlClient(AbstractContextManager["ControlClient"]):
 
         # Authenticate the node before anything is sent that could contain a credential.
         plain = _connect(address, cluster, timeout, has_secret=secret is not None)
+        self._plain = plain
         self._socket: socket.socket | TlsSocket = plain
         try:
             if plain.family == socket.AF_UNIX:
@@ -186,6 +187,10 @@ class ControlClient(AbstractContextManager["ControlClient"]):
     def close(self) -> None:
         """Close the connection, which releases any locks held through it."""
         self._socket.close()
+
+    def fileno(self) -> int:
+        """Return the connection's file descriptor."""
+        return self._plain.fileno()
 
     def call(self, operation: str, /, **arguments: Any) -> Any:
         """Return the result of an admin operation, or the first item of a stream.

@@ -415,9 +415,13 @@ def child_processes(pid: int) -> list[ProcessInfo]:
     """Describe the children of a process."""
     if not _has_proc():
         return [each for each in _list_processes("-A") if each.parent_pid == pid]
+    try:
+        threads = os.listdir(PROC / f"{pid}/task")
+    except OSError:
+        return []  # The process has exited.
     children = []
-    for thread in (PROC / f"{pid}/task").glob("*"):  # Linux lists each thread's children apart.
-        for child_pid in _read_proc(pid, f"task/{thread.name}/children").split():
+    for thread in threads:  # Linux lists each thread's children apart.
+        for child_pid in _read_proc(pid, f"task/{thread}/children").split():
             child = process_info(int(child_pid))
             if child is not None:
                 children.append(child)

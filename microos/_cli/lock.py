@@ -1,4 +1,4 @@
-"""Runs a command while holding a lock, and terminates it if the lock is lost.
+"""Runs a command while holding a lock, and terminates it and its children if the lock is lost.
 
 The fencing token is passed to the command in MICROOS_FENCING_TOKEN, and the cluster secret is
 removed from the command's environment. The command may still be writing when the lock is lost, so
@@ -14,7 +14,7 @@ import sys
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
-from signal import SIGHUP, SIGINT, SIGTERM
+from signal import SIGHUP, SIGINT, SIGQUIT, SIGTERM
 from typing import Any
 
 from microos._admin.client import ControlClient, ControlStream
@@ -22,13 +22,16 @@ from microos._admin.frames import HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT
 from microos._admin.output import json_text, local_time
 from microos._cli import completion
 from microos._cli.derived import custom, nonempty, word_type
+from microos._cli.process_tree import ProcessTree, guarded_tree
 from microos._cli.signals import signal_handlers
 from microos._cli.target import CommandTarget, Duration, click, without_defaults
 from microos._telemetry.log_record import escape_for_terminal
 from microos.errors import LeaseLostError, MicroosError
 
-TERMINATE_TIMEOUT = 5.0
-"""Seconds to wait after sending SIGTERM before sending SIGKILL."""
+SIGNALS = (SIGTERM, SIGHUP, SIGQUIT, SIGINT)
+
+REFRESH_INTERVAL = 1.0
+"""Seconds between looks at which processes the command has started."""
 
 # The exit codes that POSIX shells use for a command that can't be started.
 NOT_FOUND = 127
@@ -113,7 +116,8 @@ def hold(
                 stream.heartbeat_timeout = _heartbeat_timeout(ttl)
             if as_json:
                 click.echo(json_text(grant), err=True)
-            return _run(command, {"MICROOS_FENCING_TOKEN": str(grant["token"])}, stream)
+            variables = {"MICROOS_FENCING_TOKEN": str(grant["token"])}
+            return _run(command, variables, stream, client.fileno())
     raise MicroosError(f"lock {name!r} was not granted: the node closed the stream; try again")
 
 
@@ -125,66 +129,90 @@ def _heartbeat_timeout(ttl: float) -> float:
     return min(HEARTBEAT_TIMEOUT, timeout)
 
 
-def _run(command: Sequence[str], variables: dict[str, str], stream: ControlStream) -> int:
-    """Run the command while `stream` holds the lock, then release it and return the exit code."""
+def _run(
+    command: Sequence[str], variables: dict[str, str], stream: ControlStream, connection: int
+) -> int:
+    """Run the command while `stream` holds the lock, then release it and return the exit code.
+
+    Args:
+        connection: The stream's file descriptor. The node frees the lock when it is closed, so the
+            guard keeps it open if we are killed.
+    """
     # Don't leak the cluster secret to the child process.
     inherited = {name: value for name, value in os.environ.items() if name != "MICROOS_SECRET"}
 
-    forwarder = _SignalForwarder()
-    handlers: dict[int, Any] = {
-        SIGTERM: forwarder.on_signal,
-        SIGHUP: forwarder.on_signal,
-        SIGINT: lambda *_: None,  # The terminal already delivers this one to the child.
-    }
-    # Install the signal handlers before spawning the child process, or an early signal would kill
-    # this process and orphan the child.
-    with signal_handlers(handlers):
-        try:
-            process = subprocess.Popen(command, env=inherited | variables)
-        except OSError as error:
-            sys.stderr.write(f"microos: cannot run {command[0]}: {error.strerror}\n")
-            return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
-        forwarder.forward_to(process)
+    with guarded_tree(connection) as tree:
+        forwarder = _SignalForwarder(tree)
+        # Install the signal handlers before spawning the child process, or an early signal would
+        # kill this process and orphan the child.
+        with signal_handlers(dict.fromkeys(SIGNALS, forwarder.on_signal)):
+            try:
+                process = subprocess.Popen(command, env=inherited | variables)
+            except OSError as error:
+                sys.stderr.write(f"microos: cannot run {command[0]}: {error.strerror}\n")
+                return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
+            tree.add(process.pid)
+            forwarder.forward_to(process)
 
-        # While we wait, another thread terminates the command if the lock is lost.
-        watcher = _LockWatcher(stream, process)
-        watcher.start()
-        code = process.wait()
+            # While we wait, another thread terminates the command if the lock is lost.
+            watcher = _LockWatcher(stream, process, tree)
+            watcher.start()
+            code = _wait(process, tree)
+            if forwarder.was_signaled:
+                tree.terminate()  # A shell that a signal has killed leaves its children running.
+        watcher.release()
 
-    watcher.release()
     if watcher.loss is not None:
         raise watcher.loss
     # `Popen` reports death by signal N as -N, and a shell reports it as 128 + N.
     return 128 - code if code < 0 else code
 
 
+def _wait(process: subprocess.Popen[bytes], tree: ProcessTree) -> int:
+    """Return the command's exit code. Meanwhile, note its children, while they can be found."""
+    while True:
+        try:
+            return process.wait(REFRESH_INTERVAL)
+        except subprocess.TimeoutExpired:
+            tree.refresh()
+
+
 class _SignalForwarder:
     """Passes signals on to the command, and holds back those that arrive before it has started."""
 
-    def __init__(self) -> None:
+    def __init__(self, tree: ProcessTree) -> None:
+        self._tree = tree
         self._process: subprocess.Popen[bytes] | None = None
         self._early_signals: list[int] = []
+        self.was_signaled = False
 
     def on_signal(self, number: int, frame: object) -> None:
+        self.was_signaled = True
+        if number == SIGINT:
+            return  # The terminal has already delivered this one to the command.
         if self._process is None:
             self._early_signals.append(number)
         else:
+            self._tree.refresh()  # Once the command has exited, its children can't be found.
             self._process.send_signal(number)
 
     def forward_to(self, process: subprocess.Popen[bytes]) -> None:
         """Send the early signals to the command's process now, and later ones as they arrive."""
         self._process = process
         for number in self._early_signals:
-            process.send_signal(number)
+            self.on_signal(number, frame=None)
 
 
 class _LockWatcher(threading.Thread):
     """Terminates the command if the lock's stream ends while the command is still running."""
 
-    def __init__(self, stream: ControlStream, process: subprocess.Popen[bytes]) -> None:
+    def __init__(
+        self, stream: ControlStream, process: subprocess.Popen[bytes], tree: ProcessTree
+    ) -> None:
         super().__init__(daemon=True)
         self._stream = stream
         self._process = process
+        self._tree = tree
         self._is_releasing = False
         self.loss: MicroosError | None = None
         """Why the command was terminated, if it was."""
@@ -211,8 +239,5 @@ class _LockWatcher(threading.Thread):
         if self._is_releasing or self._process.poll() is not None:
             return
         self.loss = loss
-        self._process.terminate()
-        try:
-            self._process.wait(TERMINATE_TIMEOUT)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
+        self._tree.terminate()
+        self._process.kill()  # The tree is empty if the system hides its processes from us.

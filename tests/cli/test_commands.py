@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 import trio
 
+from microos._base import platform
 from microos._net.system import SystemNetwork
 from microos.router._selection import InstanceSelector
 from tests.admin.nodes import FakeNode, serving
@@ -378,6 +379,32 @@ async def test_the_command_is_terminated_if_the_lock_is_lost() -> None:
         node.sync.lose("x")
 
         assert await _exit_code(process) == 1
+
+
+@pytest.mark.parametrize("ending", ["loss", "SIGTERM", "SIGQUIT", "SIGKILL"])
+async def test_the_children_of_a_command_do_not_outlive_its_lock(ending: str) -> None:
+    child = "trap 'sleep 0.3; exit' TERM; echo $$; for i in $(seq 600); do sleep 0.05; done"
+    script = ["sh", "-c", 'trap exit TERM QUIT; sh -c "$0" & wait', child]
+    node = FakeNode()
+    async with serving(node, SystemNetwork()) as address:
+        process = await trio.lowlevel.open_process(
+            [sys.executable, "-c", MAIN, "lock", "x", "--node", str(address), "--", *script],
+            stdout=subprocess.PIPE,
+        )
+        assert process.stdout is not None
+        with trio.fail_after(30.0):
+            child_pid = int(await process.stdout.receive_some())
+
+            if ending == "loss":
+                node.sync.lose("x")
+            else:
+                process.send_signal(signal.Signals[ending])
+            await process.wait()
+            async with node.sync.lock("x", ttl=1.0, wait=30.0):
+                survivor = platform.process_info(child_pid)
+        await process.stdout.aclose()
+
+    assert survivor is None or survivor.is_zombie
 
 
 async def test_signals_are_forwarded_to_the_command() -> None:

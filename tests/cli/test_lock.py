@@ -18,6 +18,9 @@ from microos._cli import lock
 from microos.errors import UnavailableError
 from tests.admin.messages import Item
 
+NO_CONNECTION = 2
+"""A file descriptor that is always open, in place of a connection's."""
+
 
 class SilentStream:
     """A stream that yields nothing until it is cancelled."""
@@ -40,13 +43,14 @@ class SilentStream:
 def test_a_signal_before_the_command_starts_is_forwarded(monkeypatch: pytest.MonkeyPatch) -> None:
     popen = subprocess.Popen
 
-    def start(*arguments: Any, **options: Any) -> subprocess.Popen[bytes]:
-        os.kill(os.getpid(), signal.SIGTERM)
-        return popen(*arguments, **options)
+    def start(command: list[str], **options: Any) -> subprocess.Popen[bytes]:
+        if command[0] == "sleep":
+            os.kill(os.getpid(), signal.SIGTERM)
+        return popen(command, **options)
 
     monkeypatch.setattr(subprocess, "Popen", start)
 
-    code = lock._run(["sleep", "60"], {}, cast(Any, SilentStream()))
+    code = lock._run(["sleep", "60"], {}, cast(Any, SilentStream()), NO_CONNECTION)
 
     assert code == 128 + signal.SIGTERM
     assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
@@ -57,7 +61,9 @@ def test_the_command_does_not_get_the_cluster_secret(
 ) -> None:
     monkeypatch.setenv("MICROOS_SECRET", "hunter2")
 
-    code = lock._run(["env"], {"MICROOS_FENCING_TOKEN": "7"}, cast(Any, SilentStream()))
+    code = lock._run(
+        ["env"], {"MICROOS_FENCING_TOKEN": "7"}, cast(Any, SilentStream()), NO_CONNECTION
+    )
 
     printed = capfd.readouterr().out
     assert (code, "MICROOS_FENCING_TOKEN=7" in printed, "hunter2" in printed) == (0, True, False)

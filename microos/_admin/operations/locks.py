@@ -46,9 +46,10 @@ async def hold(
 ) -> AsyncIterator[LockHeld]:
     """Run a command while holding a distributed lock.
 
-    COMMAND receives the lock's fencing token in the MICROOS_FENCING_TOKEN environment variable, and
-    is terminated if the lock is lost. `microos lock` exits with COMMAND's exit code. With --json,
-    the lock's name and token are printed to standard error.
+    COMMAND receives the lock's fencing token in the MICROOS_FENCING_TOKEN environment variable. It
+    is terminated along with its child processes if the lock is lost or `microos lock` is killed.
+    `microos lock` exits with COMMAND's exit code. With --json, the lock's name and token are
+    printed to standard error.
 
     Args:
         ttl: How long the lock remains held if its holder stops responding. Default: the node's
