@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from signal import SIGTERM
+from typing import Any, BinaryIO
 
 from microos._base.limits import MIB
 from microos._base.platform import sync_file
 from microos._cli.derived import custom
+from microos._cli.signals import signal_handlers
 from microos._cli.target import CommandTarget, click
 from microos.errors import StorageError
 
@@ -20,25 +23,44 @@ RESTORE_TIMEOUT = 30.0
 @custom("backup")
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 def backup(target: CommandTarget, file: Path, **options: Any) -> None:
-    # The file is only replaced once the new backup is complete and durable, so that a failure can't
-    # destroy an earlier one.
-    partial_file = file.with_name(f"{file.name}.part")
-    size = 0
+    # The backup would take the place of a link, a pipe or a device, instead of going through it.
+    is_special = os.path.islink(file) or (os.path.exists(file) and not os.path.isfile(file))
+    if is_special or str(file) == "-":
+        raise click.BadParameter(
+            f"a backup needs a regular file, not a link or a stream such as {str(file)!r}",
+            param_hint="'FILE'",
+        )
     try:
-        with open(partial_file, "wb", opener=_open_private) as output, target.client() as client:
-            with client.stream("backup", **options) as pieces:
-                for piece in pieces:
-                    output.write(piece)
-                    size += len(piece)
+        # SIGTERM must raise, or it would leave a partial file behind.
+        with signal_handlers({SIGTERM: _exit_on_signal}), _replacing(file) as output:
+            with target.client() as client, client.stream("backup", **options) as pieces:
+                output.writelines(pieces)
+            size = output.tell()
+    except OSError as error:
+        raise StorageError(f"cannot write {file}: {error.strerror}") from error
+    target.show({"file": str(file), "bytes": size}, f"{file}: {size} bytes")
+
+
+def _exit_on_signal(number: int, frame: object) -> None:
+    raise SystemExit(128 + number)
+
+
+@contextmanager
+def _replacing(file: Path) -> Iterator[BinaryIO]:
+    """Yield a new file, which only replaces `file` once it is complete and durable.
+
+    A failure or a concurrent backup therefore can't destroy an earlier one.
+    """
+    partial_file = file.with_name(f"{file.name}.{os.urandom(4).hex()}.part")
+    try:
+        with open(partial_file, "xb", opener=_open_private) as output:
+            yield output
             output.flush()
             sync_file(output.fileno())
         partial_file.replace(file)
-    except OSError as error:
-        raise StorageError(f"cannot write {file}: {error.strerror}") from error
     finally:
         with suppress(OSError):  # After a success, it has already been renamed.
             partial_file.unlink()
-    target.show({"file": str(file), "bytes": size}, f"{file}: {size} bytes")
 
 
 def _open_private(path: str, flags: int) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import sys
 from contextlib import nullcontext
 from pathlib import Path
@@ -91,6 +92,21 @@ def test_a_backup_that_cannot_be_written_names_its_file(
     assert run(["backup", str(file)]) == 1
 
     assert f"cannot write {file}: No such file" in capsys.readouterr().err
+
+
+def test_a_backup_refuses_to_replace_a_pipe_or_a_link(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    pipe = tmp_path / "pipe"
+    os.mkfifo(pipe)
+    link = tmp_path / "latest"
+    link.symlink_to("monday")
+
+    for name in (str(pipe), str(link), "-"):
+        assert run(["backup", name]) == 2
+        assert "needs a regular file" in capsys.readouterr().err
+    assert pipe.is_fifo()
+    assert link.is_symlink()
 
 
 @pytest.mark.parametrize("service", ["", "=1.2", "x" * 129])
