@@ -9,7 +9,6 @@ import os
 import sys
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import click as click  # Re-exported for the commands.
@@ -240,7 +239,7 @@ def address_type(text: str) -> str:
             try:
                 parse_address(address)
             except ValueError as error:
-                if not Path(address).is_dir():
+                if not os.path.isdir(address):
                     raise click.BadParameter(
                         f"{error}; the value is not an existing data directory either"
                     ) from error

@@ -122,7 +122,7 @@ def _named_nodes(settings: Settings) -> tuple[str, ...]:
     """Return the entries of `node`, with absolute paths that survive a change of directory."""
     nodes = []
     for entry in filter(None, map(str.strip, settings.node.split(","))):
-        if "/" in entry or Path(entry).is_dir() or Path(entry) == settings.data_dir:
+        if "/" in entry or os.path.isdir(entry) or Path(entry) == settings.data_dir:
             nodes.append(str(Path(entry).absolute()))
             continue
         try:
@@ -184,7 +184,7 @@ def _belongs_to_a_server(directory: Path) -> bool:
 
 def _check_relative_path(data_dir: Path) -> None:
     """Reject a relative path that would create a second cluster below a running application."""
-    if data_dir.is_absolute() or data_dir.exists():
+    if data_dir.is_absolute() or os.path.exists(data_dir):
         return
     from microos._net.local import NAME, is_project, listener_pid
 

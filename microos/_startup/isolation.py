@@ -10,6 +10,7 @@ The environment is left as it is, and so are the servers that a test starts as s
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
@@ -81,7 +82,7 @@ def _inherited(settings: Settings, run: RunOrigin) -> list[str]:
     """
     errors: list[str] = []  # `Settings.load` reports them.
     sources = [read_environment(run.environment, _TYPES)]
-    if DEFAULT_FILE.is_file() and DEFAULT_FILE.stat().st_mtime < run.time:
+    if os.path.isfile(DEFAULT_FILE) and DEFAULT_FILE.stat().st_mtime < run.time:
         sources.append(read_file(None, errors))
     inherited = []
     for source in sources:

@@ -3,6 +3,7 @@
 Each source produces values keyed by dotted name, which `Settings.load` validates in one place.
 """
 
+import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -29,7 +30,8 @@ linked container. The group is the service's name.
 def read_file(path: Path | str | None, errors: list[str]) -> dict[str, SourcedValue]:
     """Return the values in a TOML file, and append the problems with the file to `errors`."""
     file = DEFAULT_FILE if path is None else Path(path)
-    if path is None and not file.is_file():
+    # `Path.is_file` would raise if we may not look into the working directory.
+    if path is None and not os.path.isfile(file):
         return {}  # The default file is optional, unlike one that was asked for.
     import tomllib  # Keeps the command line fast where there is no settings file.
 
