@@ -30,7 +30,7 @@ from microos._net.handshake import RegisteredMember
 from microos._net.network import StreamListener, UdpSocket
 from microos._security.keyring import Keyring, parse_keys
 from microos._security.user_credential import UserCredential
-from microos._storage.files import wrap_os_errors
+from microos._storage.files import is_numbered, wrap_os_errors
 from microos._telemetry.log_record import log_event
 from microos.gossip.members import MemberFile
 from microos.settings import Settings
@@ -248,7 +248,7 @@ async def _has_saved_keys(runtime: Runtime) -> bool:
         names = await runtime.disk.names()
     # The files that an exiting worker finds are meant for the next start, and some may be missing
     # yet. Ask only after the listing, because no sibling saves its keys before this worker drains.
-    return any(name.startswith(SAVED_KEYS) for name in names) and not runtime.is_exiting()
+    return any(is_numbered(name, SAVED_KEYS) for name in names) and not runtime.is_exiting()
 
 
 def _shared_keyring(settings: Settings) -> Keyring | None:

@@ -22,6 +22,7 @@ completes the interrupted operation.
 """
 
 import errno
+import re
 import struct
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -47,6 +48,8 @@ IDENTITY = "identity"
 QUARANTINE = "quarantine"
 SMALL_MAX = 4 * limits.MIB
 FORMAT = 3
+
+_NUMBERS_AND_SUFFIXES = re.compile(r"[0-9a-f]{16}(-[0-9a-f]{16})?(\.(wal|snap|broken))?(\.new)?")
 
 _HEAD = struct.Struct("<8sI")
 _CRC = struct.Struct("<I")
@@ -76,6 +79,19 @@ _decode_identity: Decoder[DirectoryIdentity] = Decoder(DirectoryIdentity)
 _decode_number: Decoder[int] = Decoder(int)
 
 
+def is_numbered(name: str, prefix: str) -> bool:
+    """Return whether `name` is one of our numbered files with this prefix, complete or not.
+
+    The prefix alone doesn't tell, because an operator may keep `snap-before-upgrade` next to them.
+    """
+    return name.startswith(prefix) and bool(_NUMBERS_AND_SUFFIXES.fullmatch(name, len(prefix)))
+
+
+def is_part_of_log(name: str) -> bool:
+    """Return whether a file belongs to the write-ahead log or is a snapshot."""
+    return is_numbered(name, "wal-") or is_numbered(name, "snap-")
+
+
 async def load_identity(disk: Disk) -> DirectoryIdentity | None:
     """Return the identity saved in the directory, or None if the directory is new.
 
@@ -85,6 +101,7 @@ async def load_identity(disk: Disk) -> DirectoryIdentity | None:
     """
     data = await read_small(disk, IDENTITY)
     if data is None:
+        await _require_no_log(disk)
         return None
 
     try:
@@ -104,6 +121,18 @@ async def load_identity(disk: Disk) -> DirectoryIdentity | None:
             reason="foreign",
         )
     return identity
+
+
+async def _require_no_log(disk: Disk) -> None:
+    """Raise if the directory has a log, which a node with a new identity could never open."""
+    with wrap_os_errors("the data directory"):
+        names = await disk.names()
+    if any(map(is_part_of_log, names)):
+        raise CorruptionError(
+            f"the data directory contains a Raft log, but the file {IDENTITY} is missing; restore "
+            "the file, or use an empty data directory to start as a new node",
+            file=IDENTITY,
+        )
 
 
 async def save_identity(disk: Disk, identity: DirectoryIdentity) -> None:
@@ -244,7 +273,7 @@ async def quarantine(disk: Disk) -> int:
     await write_small(disk, QUARANTINE, encode(number))
     with wrap_os_errors(QUARANTINE):
         for name in await disk.names():
-            if name.startswith(("wal-", "snap-")):
+            if is_part_of_log(name):
                 await disk.rename(name, f"{QUARANTINE}-{number}-{name}")
         await disk.sync()
     return number

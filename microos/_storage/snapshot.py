@@ -52,7 +52,13 @@ from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import crc32, xxh3
 from microos._storage.disk import Disk
-from microos._storage.files import CorruptionError, read_file, replace_file, wrap_os_errors
+from microos._storage.files import (
+    CorruptionError,
+    is_numbered,
+    read_file,
+    replace_file,
+    wrap_os_errors,
+)
 from microos.errors import RemoteProtocolError
 from microos.raft.entry import SnapshotMark
 
@@ -178,7 +184,8 @@ async def drop_others(disk: Disk, mark: SnapshotMark | None) -> None:
 
 async def _drop(disk: Disk, unwanted: Callable[[str], bool]) -> None:
     with wrap_os_errors("an obsolete snapshot"):
-        names = [name for name in await disk.names() if name.startswith("snap-") and unwanted(name)]
+        snapshots = [name for name in await disk.names() if is_numbered(name, "snap-")]
+        names = [name for name in snapshots if unwanted(name)]
         for name in names:
             await disk.remove(name)
         if names:

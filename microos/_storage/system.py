@@ -165,6 +165,7 @@ async def borrow_directory(path: Path) -> AsyncIterator[SystemDisk]:
     Raises:
         StorageError: If the directory is unusable, or stays locked for about a minute.
     """
+    refuse_root_in_foreign_directory(path)
     for attempts_left in reversed(range(BORROW_ATTEMPTS)):
         try:
             disk = await SystemDisk.acquire(path)
@@ -296,6 +297,35 @@ class _DiskJob:
     async def wait(self) -> Any:
         await self._ended.wait()
         return self._outcome.unwrap()
+
+
+def refuse_root_in_foreign_directory(path: Path) -> None:
+    """Raise if root would leave files in a data directory that its usual user couldn't open.
+
+    Raises:
+        StorageError: With reason `failed`.
+    """
+    if os.geteuid() != platform.ROOT:
+        return
+    try:
+        owner = (path / LOCK).stat().st_uid
+        if owner == platform.ROOT:
+            return
+        import tempfile  # Keeps the command line fast.
+
+        # Some file systems, such as NFS and shared folders, give root's files to another user.
+        with tempfile.TemporaryFile(dir=path) as trial:
+            new_owner = os.fstat(trial.fileno()).st_uid
+    except OSError:
+        return  # The directory is new, or `acquire` will say what is wrong with it.
+    if new_owner != owner:
+        raise StorageError(
+            f"data directory {path} belongs to user {owner}, who couldn't open the files that root "
+            f"would add; run this process as that user (`sudo -u '#{owner}'`), or give the "
+            "directory to root (`chown -R`)",
+            reason="failed",
+            path=str(path),
+        )
 
 
 def _open_and_lock(path: Path) -> tuple[int, int, bool]:

@@ -41,6 +41,7 @@ from microos._storage.files import (
     TEMPORARY_SUFFIX,
     CorruptionError,
     DirectoryIdentity,
+    is_numbered,
     is_quarantined,
     read_file,
     storage_error,
@@ -92,13 +93,13 @@ async def archive_older_epoch(disk: Disk, identity: DirectoryIdentity) -> None:
     """
     with wrap_os_errors("the Raft log of an earlier epoch"):
         names = sorted(name for name in await disk.names() if not name.endswith(TEMPORARY_SUFFIX))
-        logs = [name for name in names if name.startswith(PREFIX)]
+        logs = [name for name in names if is_numbered(name, PREFIX)]
         if not logs:
             return
         header = decode_header(await read_file(disk, logs[-1], HEADER_SIZE))
         if header is None or header.epoch >= identity.epoch:
             return
-        snapshots = [name for name in names if name.startswith("snap-")]
+        snapshots = [name for name in names if is_numbered(name, "snap-")]
         for group in ([*snapshots, *logs[:-1]], logs[-1:]):
             for name in group:
                 await disk.rename(name, f"epoch-{header.epoch}-{name}")
@@ -173,7 +174,7 @@ class WriteAheadLog:
         with wrap_os_errors("the Raft log"):
             names = await disk.names()
             # Read and validate everything first, so that a corrupt log is left untouched.
-            logs = [name for name in names if name.startswith(PREFIX) and name.endswith(SUFFIX)]
+            logs = [name for name in names if is_numbered(name, PREFIX) and name.endswith(SUFFIX)]
             segments = {name: await read_file(disk, name) for name in logs}
             recovered = recover(segments, identity)
             try:
@@ -465,7 +466,7 @@ class WriteAheadLog:
         """Repair the log's tail, make the recovered data durable, and prepare for writing."""
         names = await self._disk.names()
         tail = recovered.tail  # None if there are no segments yet.
-        if tail is None and any(name.startswith("snap-") for name in names):
+        if tail is None and any(is_numbered(name, "snap-") for name in names):
             raise CorruptionError(
                 "the data directory contains snapshots, but its write-ahead log files are missing"
             )
@@ -492,7 +493,7 @@ class WriteAheadLog:
     async def _remove_temporary_segments(self, names: Sequence[str]) -> None:
         """Remove the segments that still have a temporary name, and so never joined the log."""
         for name in names:
-            if name.startswith(PREFIX) and name.endswith(TEMPORARY_SUFFIX):
+            if is_numbered(name, PREFIX) and name.endswith(TEMPORARY_SUFFIX):
                 await self._disk.remove(name)
 
     async def _create_first_segment(self) -> None:
@@ -566,8 +567,9 @@ class WriteAheadLog:
                 await file.write([data], 0)
             finally:
                 await file.close()
-        names = [name for name in await self._disk.names() if name.endswith(BROKEN)]
-        for name in names[:-BROKEN_KEPT]:
+        names = await self._disk.names()
+        copies = [name for name in names if is_numbered(name, PREFIX) and name.endswith(BROKEN)]
+        for name in copies[:-BROKEN_KEPT]:
             await self._disk.remove(name)
 
     async def _close_file(self) -> None:

@@ -15,7 +15,7 @@ import trio
 from microos._base import limits
 from microos._base.hashing import xxh3
 from microos._storage.disk import Disk
-from microos._storage.files import read_file, replace_file, wrap_os_errors
+from microos._storage.files import is_numbered, read_file, replace_file, wrap_os_errors
 from microos.errors import StorageError
 from microos.event._chunk import decode_chunk
 from microos.event._state_machine import ClosedChunk, EventStateMachine
@@ -129,7 +129,7 @@ class ChunkStore:
                 for name in await self._disk.names():
                     # A snapshot from the leader may replace the state during this loop, so
                     # recompute the set of live files for each deletion.
-                    if name.startswith("events-") and name not in kept | self._current():
+                    if is_numbered(name, "events-") and name not in kept | self._current():
                         self._files.discard(name)
                         await self._disk.remove(name)
 

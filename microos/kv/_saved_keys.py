@@ -22,7 +22,7 @@ import trio
 from microos._cluster.kernel import Kernel
 from microos._cluster.local_node import SAVED_KEYS
 from microos._cluster.membership.ring_ownership import OwnershipStateMachine
-from microos._storage.files import TEMPORARY_SUFFIX, read_file, wrap_os_errors
+from microos._storage.files import TEMPORARY_SUFFIX, is_numbered, read_file, wrap_os_errors
 from microos._telemetry.log_record import log_event
 from microos.errors import MicroosError, StorageError
 from microos.kv._driver import StoreDriver
@@ -156,7 +156,7 @@ class SavedKeys:
         ring = kernel.ring.current()[0]
         merge = ReplicaMerge(ring, kernel.settings.kv.memory, self._clock.now(), self._clock.wall())
         with wrap_os_errors(f"{SAVED_KEYS}*"):
-            names = [name for name in await disk.names() if name.startswith(SAVED_KEYS)]
+            names = [name for name in await disk.names() if is_numbered(name, SAVED_KEYS)]
             try:
                 for name in names:
                     if not name.endswith(TEMPORARY_SUFFIX):

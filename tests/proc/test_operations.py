@@ -150,6 +150,25 @@ def test_a_cluster_recovers_from_losing_its_majority(nodes: Processes) -> None:
     eventually(lambda: b.read("orders")["value"] == 2, "a new node has joined")
 
 
+def test_an_operators_files_in_the_data_directory_are_left_alone(nodes: Processes) -> None:
+    (a,) = nodes.form(1)
+    a.set("orders", 1)
+    names = ["snap-old", "wal-copy.tgz", "wal-copy.wal", "events-export.json", "keys-to-rotate"]
+    for name in names:
+        (a.data / name).write_text("mine")
+    backup = a.data / "snap-before-upgrade"
+
+    shell(f"microos backup {backup}", a)
+    a.terminate()
+    a.start()
+    eventually(lambda: a.status()["ready"], "the node is ready")
+    a.set("orders", 2)
+    shell(f"microos restore {backup} --yes", a)
+
+    assert a.read("orders")["value"] == 1
+    assert [(a.data / name).read_text() for name in names] == ["mine"] * len(names)
+
+
 def test_a_lost_cluster_is_restored_into_a_new_one(nodes: Processes, tmp_path: Path) -> None:
     (a,) = nodes.form(1)
     a.set("orders", 1)

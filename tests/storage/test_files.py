@@ -25,7 +25,11 @@ from tests.sim.disk_faults import corrupt
 from tests.storage.history import IDENTITY, OTHER
 from tests.storage.test_crash import PowerLoss, PowerLossAfter
 
-LOGS = {"wal-0000000000000001.wal": b"1", "wal-0000000000000002.wal": b"2", "snap-1-1.snap": b"s"}
+LOGS = {
+    "wal-0000000000000001.wal": b"1",
+    "wal-0000000000000002.wal": b"2",
+    f"snap-{1:016x}-{1:016x}.snap": b"s",
+}
 
 
 async def test_small_file_round_trips() -> None:
@@ -37,6 +41,14 @@ async def test_small_file_round_trips() -> None:
     assert await read_small(disk, "members") == b"two"
     assert await read_small(disk, "founding") is None
     assert await disk.names() == ["members"]
+
+
+async def test_a_log_without_an_identity_is_not_taken_for_a_new_directory() -> None:
+    memory_disk = MemoryDisk()
+    memory_disk.restore(LOGS)
+
+    with pytest.raises(CorruptionError, match="identity is missing"):
+        await load_identity(memory_disk.attach())
 
 
 async def test_any_changed_byte_is_detected() -> None:

@@ -13,6 +13,7 @@ import pytest
 import trio
 import trio.testing
 
+from microos import Settings, blocking
 from microos._base.platform import boot_id
 from microos._storage.system import SystemDisk
 from microos.errors import StorageError
@@ -27,6 +28,25 @@ async def test_locked_directory_error_names_the_process(tmp_path: Path) -> None:
     assert caught.value.reason == "locked"
     await disk.close()
     await (await SystemDisk.acquire(tmp_path / "data")).close()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="this needs root")
+def test_root_adds_no_files_to_the_directory_of_another_users_node(tmp_path: Path) -> None:
+    nobody = 65534
+    settings = Settings.local(data_dir=tmp_path)
+    os.chown(tmp_path, nobody, nobody)
+    with blocking.open(settings=settings):  # No node has used it yet, as with a mounted volume.
+        pass
+    for path in tmp_path.rglob("*"):
+        os.chown(path, nobody, nobody)
+
+    with (
+        pytest.raises(StorageError, match=f"belongs to user {nobody}"),
+        blocking.open(settings=settings),
+    ):
+        pass
+
+    assert {path.stat().st_uid for path in tmp_path.rglob("*")} == {nobody}
 
 
 @pytest.mark.skipif(not boot_id(), reason="this system has no boot ID")

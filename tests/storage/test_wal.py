@@ -598,12 +598,14 @@ async def test_log_of_another_node_is_rejected(changed: dict[str, object]) -> No
     assert caught.value.reason == "foreign"
 
 
-async def test_segment_with_an_invalid_name_is_corruption() -> None:
+async def test_a_stray_file_is_not_taken_for_a_segment() -> None:
     memory_disk = MemoryDisk()
     await opened(memory_disk.attach())
+    with_stray = copy_of({**memory_disk.durable(), "wal-copy.wal": b"?"})
 
-    with pytest.raises(CorruptionError):
-        await opened(copy_of({**memory_disk.durable(), "wal-x.wal": b"?"}).attach())
+    await opened(with_stray.attach())
+
+    assert with_stray.seen()["wal-copy.wal"] == b"?"
 
 
 async def test_quarantined_log_needs_a_new_identity() -> None:

@@ -24,6 +24,11 @@ from microos.raft.configuration import voters
 from microos.raft.entry import EntryKind, RaftEntry, decode_command
 from microos.raft.state_machine import StateMachine
 
+_ADVICE = (
+    "recover the cluster from another node, or restore a backup: move the data directories aside, "
+    "start the nodes with empty ones, and run `microos restore FILE`"
+)
+
 
 class SkippedEntry(msgspec.Struct, frozen=True):
     """A log entry that recovery skipped because it can't be applied."""
@@ -72,14 +77,10 @@ async def recover(
     """
     if files.quarantined:
         raise StorageError(
-            f"this node's Raft log is corrupt and was quarantined: {files.quarantined}; recover "
-            "the cluster from another node, or restore a backup"
+            f"this node's Raft log is corrupt and was quarantined: {files.quarantined}; {_ADVICE}"
         )
     if log is None or not log.snapshot:
-        raise StorageError(
-            "the data directory contains no cluster state; recover the cluster from another "
-            "node, or restore a backup"
-        )
+        raise StorageError(f"the data directory contains no cluster state; {_ADVICE}")
 
     state, skipped = replay_all(log, state_machines)
     report = await _create_report(files, log, state, skipped)

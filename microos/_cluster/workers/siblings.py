@@ -45,7 +45,7 @@ from microos._cluster.workers.registry import (
 )
 from microos._net.local import WORKERS_DIRECTORY, private_directory
 from microos._security.keyring import parse_keys
-from microos._storage.files import replace_file
+from microos._storage.files import replace_file, storage_error
 from microos._storage.system import LOCK, SystemDisk, lock_fingerprint
 from microos.errors import StorageError
 from microos.settings import Settings
@@ -124,7 +124,11 @@ class SiblingRegistry(WorkerRegistry):
             siblings = cls(settings.data_dir.absolute(), own, parent)
             try:
                 disk = await siblings._register_and_acquire()
-            except OSError:
+            except OSError as error:
+                is_in_registry = Path(error.filename or "").is_relative_to(siblings._folder)
+                if isinstance(error, PermissionError) and is_in_registry:
+                    # Without a registration, this worker would lock its siblings out.
+                    raise storage_error(error, WORKERS_DIRECTORY) from error
                 # Continue without registering, because a node must be able to restart on a full
                 # disk. If the directory is unusable for another reason, `acquire` raises a
                 # descriptive error.
