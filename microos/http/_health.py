@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable
 from http import HTTPStatus
 from typing import Any
@@ -19,6 +20,8 @@ HEALTH_ENDPOINTS = ("live", "ready", "serving")
 PATHS = {f"/microos/health/{endpoint}": endpoint for endpoint in HEALTH_ENDPOINTS}
 """Where an application serves each endpoint."""
 
+FAILED = "the node has failed; its log says why"
+
 
 def check_health(
     endpoint: str, get_node: Callable[[], Any], *, has_details: bool = False
@@ -34,6 +37,10 @@ def check_health(
         problem = _problem(endpoint, node)
     except (MicroosError, RuntimeError) as error:
         return health_response(hide_error(error))
+    except Exception:
+        # A lazy node raises whatever has crashed it, or has kept it from opening.
+        logging.getLogger("microos").exception("the node has failed")
+        return health_response(FAILED)
     details: dict[str, object] = {}
     if has_details:
         details["node"] = node.name
@@ -57,7 +64,7 @@ def _problem(endpoint: str, node: Any) -> str:
     threads = front_ends_of(node).threads
     # Unlike `run`, this raises an error if the node's event loop is blocked.
     if threads.run_now(features.kernel.readiness.failed.is_set):
-        return "the node has failed; its log says why"
+        return FAILED
     if endpoint == "live":
         return ""
     problem: str = threads.run(getattr(features.health_endpoints, endpoint)())
