@@ -22,7 +22,7 @@ from microos._admin.frames import HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT
 from microos._admin.output import json_text, local_time
 from microos._cli import completion
 from microos._cli.derived import custom, nonempty, word_type
-from microos._cli.process_tree import ProcessTree, guarded_tree
+from microos._cli.process_tree import TERMINATE_TIMEOUT, ProcessTree, guarded_tree
 from microos._cli.signals import signal_handlers
 from microos._cli.target import CommandTarget, Duration, click, without_defaults
 from microos._telemetry.log_record import escape_for_terminal
@@ -239,5 +239,10 @@ class _LockWatcher(threading.Thread):
         if self._is_releasing or self._process.poll() is not None:
             return
         self.loss = loss
-        self._tree.terminate()
-        self._process.kill()  # The tree is empty if the system hides its processes from us.
+        if self._tree.refresh():
+            self._tree.terminate()
+        else:  # The system hides its processes from us, so we can only reach the command itself.
+            self._process.terminate()
+            with suppress(subprocess.TimeoutExpired):
+                self._process.wait(TERMINATE_TIMEOUT)
+        self._process.kill()

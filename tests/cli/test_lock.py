@@ -15,6 +15,7 @@ import pytest
 
 from microos._admin.client import ControlClient
 from microos._cli import lock
+from microos._cli.process_tree import ProcessTree
 from microos.errors import UnavailableError
 from tests.admin.messages import Item
 
@@ -67,6 +68,16 @@ def test_the_command_does_not_get_the_cluster_secret(
 
     printed = capfd.readouterr().out
     assert (code, "MICROOS_FENCING_TOKEN=7" in printed, "hunter2" in printed) == (0, True, False)
+
+
+def test_a_command_that_the_system_hides_still_gets_sigterm_first() -> None:
+    lost = SilentStream()
+    lost.cancel()
+
+    with subprocess.Popen(["sleep", "60"]) as process:
+        lock._LockWatcher(cast(Any, lost), process, ProcessTree({})).run()
+
+    assert process.returncode == -signal.SIGTERM
 
 
 @pytest.mark.slow
