@@ -10,6 +10,7 @@ from __future__ import annotations
 import fcntl
 import glob
 import os
+import re
 import stat
 import time
 from contextlib import suppress
@@ -83,9 +84,13 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
     def _remove_stale_files(self) -> None:
         """Delete other processes' log files that are older than the backup retention period."""
         cutoff = time.time() - BACKUP_COUNT * self._age_max
-        for file in self._path.parent.glob(f"{glob.escape(self._path.stem)}.[0-9]*"):
+        stem = self._path.stem
+        # Match only the names that we give, because the folder may hold other files too. A PID has
+        # at most seven digits, which tells it from a date.
+        own_name = rf"{re.escape(stem)}\.\d{{1,7}}{re.escape(self._path.suffix)}(\.\d+)?"
+        for file in self._path.parent.glob(f"{glob.escape(stem)}.[0-9]*"):
             with suppress(OSError):
-                if file.stat().st_mtime < cutoff:
+                if re.fullmatch(own_name, file.name) and file.stat().st_mtime < cutoff:
                     file.unlink()
 
     def open(self) -> None:

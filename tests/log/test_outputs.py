@@ -93,3 +93,21 @@ def test_a_second_writer_gets_a_file_of_its_own(tmp_path: Path) -> None:
 
     assert path.read_text() == "first\n"
     assert (tmp_path / f"shop.{os.getpid()}.log").read_text() == "second\n"
+
+
+def test_only_the_old_logs_of_other_workers_are_cleaned_up(tmp_path: Path) -> None:
+    workers_logs = {"shop.4711.log", "shop.4711.log.2"}
+    others = {"shop.2026.sql", "shop.20260101.log", "shop.4711.log.gz"}
+    for name in workers_logs | others:
+        (tmp_path / name).touch()
+        os.utime(tmp_path / name, (0, 0))
+    first = file(tmp_path / "shop.log")
+    second = file(tmp_path / "shop.log")
+
+    first.open()
+    second.open()
+    first.close()
+    second.close()
+
+    remaining = {path.name for path in tmp_path.iterdir()}
+    assert remaining == others | {"shop.log", f"shop.{os.getpid()}.log"}

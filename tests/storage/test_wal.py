@@ -598,6 +598,15 @@ async def test_log_of_another_node_is_rejected(changed: dict[str, object]) -> No
     assert caught.value.reason == "foreign"
 
 
+async def test_a_segment_under_another_segments_name_is_corruption() -> None:
+    memory_disk = MemoryDisk()
+    await opened(memory_disk.attach())
+    renamed = {"wal-0000000000000002.wal": memory_disk.durable()["wal-0000000000000001.wal"]}
+
+    with pytest.raises(CorruptionError, match="a segment header"):
+        await opened(copy_of(renamed).attach())
+
+
 async def test_a_stray_file_is_not_taken_for_a_segment() -> None:
     memory_disk = MemoryDisk()
     await opened(memory_disk.attach())
