@@ -63,7 +63,7 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
             return shared
 
         shared.close()
-        own = _open_for_appending(self._path.with_stem(f"{self._path.stem}.{os.getpid()}"))
+        own = _open_for_appending(self._path.with_stem(f"{self._path.stem}.pid{os.getpid()}"))
         # Nobody rotates away the files of the processes that have exited, so clean them up here.
         self._remove_stale_files()
         self._track(own)
@@ -85,10 +85,11 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
         """Delete other processes' log files that are older than the backup retention period."""
         cutoff = time.time() - BACKUP_COUNT * self._age_max
         stem = self._path.stem
-        # Match only the names that we give, because the folder may hold other files too. A PID has
-        # at most seven digits, which tells it from a date.
-        own_name = rf"{re.escape(stem)}\.\d{{1,7}}{re.escape(self._path.suffix)}(\.\d+)?"
-        for file in self._path.parent.glob(f"{glob.escape(stem)}.[0-9]*"):
+        # Match only the names that we give, because the folder may hold other files too. Without
+        # the word "pid", a number could just as well be a date or a port.
+        backup = rf"(\.[1-{BACKUP_COUNT}])?"
+        own_name = rf"{re.escape(stem)}\.pid\d+{re.escape(self._path.suffix)}{backup}"
+        for file in self._path.parent.glob(f"{glob.escape(stem)}.pid*"):
             with suppress(OSError):
                 if re.fullmatch(own_name, file.name) and file.stat().st_mtime < cutoff:
                     file.unlink()

@@ -92,12 +92,12 @@ def test_a_second_writer_gets_a_file_of_its_own(tmp_path: Path) -> None:
         second.write(b"second\n")
 
     assert path.read_text() == "first\n"
-    assert (tmp_path / f"shop.{os.getpid()}.log").read_text() == "second\n"
+    assert (tmp_path / f"shop.pid{os.getpid()}.log").read_text() == "second\n"
 
 
 def test_only_the_old_logs_of_other_workers_are_cleaned_up(tmp_path: Path) -> None:
-    workers_logs = {"shop.4711.log", "shop.4711.log.2"}
-    others = {"shop.2026.sql", "shop.20260101.log", "shop.4711.log.gz"}
+    workers_logs = {"shop.pid4711.log", "shop.pid4711.log.2"}
+    others = {"shop.2026.sql", "shop.2026.log", "shop.pid4711.log.gz", "shop.pid4711.log.2026"}
     for name in workers_logs | others:
         (tmp_path / name).touch()
         os.utime(tmp_path / name, (0, 0))
@@ -110,4 +110,4 @@ def test_only_the_old_logs_of_other_workers_are_cleaned_up(tmp_path: Path) -> No
     second.close()
 
     remaining = {path.name for path in tmp_path.iterdir()}
-    assert remaining == others | {"shop.log", f"shop.{os.getpid()}.log"}
+    assert remaining == others | {"shop.log", f"shop.pid{os.getpid()}.log"}
