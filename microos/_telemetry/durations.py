@@ -16,7 +16,10 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
+import msgspec
+
 from microos._base import shared_state
+from microos._base.codec import Decoder
 from microos._base.exceptions import unwrap_group
 from microos._base.limits import SERIES_MAX
 from microos._telemetry.distribution import Distribution
@@ -52,6 +55,8 @@ These aren't measured, because storing telemetry would then produce more telemet
 
 Labels = tuple[str, ...]
 
+_decode_distribution: Decoder[Distribution] = Decoder(Distribution)
+
 
 class _ErrorKey(NamedTuple):
     name: str | Labels
@@ -78,6 +83,40 @@ def outcome_of(error: BaseException) -> str:
     return REJECTED if is_callers_fault(error) else FAILED
 
 
+class _EncodedSeries(HistogramSeries):
+    """The distribution of all durations so far, stored as MessagePack.
+
+    Rare latencies keep adding buckets for hours, and a node has dozens of these series. A bucket
+    takes about 5 bytes in this form, instead of 70 in a dictionary.
+    """
+
+    __slots__ = ("_encoded",)
+    _encoded: bytes
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def observe(self, value: float) -> None:
+        raise TypeError("use `SpanDurations.add`, which also feeds the call history")
+
+    def merge(self, batch: Distribution) -> None:
+        while True:
+            before = self._encoded
+            total = _decode_distribution(before)
+            total.merge(batch)
+            after = msgspec.msgpack.encode(total)
+            # The lock doesn't keep out a signal handler, whose batch mustn't be overwritten.
+            if self._encoded is before:
+                self._encoded = after
+                return
+
+    def read(self) -> Distribution:
+        return _decode_distribution(self._encoded)
+
+    def reset(self) -> None:
+        self._encoded = msgspec.msgpack.encode(Distribution())
+
+
 class SpanDurations(Histogram):
     """A latency histogram for one kind of span. Pass it to `SpanRecorder.span`.
 
@@ -88,6 +127,9 @@ class SpanDurations(Histogram):
     Args:
         labels: The labels that hold the span name. Without any, spans aren't broken down by name.
     """
+
+    _new_series = _EncodedSeries
+    _series: dict[Labels, _EncodedSeries]  # type: ignore[assignment]
 
     def __init__(self, registry: Registry, name: str, help: str, *labels: str) -> None:
         self._has_names = bool(labels)
@@ -163,8 +205,8 @@ class SpanDurations(Histogram):
             names = (key.name,) if isinstance(key.name, str) else key.name
             labels = (*names, *labels)
         batch = Distribution.from_values(durations)
-        series = self._series.setdefault(_bounded(labels, self._series), HistogramSeries())
-        series._distribution.merge(batch)
+        series = self._series.setdefault(_bounded(labels, self._series), _EncodedSeries())
+        series.merge(batch)
         recent_labels = _bounded(labels, self._recent)
         self._recent.setdefault(recent_labels, Distribution(factor=FACTOR)).merge(batch)
 

@@ -178,7 +178,6 @@ class HistogramSeries:
 
     def __init__(self) -> None:
         self._distribution = Distribution()
-        """Accessing this directly bypasses the lock, which is only safe from a single thread."""
 
     def observe(self, value: float) -> None:
         """Record an observation.

@@ -211,11 +211,11 @@ class ServiceCatalog:
         records: dict[str, tuple[ServiceRecord, ...]] = {}
         for name in sorted(by_service):
             listings = sorted(by_service[name], key=_listing_order)
-            instances = tuple(listing.instance for listing in listings)
+            instances = tuple([listing.instance for listing in listings])
             # Reuse the old object if nothing changed, because readers compare by identity.
             is_unchanged = self.snapshot.get(name) == instances
             snapshot[name] = self.snapshot[name] if is_unchanged else instances
-            records[name] = tuple(listing.record for listing in listings)
+            records[name] = tuple([listing.record for listing in listings])
 
         # Other threads read these without a lock, so they are assigned only when complete, and are
         # never modified afterwards.

@@ -421,7 +421,7 @@ class GossipTable:
         """Return all members sorted by node ID. Cost: O(n) after a change, otherwise O(1)."""
         if self._members is None:
             self._members = tuple(
-                _snapshot(self.entries[node_id]) for node_id in sorted(self.entries)
+                [_snapshot(self.entries[node_id]) for node_id in sorted(self.entries)]
             )
         return self._members
 

@@ -314,7 +314,7 @@ class History(Handle):
         self._batches[-1].point.add(HistoryPoint(calls))
 
     def _sample(self) -> None:
-        """Record the activity since the last sample. This takes about 1 ms per 50 endpoints."""
+        """Record the activity since the last sample. This takes a few ms per 50 endpoints."""
         now = self._clock.now()
         cpu_used = cpu_time()
         # Samples are taken just after an interval ends, so file the activity under its midpoint.

@@ -265,7 +265,7 @@ class LoadBalancer:
             if candidate is None:
                 candidate = self._by_node[node] = Candidate(node)
             candidate.is_gossip_suspect = is_gossip_suspect
-        self.candidates = tuple(self._by_node[node] for node, _ in instances)
+        self.candidates = tuple([self._by_node[node] for node, _ in instances])
         current = {node: None for node, _ in instances}
         removed = [node for node in self._by_node if node not in current]
         # Clear the failure history of removed instances, so that they aren't reported as failing

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import tracemalloc
 from collections import Counter
 from functools import partial
 from random import Random
@@ -299,6 +301,47 @@ def test_callers_see_the_time_before_an_instance_starts_its_handler() -> None:
 
     work = Work(1, 2)
     run_cluster(scenario, 3, seed=1, services=work)
+
+
+def test_rare_latencies_are_kept_exactly_but_take_little_memory() -> None:
+    durations = SpanDurations(Registry(), "calls", "Calls.", "endpoint")
+    latencies = [0.001 * 1.01**step for step in range(700)]  # From 1 ms to 1 s.
+    durations.add("shop.first", None, 0.1)
+    durations.take()
+
+    tracemalloc.start()
+    try:
+        for latency in latencies:
+            durations.add("shop.price", None, latency)
+            durations.take()
+        gc.collect()
+        size, _peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    total = dict(durations.collect().samples)["shop.price", "ok", ""]
+    assert isinstance(total, Distribution)
+    assert total.buckets == Distribution.from_values(latencies).buckets
+    assert size < 15 * len(total.buckets)
+
+
+def test_a_signal_handler_that_interrupts_a_merge_loses_no_call(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    durations = SpanDurations(Registry(), "calls", "Calls.", "endpoint")
+
+    def interrupted_merge(total: Distribution, batch: Distribution) -> None:
+        monkeypatch.undo()
+        durations.add("shop.price", None, 0.2)
+        durations.collect()
+        total.merge(batch)
+
+    monkeypatch.setattr(Distribution, "merge", interrupted_merge)
+    durations.add("shop.price", None, 0.1)
+
+    [(_labels, total)] = durations.collect().samples
+    assert isinstance(total, Distribution)
+    assert total.count == 2
 
 
 def test_failures_are_counted_beyond_the_cardinality_limit() -> None:
