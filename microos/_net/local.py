@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import socket
 from contextlib import suppress
 from pathlib import Path
@@ -172,10 +173,16 @@ def listener_pid(path: Path) -> int | None:
     return None
 
 
+def registration_files(directory: Path) -> list[Path]:
+    """Return the registrations in a data directory, but none of the user's own files."""
+    files = (directory / WORKERS_DIRECTORY).iterdir()
+    return sorted(path for path in files if re.fullmatch(r"\d+-[0-9a-f]{16}", path.name))
+
+
 def has_workers(directory: Path) -> bool:
     """Return whether a worker is using a data directory, and will therefore run its member."""
     with suppress(OSError):
-        for path in (directory / WORKERS_DIRECTORY).iterdir():
+        for path in registration_files(directory):
             with suppress(FileNotFoundError), path.open("rb") as registration:
                 try:
                     fcntl.flock(registration, fcntl.LOCK_SH | fcntl.LOCK_NB)

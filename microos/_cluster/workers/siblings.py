@@ -43,7 +43,7 @@ from microos._cluster.workers.registry import (
     WorkerRegistration,
     WorkerRegistry,
 )
-from microos._net.local import WORKERS_DIRECTORY, private_directory
+from microos._net.local import WORKERS_DIRECTORY, private_directory, registration_files
 from microos._security.keyring import parse_keys
 from microos._storage.files import replace_file, storage_error
 from microos._storage.system import LOCK, SystemDisk, lock_fingerprint
@@ -339,7 +339,7 @@ class SiblingRegistry(WorkerRegistry):
     def _read(self) -> Registrations:
         live: list[WorkerRegistration] = []
         ended: dict[Path, WorkerRegistration | None] = {}
-        for path in sorted(self._folder.iterdir()):
+        for path in registration_files(self.directory):
             try:
                 registration = msgspec.json.decode(path.read_bytes(), type=WorkerRegistration)
             except msgspec.DecodeError:
@@ -408,7 +408,7 @@ def live_workers(directory: Path) -> list[WorkerRegistration]:
     live = []
     with suppress(OSError), closing(_UninheritedFile(directory / WORKERS_DIRECTORY)) as folder:
         fcntl.flock(folder.number, fcntl.LOCK_SH)  # Nobody is halfway through a write.
-        for path in filter(_is_locked, (directory / WORKERS_DIRECTORY).iterdir()):
+        for path in filter(_is_locked, registration_files(directory)):
             with suppress(msgspec.DecodeError):
                 live.append(msgspec.json.decode(path.read_bytes(), type=WorkerRegistration))
     return live

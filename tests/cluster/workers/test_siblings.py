@@ -59,3 +59,16 @@ async def test_a_copied_registration_proves_nothing_about_its_sessions(tmp_path:
     await worker.close()
 
     assert (await only_ended_worker(tmp_path / "copy")).boots == ()
+
+
+async def test_a_users_own_files_are_not_taken_for_registrations(tmp_path: Path) -> None:
+    """Those of ended workers are deleted, even if they are unreadable."""
+    (tmp_path / "workers").mkdir()
+    (tmp_path / "workers" / "mail.py").write_text("import smtplib\n")
+    (tmp_path / "workers" / "__pycache__").mkdir()
+
+    worker = await start_worker(tmp_path)
+    await worker.close()
+
+    assert (tmp_path / "workers" / "mail.py").exists()
+    assert (await only_ended_worker(tmp_path)).boots == (7,)
