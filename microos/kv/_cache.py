@@ -7,8 +7,10 @@
 A *claim* is a lease on a missing key. Only the caller that holds the claim loads the value, while
 other callers watch the key until the claim is replaced or removed. Every state transition is a
 conditional write. A loader can store its result only if it still holds the claim, so a load that
-started before an invalidation never populates the cache with a stale value. Claims have a TTL, so a
-loader that crashes delays the other callers but can't block them indefinitely.
+started before an invalidation never populates the cache with a stale value.
+
+A claim names its loader's process, so that another caller can replace it as soon as that process is
+known to have ended. Claims also have a TTL, for loaders that hang or whose end goes unnoticed.
 
 When a load fails, the claim is replaced with a failure marker. Callers that were already waiting
 treat the marker as a shared claim and load the value concurrently; otherwise, each of them would
@@ -30,7 +32,7 @@ therefore gets only part of the time that is left, so that the caller can still 
 | content | meaning |
 |---|---|
 | `=` and the encoded value | a value, which may be evicted |
-| `!` and 8 random bytes | a claim; the bytes identify it after a write with an unknown outcome |
+| `!`, a nonce and the loader's name | a claim; the nonce identifies it after an uncertain write |
 | `?` | the marker of a failed load |
 
 Source: the leases in Nishtala et al., "Scaling Memcache at Facebook" (NSDI 2013), §3.2.1.
@@ -58,6 +60,7 @@ from microos.errors import (
     UncertainError,
 )
 from microos.kv._bucket import Bucket, Item
+from microos.kv._loaders import LoaderWatch
 
 if TYPE_CHECKING:
     from microos.kv._engine_bucket import EngineBucket
@@ -69,6 +72,8 @@ _logger = logging.getLogger("microos.kv")
 VALUE = b"="
 CLAIM = b"!"
 FAILED = b"?"
+
+NONCE_LENGTH = 8
 
 _ABSENT = Version(0)
 """As the condition of a write, this version requires that the key doesn't exist."""
@@ -114,6 +119,7 @@ class ResultCache(msgspec.Struct, eq=False):
     """
 
     kernel: Kernel
+    loaders: LoaderWatch
     name: str
     values: Bucket[bytes]
     claims: RingBucket[bytes] | EngineBucket[bytes]
@@ -255,12 +261,12 @@ class CacheLookup:
         If not, the key has changed, so read it again: another caller has claimed it first, or the
         claim that we waited for has ended.
         """
+        own_name = self._cache.loaders.own_name
         if item is None:
-            return await in_node(self._try_claim(_ABSENT))
+            return await in_node(self._try_claim(_ABSENT, own_name))
 
         if item.value.startswith(CLAIM):
-            has_claim_ended = await in_node(self._wait_for_loader(item))
-            return not has_claim_ended  # If the wait has timed out, load without a claim.
+            return await in_node(self._wait_for_loader(item))
 
         has_waited = self._waiting_since is not None
         if item.value == FAILED and has_waited:
@@ -270,7 +276,7 @@ class CacheLookup:
             return True
 
         # Replace an earlier failure, or the value that the caller couldn't decode.
-        return await in_node(self._try_claim(item.version))
+        return await in_node(self._try_claim(item.version, own_name))
 
     async def store(self, data: bytes) -> None:
         """Replace the claim with a value, unless the claim has expired or been invalidated."""
@@ -312,16 +318,26 @@ class CacheLookup:
             self._cache.kernel.tasks.spawn(partial(self._release, claim))
 
     async def _wait_for_loader(self, claim: Item[bytes]) -> bool:
-        """Wait for another caller's claim to end. Return False if the wait times out."""
+        """Wait for another caller's claim to end, and return whether this caller must load."""
         if self._waiting_since is None:
             self._waiting_since = self._clock.now()
         deadline = self._waiting_since + self._cache.timeout
         state: Item[bytes] | None = claim
-        with self._clock.timeout_at(deadline):
+        loader = claim.value[len(CLAIM) + NONCE_LENGTH :]
+        with self._clock.timeout_at(deadline), self._cache.loaders.until_ended(loader) as alive:
             state = await self._wait_for_change(claim)
+
+        if alive.cancelled_caught:
+            if await self._let_newer_callers_claim(claim, self._waiting_since, deadline):
+                return False
+            # The new claim names no loader, so it can't be taken over in turn. Otherwise, two nodes
+            # that take each other for dead would replace each other's claims with every call.
+            return await self._try_claim(claim.version, loader=b"")
+
         if state is None:
-            await self._let_newer_callers_claim(self._waiting_since, deadline)
-        return state is None or state.version != claim.version
+            await self._let_newer_callers_claim(claim, self._waiting_since, deadline)
+            return False
+        return state.version == claim.version  # If the wait has timed out, load without a claim.
 
     async def _wait_for_change(self, claim: Item[bytes]) -> Item[bytes] | None:
         """Return what replaces a claim, or raise `MicroosError` if the store stops responding."""
@@ -333,16 +349,19 @@ class CacheLookup:
             # A watch can't tell a slow loader from a silent store, but a read can.
             await self._cache.claims.read(self._key, timeout=self._read_timeout())
 
-    async def _let_newer_callers_claim(self, waiting_since: float, deadline: float) -> None:
-        """Hold back until another caller has claimed the key, or it is this one's turn."""
+    async def _let_newer_callers_claim(
+        self, abandoned: Item[bytes], waiting_since: float, deadline: float
+    ) -> bool:
+        """Hold back until it is this caller's turn, or return True once another has the key."""
         now = self._clock.now()
         delay = min(TAKEOVER_DELAY_MAX, TAKEOVER_DELAY_RATIO * (now - waiting_since))
         with self._clock.timeout_at(min(deadline, now + delay)):
             async for state in self._cache.claims.watch(self._key):
-                if state is not None:
-                    return
+                if state is not None and state.version != abandoned.version:
+                    return True
+        return False
 
-    async def _try_claim(self, replaced: Version) -> bool:
+    async def _try_claim(self, replaced: Version, loader: bytes) -> bool:
         """Replace this version with a claim, and return False if another caller was faster.
 
         If the store fails or takes too long, return True without holding a claim.
@@ -351,7 +370,7 @@ class CacheLookup:
         write = cache.claim_writes.get(self._key)
         if write is None:
             write = _ClaimWrite()
-            if not cache.kernel.tasks.spawn(partial(self._write_claim, write, replaced)):
+            if not cache.kernel.tasks.spawn(partial(self._write_claim, write, replaced, loader)):
                 return True  # The node has stopped.
             cache.claim_writes[self._key] = write
         with self._clock.timeout_at(self._clock.now() + self._store_time()):
@@ -362,8 +381,8 @@ class CacheLookup:
         self.close()
         return True
 
-    async def _write_claim(self, write: _ClaimWrite, replaced: Version) -> None:
-        token = CLAIM + self._cache.kernel.runtime.entropy(8)
+    async def _write_claim(self, write: _ClaimWrite, replaced: Version, loader: bytes) -> None:
+        token = CLAIM + self._cache.kernel.runtime.entropy(NONCE_LENGTH) + loader
         try:
             self._claim = await self._put_claim(token, replaced)
         except ConflictError:

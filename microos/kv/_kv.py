@@ -20,6 +20,7 @@ from microos.kv._buckets import Buckets
 from microos.kv._cache import ResultCache
 from microos.kv._durable import DurableUsage
 from microos.kv._handover import INTERNAL_PREFIX
+from microos.kv._loaders import LoaderWatch
 from microos.kv._losses import DataLoss, DataLossStateMachine
 from microos.ring.epochs import DecommissionOwners
 from microos.ring.ring import Ring
@@ -94,6 +95,7 @@ class Kv(Handle):
         self._durable = buckets.durable
         self._timeout = buckets.timeout
         self._losses = losses
+        self._loaders = LoaderWatch(kernel.local, kernel.members)
         self._reopen = lru_cache(HANDLES_KEPT, typed=True)(self._open_for_reuse)
 
     @overload
@@ -264,7 +266,7 @@ class Kv(Handle):
         values = self.bucket(name, bytes, evict=True, near_cache=near_cache)
         # A claim must not be evicted from the ring. An engine decides for itself what to evict.
         claims: Any = self.bucket(name, bytes, evict=self._buckets.is_external(name))
-        return ResultCache(self._kernel, name, values, claims, ttl, timeout)
+        return ResultCache(self._kernel, self._loaders, name, values, claims, ttl, timeout)
 
     async def _wait_ready(self) -> None:
         """Wait until this node is in the ring and every slot of the store is fully replicated.

@@ -10,6 +10,7 @@ import trio
 from microos._base.types import Version
 from microos._execution.handle import HandlerDeadline, current_deadline
 from microos.kv._cache import STORE_TIME_MIN, CacheLookup, ResultCache
+from microos.kv._loaders import BOOT_LENGTH
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -69,7 +70,7 @@ def test_a_load_that_started_before_its_slow_claim_arrived_stores_nothing(
 
 
 @pytest.mark.parametrize("arrival", [0.05 * TIMEOUT, 0.5 * TIMEOUT])
-def test_the_claim_of_a_crashed_loader_expires(arrival: float) -> None:
+def test_the_claim_of_a_hung_loader_expires(arrival: float) -> None:
     async def scenario(cluster: Cluster, cache: ResultCache, loader: CacheLookup) -> None:
         await cluster.sleep(arrival)
 
@@ -78,6 +79,26 @@ def test_the_claim_of_a_crashed_loader_expires(arrival: float) -> None:
         await successor.store(b"fresh")
 
         assert await CacheLookup(cache, KEY).find() == b"fresh"
+
+    run(scenario)
+
+
+def test_a_loader_that_is_wrongly_taken_for_dead_is_replaced_only_once() -> None:
+    async def scenario(cluster: Cluster, cache: ResultCache, _: CacheLookup) -> None:
+        # From now on, this node's claims seem to come from one of its earlier processes.
+        cache.loaders.own_name = bytes(BOOT_LENGTH) + cache.loaders.own_name[BOOT_LENGTH:]
+        first = CacheLookup(cache, b"another key")
+        second = CacheLookup(cache, b"another key")
+        assert await first.find() is None
+        assert await second.find() is None
+
+        async def finish_both_loads() -> None:
+            await cluster.sleep(0.5 * TIMEOUT)
+            await first.store(b"first")
+            await second.store(b"second")
+
+        cluster.start_soon(finish_both_loads)
+        assert await CacheLookup(cache, b"another key").find() == b"second"
 
     run(scenario)
 

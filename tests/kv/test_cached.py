@@ -215,6 +215,52 @@ def test_a_caller_with_enough_time_left_takes_over_from_one_that_timed_out() -> 
     cluster.run(scenario)
 
 
+@pytest.mark.guarantee("microoscached", "Keys, loads and invalidation")
+@pytest.mark.sim
+@pytest.mark.parametrize("callers_arrive", ["before", "after"])
+@pytest.mark.parametrize("fault", ["kill", "power cut", "restart"])
+def test_one_caller_takes_over_from_a_process_that_has_ended(
+    fault: str, callers_arrive: str
+) -> None:
+    loads = 0
+
+    @microos.cached(ttl=60.0, timeout=600.0, name="weather")
+    async def load() -> int:
+        nonlocal loads
+        loads += 1
+        await cluster.sleep(600.0 if loads == 1 else 1.0)
+        return loads
+
+    async def load_first() -> None:
+        with suppress(microos.MicroosError):
+            await cluster[0].call(GET, node=cluster[2].name, timeout=60.0)
+
+    async def end_the_loader() -> None:
+        await cluster.sleep(0.5)
+        if fault == "restart":
+            cluster.restart(2)
+        else:
+            cluster.crash(2, silent=fault == "power cut")
+
+    async def ask(number: int) -> None:
+        assert await cluster[number].call(GET, node=cluster[number].name, timeout=15.0) == 2
+
+    async def scenario(_: Cluster) -> None:
+        await ready(cluster)
+        cluster.start_soon(load_first)
+        await cluster.wait_until(lambda: loads == 1, within=5.0)
+        cluster.start_soon(end_the_loader)
+        if callers_arrive == "after":
+            await cluster.sleep(15.0)
+
+        async with trio.open_nursery() as nursery:
+            for number in (0, 0, 1, 1):
+                nursery.start_soon(ask, number)
+
+    cluster = Cluster(3, services=lambda _: [weather_service(load)])
+    cluster.run(scenario)
+
+
 @pytest.mark.sim
 @pytest.mark.slow
 def test_a_slow_store_is_not_swamped_by_the_callers_that_miss() -> None:
