@@ -551,7 +551,7 @@ class Service:
         self,
         expression: str,
         *,
-        timezone: str = "UTC",
+        timezone: str | None = None,
         overlap: Literal["skip", "allow"] = "skip",
         catch_up: float = inf,
         name: str | None = None,
@@ -571,8 +571,9 @@ class Service:
         Args:
             expression: A crontab(5) expression, `MINUTE HOUR DAY-OF-MONTH MONTH DAY-OF-WEEK`,
                 optionally preceded by a field for the second, or a nickname such as `@daily`.
-            timezone: The IANA name of the expression's time zone. Defaults to `"UTC"`. A fixed time
-                of day runs once even if daylight saving time skips or repeats it.
+            timezone: The IANA name of the expression's time zone. Defaults to `TIME_ZONE` in a
+                project with the Django app, and to UTC elsewhere. A fixed time of day runs once
+                even if daylight saving time skips or repeats it.
             overlap: What to do with a tick while the previous run is unfinished: `"skip"` it, which
                 is the default, or `"allow"` both to run.
             catch_up: How many seconds late a tick may be enqueued, at least 10. After an outage,

@@ -19,7 +19,7 @@ import math
 from bisect import bisect_right
 from collections.abc import Iterator
 from functools import partial
-from typing import Literal
+from typing import ClassVar, Literal
 
 from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
@@ -46,11 +46,14 @@ NICKNAMES = {
 class CronSchedule:
     """The validated options of `Service.cron`."""
 
+    default_timezone: ClassVar[str] = "UTC"
+    """The time zone of this process's schedules that name none. The Django app sets it."""
+
     def __init__(
         self,
         service: str,
         expression: str,
-        timezone: str,
+        timezone: str | None,
         overlap: Literal["skip", "allow"],
         catch_up: float,
     ) -> None:
@@ -58,7 +61,8 @@ class CronSchedule:
             raise TypeError(
                 f'{service}: @service.cron requires a cron expression, such as "0 3 * * *"'
             )
-        require_str("timezone", timezone)
+        if timezone is not None:
+            require_str("timezone", timezone)
         require_seconds("catch_up", catch_up)
         if overlap not in ("skip", "allow"):
             raise ValueError(f'{service}: overlap must be "skip" or "allow", got {overlap!r}')
@@ -73,16 +77,19 @@ class CronSchedule:
                 "characters; use ranges and steps to shorten it"
             )
 
-        expression = NICKNAMES.get(expression, expression)
+        self.expression = NICKNAMES.get(expression, expression)
+        self._timezone = timezone
+        self.overlap: Literal["skip", "allow"] = overlap
+        self.catch_up = float(catch_up)
         try:
-            CronExpression(expression, timezone)  # Only to validate them.
+            CronExpression(self.expression, self.timezone)  # Only to validate them.
         except ValueError as error:
             raise ValueError(f"{service}: {error}") from None
 
-        self.expression = expression
-        self.timezone = timezone
-        self.overlap: Literal["skip", "allow"] = overlap
-        self.catch_up = float(catch_up)
+    @property
+    def timezone(self) -> str:
+        # The default is read late, because a schedule may be declared before Django is set up.
+        return self.default_timezone if self._timezone is None else self._timezone
 
 
 class CronExpression:

@@ -170,6 +170,28 @@ def test_web_workers_can_leave_the_tasks_to_the_worker_command(site: Site) -> No
     assert worker.returncode == 0, site.log
 
 
+def test_a_schedule_follows_the_time_zone_of_the_project_unless_it_names_one(site: Site) -> None:
+    early = (
+        "import microos\n"
+        "early = microos.Service('early')\n"
+        "@early.cron('0 3 * * *')\n"
+        "def local(): ...\n"
+        "@early.cron('0 3 * * *', timezone='UTC')\n"
+        "def universal(): ...\n"
+    )
+    site.write({"mysite/__init__.py": early})  # This is imported even before the settings.
+    site.variables |= {"TICKS": "1", "MICROOS_DATA_DIR": str(site.path / "data")}
+    site.start("gunicorn mysite.wsgi")
+    site.wait_ready()
+
+    def time_zones() -> dict[str, str]:
+        schedules = json.loads(site.run("microos task schedules --json"))
+        return {each["name"]: each["timezone"] for each in schedules}
+
+    expected = {"orders.tick": "Asia/Tokyo", "early.local": "Asia/Tokyo", "early.universal": "UTC"}
+    eventually(lambda: time_zones() == expected, "the schedules are in force", timeout=4 * TIMEOUT)
+
+
 def test_a_process_that_a_view_forks_serves_nothing(site: Site) -> None:
     site.start("gunicorn mysite.wsgi --preload")
     site.wait_ready()

@@ -24,6 +24,7 @@ from microos.integrations.django._connections import manage_connections
 from microos.integrations.django._node import install_node
 from microos.integrations.django._project import APP, project_options
 from microos.integrations.django._testing import watch_connections
+from microos.task._cron import CronSchedule
 from microos.trace._instrumentation import instrument
 
 MIDDLEWARE = f"{APP}._middleware.NodeMiddleware"
@@ -38,6 +39,7 @@ class MicroosConfig(AppConfig):  # type: ignore[misc]
 
     def __init__(self, app_name: str, app_module: ModuleType) -> None:
         super().__init__(app_name, app_module)
+        CronSchedule.default_timezone = settings.TIME_ZONE or "UTC"
         install_node()  # Other apps may use the cache before our `ready` is called.
         sentry.remember_scope()
         with suppress(SettingsError):  # The system checks report it.

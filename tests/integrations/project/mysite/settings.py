@@ -8,6 +8,7 @@ BASE_DIR = Path(__file__).parents[1]
 SECRET_KEY = "-"
 DEBUG = "DEBUG" in os.environ
 ALLOWED_HOSTS = ["127.0.0.1"]
+TIME_ZONE = "Asia/Tokyo"
 ROOT_URLCONF = "mysite.urls"
 INSTALLED_APPS = [
     "django.contrib.auth",
