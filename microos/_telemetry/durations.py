@@ -87,7 +87,8 @@ class _EncodedSeries(HistogramSeries):
     """The distribution of all durations so far, stored as MessagePack.
 
     Rare latencies keep adding buckets for hours, and a node has dozens of these series. A bucket
-    takes about 5 bytes in this form, instead of 70 in a dictionary.
+    takes about 5 bytes in this form, instead of 70 in a dictionary. In return, merging a batch
+    takes tens of microseconds.
     """
 
     __slots__ = ("_encoded",)
@@ -105,7 +106,8 @@ class _EncodedSeries(HistogramSeries):
             total = _decode_distribution(before)
             total.merge(batch)
             after = msgspec.msgpack.encode(total)
-            # The lock doesn't keep out a signal handler, whose batch mustn't be overwritten.
+            # The caller holds `shared_state.lock`, but a signal handler can re-enter it. Try again
+            # if one has merged a batch meanwhile.
             if self._encoded is before:
                 self._encoded = after
                 return

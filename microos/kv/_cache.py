@@ -110,6 +110,7 @@ class ResultCache(msgspec.Struct, eq=False):
     """The cached, encoded results of one function. Its coroutines run in the node's thread.
 
     Args:
+        loaders: Knows which loaders' processes have ended.
         name: The function's name, for log messages.
         values: A bucket with eviction enabled, and with a near cache if the function uses one.
         claims: The same bucket with both disabled.
@@ -324,15 +325,15 @@ class CacheLookup:
         deadline = self._waiting_since + self._cache.timeout
         state: Item[bytes] | None = claim
         loader = claim.value[len(CLAIM) + NONCE_LENGTH :]
-        with self._clock.timeout_at(deadline), self._cache.loaders.until_ended(loader) as alive:
+        with self._clock.timeout_at(deadline), self._cache.loaders.until_ended(loader) as wait:
             state = await self._wait_for_change(claim)
 
-        if alive.cancelled_caught:
-            if await self._let_newer_callers_claim(claim, self._waiting_since, deadline):
+        has_loader_ended = wait.cancelled_caught
+        if has_loader_ended:
+            is_taken = await self._let_newer_callers_claim(claim, self._waiting_since, deadline)
+            if is_taken:
                 return False
-            # The new claim names no loader, so it can't be taken over in turn. Otherwise, two nodes
-            # that take each other for dead would replace each other's claims with every call.
-            return await self._try_claim(claim.version, loader=b"")
+            return await self._try_claim(claim.version, self._cache.loaders.successor_name(loader))
 
         if state is None:
             await self._let_newer_callers_claim(claim, self._waiting_since, deadline)

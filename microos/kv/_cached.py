@@ -151,7 +151,8 @@ def cached(
         ttl: Seconds after which a cached result expires.
         timeout: Seconds that one caller may spend in the function before another caller takes over
             and the first caller's result is discarded. This also limits how long a caller waits for
-            a result before running the function itself. Defaults to 30.
+            a result before running the function itself. If the first caller's process dies, another
+            takes over sooner. Defaults to 30.
         name: The cache name. Functions with the same cache name share their results. Defaults to
             the function's module and qualified name, such as `shop.weather`. Without an explicit
             name, closures and bound methods share results only if they captured the same immutable

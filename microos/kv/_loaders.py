@@ -10,9 +10,12 @@ import trio
 from microos._base.types import BootId, NodeId
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
-from microos.gossip.members import MemberState
+from microos.gossip.members import GossipMember, MemberState
 
 BOOT_LENGTH = 8
+
+ANONYMOUS = b""
+"""The name of a loader that matches no member, and is therefore never known to have ended."""
 
 
 def _process_name(node_id: NodeId, boot: BootId) -> bytes:
@@ -41,15 +44,31 @@ class LoaderWatch:
             finally:
                 del self._waits[scope]
 
+    def successor_name(self, loader: bytes) -> bytes:
+        """Return the name under which this process takes over from a loader that has ended.
+
+        A loader that has merely fallen silent may be alive, and take this node for dead too. The
+        two would then replace each other's claims with every call, so its successor is anonymous.
+        """
+        member = self._member_of(loader)
+        if member is None or (member.state is MemberState.DEAD and not member.is_refused):
+            return ANONYMOUS
+        return self.own_name
+
     def _on_members_changed(self) -> None:
         for scope, loader in self._waits.items():
             if self._has_ended(loader):
                 scope.cancel()
 
     def _has_ended(self, loader: bytes) -> bool:
+        member = self._member_of(loader)
+        if member is None:
+            return False  # It may have joined so recently that the news is still on its way.
+        # Boot IDs have no order, so a restarted node's new process counts as ended too until we
+        # hear of it. That costs an extra load.
+        is_other_process = _process_name(member.node_id, member.boot) != loader
+        return is_other_process or member.state >= MemberState.DEAD
+
+    def _member_of(self, loader: bytes) -> GossipMember | None:
         node_id = loader[BOOT_LENGTH:].decode(errors="replace")
-        for member in self._members.all():
-            if member.node_id == node_id:
-                has_restarted = _process_name(member.node_id, member.boot) != loader
-                return has_restarted or member.state >= MemberState.DEAD
-        return False  # It may have joined so recently that the news is still on its way.
+        return next((each for each in self._members.all() if each.node_id == node_id), None)

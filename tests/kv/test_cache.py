@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
 
+import msgspec
 import pytest
 import trio
 
+from microos import Node
 from microos._base.types import Version
 from microos._execution.handle import HandlerDeadline, current_deadline
+from microos.gossip.members import MemberState
 from microos.kv._cache import STORE_TIME_MIN, CacheLookup, ResultCache
-from microos.kv._loaders import BOOT_LENGTH
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -83,10 +86,13 @@ def test_the_claim_of_a_hung_loader_expires(arrival: float) -> None:
     run(scenario)
 
 
-def test_a_loader_that_is_wrongly_taken_for_dead_is_replaced_only_once() -> None:
+def test_a_loader_that_is_wrongly_taken_for_dead_is_replaced_only_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def scenario(cluster: Cluster, cache: ResultCache, _: CacheLookup) -> None:
-        # From now on, this node's claims seem to come from one of its earlier processes.
-        cache.loaders.own_name = bytes(BOOT_LENGTH) + cache.loaders.own_name[BOOT_LENGTH:]
+        (member,) = cluster[0].members()
+        silent = msgspec.structs.replace(member, state=MemberState.DEAD)
+        monkeypatch.setattr(cache.loaders, "_members", SimpleNamespace(all=lambda: [silent]))
         first = CacheLookup(cache, b"another key")
         second = CacheLookup(cache, b"another key")
         assert await first.find() is None
@@ -101,6 +107,52 @@ def test_a_loader_that_is_wrongly_taken_for_dead_is_replaced_only_once() -> None
         assert await CacheLookup(cache, b"another key").find() == b"second"
 
     run(scenario)
+
+
+def lookup_on(node: Node) -> CacheLookup:
+    return CacheLookup(node.kv._cache("results", ttl=60.0, timeout=60.0, near_cache=False), KEY)
+
+
+def test_a_load_that_kills_one_process_after_another_is_taken_over_each_time() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        for number in (2, 1, 0):
+            started_at = cluster.now
+            assert await lookup_on(cluster[number]).find() is None
+            assert cluster.now - started_at < 1.0
+
+            cluster.crash(number)
+            cluster.restart(number)
+            await cluster.ready()
+            await cluster.sleep(5.0)
+
+    run_cluster(scenario, 3)
+
+
+def test_the_newest_caller_takes_over_from_a_process_that_has_ended() -> None:
+    loaders: list[str] = []
+
+    async def call(node: Node, name: str) -> None:
+        lookup = lookup_on(node)
+        if await lookup.find() is None:
+            loaders.append(name)
+            await lookup.store(b"fresh")
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        assert await lookup_on(cluster[2]).find() is None
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(8):
+                nursery.start_soon(call, cluster[0], "early")
+            await cluster.sleep(5.0)
+            nursery.start_soon(call, cluster[0], "late")
+            await cluster.sleep(0.1)
+            cluster.crash(2)
+
+        assert loaders == ["late"]
+
+    run_cluster(scenario, 3)
 
 
 def test_a_caller_that_holds_back_gets_the_result_of_a_newer_one_at_once() -> None:

@@ -237,10 +237,9 @@ def test_one_caller_takes_over_from_a_process_that_has_ended(
 
     async def end_the_loader() -> None:
         await cluster.sleep(0.5)
+        cluster.crash(2, silent=fault != "kill")
         if fault == "restart":
             cluster.restart(2)
-        else:
-            cluster.crash(2, silent=fault == "power cut")
 
     async def ask(number: int) -> None:
         assert await cluster[number].call(GET, node=cluster[number].name, timeout=15.0) == 2

@@ -101,6 +101,8 @@ def test_only_the_old_logs_of_other_workers_are_cleaned_up(tmp_path: Path) -> No
     for name in workers_logs | others:
         (tmp_path / name).touch()
         os.utime(tmp_path / name, (0, 0))
+    recent = "shop.pid4712.log"
+    (tmp_path / recent).touch()
     first = file(tmp_path / "shop.log")
     second = file(tmp_path / "shop.log")
 
@@ -110,4 +112,4 @@ def test_only_the_old_logs_of_other_workers_are_cleaned_up(tmp_path: Path) -> No
     second.close()
 
     remaining = {path.name for path in tmp_path.iterdir()}
-    assert remaining == others | {"shop.log", f"shop.pid{os.getpid()}.log"}
+    assert remaining == others | {recent, "shop.log", f"shop.pid{os.getpid()}.log"}
