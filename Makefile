@@ -164,10 +164,11 @@ chart: $(READY) $(VENV)/group-bench
 	$(BIN)/python benchmarks/client_vs_peers.py --save
 	$(BIN)/python benchmarks/tasks_vs_peers.py --save task.noop task.noop.sequential task.def
 
+# A benchmark that misses its goal fails, which mustn't keep the others from running.
 bench: $(READY) $(VENV)/group-bench
-	@for script in benchmarks/[a-z]*.py; do \
-		echo "== $$script"; $(BIN)/python "$$script" || exit 1; \
-	done
+	@status=0; for script in benchmarks/[a-z]*.py; do \
+		echo "== $$script"; $(BIN)/python "$$script" || status=1; \
+	done; exit $$status
 
 scale: $(READY)
 	$(BIN)/python -m tests.scale

@@ -69,6 +69,8 @@ from _harness import (
 )
 from pydantic import BaseModel
 
+from tests.servers.programs import extend_path
+
 VALUE = random.Random(SEED).randbytes(100)
 BATCH_SIZE = 100
 """The number of messages per acknowledgment."""
@@ -464,6 +466,7 @@ def main() -> int:
     if sys.argv[1:] == ["--memory"]:
         report_memory()
         return 0
+    extend_path()
     servers = all(map(shutil.which, ("redis-server", "nats-server")))
     if not servers or not all(map(importlib.util.find_spec, ("redis", "nats"))):
         print(

@@ -55,6 +55,8 @@ from _harness import (
     worker,
 )
 
+from tests.servers.programs import extend_path
+
 SIZE = 100
 VALUE = random.Random(SEED).randbytes(SIZE)
 KEYS = 1000
@@ -241,6 +243,7 @@ def main() -> int:
     if sys.argv[1:2] == ["--worker"]:
         WORKERS[sys.argv[2]](*sys.argv[3:])
         return 0
+    extend_path()
     if shutil.which("redis-server") is None or importlib.util.find_spec("redis") is None:
         print(
             "needs redis-server (Debian: redis-server) and pip install --group bench",
