@@ -30,6 +30,7 @@ from microos.kv._durable import DurableStore
 from microos.kv._engine_bucket import BucketEngines
 from microos.kv._gateway import StoreGateway
 from microos.kv._kv import Kv
+from microos.kv._loaders import LoaderWatch
 from microos.kv._losses import DataLossReporter
 from microos.kv._near_cache import NearCache
 from microos.kv._saved_keys import SavedKeys
@@ -283,7 +284,8 @@ def _build_store(kernel: Kernel) -> tuple[Buckets, Kv]:
         SavedKeys(kernel, ring_store, losses.report_now)  # It registers itself with the kernel.
     near_cache = NearCache(kernel, ring_store.watches)
     buckets = Buckets(kernel, ring_store, durable_store, near_cache, settings.kv.timeout, engines)
-    kv = Kv(kernel, buckets, losses.state_machine)
+    loaders = LoaderWatch(kernel.local, kernel.members)
+    kv = Kv(kernel, buckets, losses.state_machine, loaders)
     if settings.ring.participate:
         StoreGateway(kernel, ring_store, durable_store).serve()
     return buckets, kv

@@ -88,14 +88,16 @@ class Kv(Handle):
         True
     """
 
-    def __init__(self, kernel: Kernel, buckets: Buckets, losses: DataLossStateMachine) -> None:
+    def __init__(
+        self, kernel: Kernel, buckets: Buckets, losses: DataLossStateMachine, loaders: LoaderWatch
+    ) -> None:
         self._kernel = kernel
         self._buckets = buckets
         self._driver = buckets.driver
         self._durable = buckets.durable
         self._timeout = buckets.timeout
         self._losses = losses
-        self._loaders = LoaderWatch(kernel.local, kernel.members)
+        self._loaders = loaders
         self._reopen = lru_cache(HANDLES_KEPT, typed=True)(self._open_for_reuse)
 
     @overload

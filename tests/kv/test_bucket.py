@@ -121,7 +121,7 @@ class Local:
         durable = cast(Any, SimpleNamespace(declared=DurableNames()))
         near_cache = cast(Any, SimpleNamespace(is_enabled=False))
         buckets = Buckets(cast(Kernel, kernel), cast(StoreDriver, self), durable, near_cache, 5.0)
-        return Kv(cast(Kernel, kernel), buckets, DataLossStateMachine())
+        return Kv(cast(Kernel, kernel), buckets, DataLossStateMachine(), loaders=cast(Any, None))
 
     def bucket(self, type: Any = Any, name: str = "things", **options: Any) -> Bucket[Any]:
         return self.kv().bucket(name, type, **options)

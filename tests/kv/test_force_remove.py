@@ -84,7 +84,7 @@ def member(node_id: NodeId, boot: int) -> RingMember:
 def kv_on(kernel: FakeKernel) -> Kv:
     unused = cast(Any, None)
     buckets = Buckets(cast(Any, kernel), unused, unused, unused, 5.0)
-    return Kv(cast(Any, kernel), buckets, unused)
+    return Kv(cast(Any, kernel), buckets, unused, unused)
 
 
 @pytest.mark.parametrize("name", ["c", C])
