@@ -147,11 +147,10 @@ def _run(
         # kill this process and orphan the child.
         with signal_handlers(dict.fromkeys(SIGNALS, forwarder.on_signal)):
             try:
-                process = subprocess.Popen(command, env=inherited | variables)
+                process = tree.start(command, inherited | variables)
             except OSError as error:
                 sys.stderr.write(f"microos: cannot run {command[0]}: {error.strerror}\n")
                 return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
-            tree.add(process.pid)
             forwarder.forward_to(process)
 
             # While we wait, another thread terminates the command if the lock is lost.

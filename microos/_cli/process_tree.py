@@ -13,7 +13,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 from microos._base import platform
@@ -51,7 +51,15 @@ class ProcessTree:
         self._started_at = started_at
         self._on_change = on_change
 
-    def add(self, pid: int) -> None:
+    def start(self, command: Sequence[str], env: Mapping[str, str]) -> subprocess.Popen[bytes]:
+        """Start a command in this tree. This forks, so call it before starting any thread."""
+        # The child reports itself to `on_change` before it runs the command. If only we did, we
+        # could be killed first, and the guard would never hear of it.
+        process = subprocess.Popen(command, env=env, preexec_fn=lambda: self._add(os.getpid()))
+        self._add(process.pid)
+        return process
+
+    def _add(self, pid: int) -> None:
         if process := platform.process_info(pid):
             self._replace({**self._started_at, pid: process.started_at})
 

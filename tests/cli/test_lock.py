@@ -6,6 +6,7 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 import threading
 import time
 from tempfile import TemporaryDirectory
@@ -55,6 +56,29 @@ def test_a_signal_before_the_command_starts_is_forwarded(monkeypatch: pytest.Mon
 
     assert code == 128 + signal.SIGTERM
     assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+
+
+KILLED_AT_THE_START = f"""
+import os, signal, subprocess
+from microos._cli import lock
+
+class Popen(subprocess.Popen):
+    def __init__(self, command, **options):
+        super().__init__(command, **options)
+        if command[0] == "sh":
+            os.kill(os.getpid(), signal.SIGKILL)
+
+subprocess.Popen = Popen
+lock._run(["sh", "-c", "sleep 10 && echo survived"], dict(), None, {NO_CONNECTION})
+"""
+
+
+@pytest.mark.proc
+def test_a_command_is_guarded_from_the_moment_that_it_starts() -> None:
+    ended = subprocess.run([sys.executable, "-c", KILLED_AT_THE_START], capture_output=True)
+
+    assert ended.returncode == -signal.SIGKILL
+    assert ended.stdout == b""
 
 
 def test_the_command_does_not_get_the_cluster_secret(
