@@ -20,6 +20,7 @@ from microos.config._value import DeclaredValues
 from microos.db._databases import Databases
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._discovery import Discovery
+from microos.discovery._eligibility import Eligibility
 from microos.event._events import Events
 from microos.event._group_state_machine import GroupStateMachine
 from microos.event._parts import EventParts
@@ -53,7 +54,7 @@ from microos.router._router import Router
 from microos.router._routes import Routes
 from microos.router._routing import Routing
 from microos.service._host import ServiceHost
-from microos.service._service import Service, always_spread_endpoints
+from microos.service._service import Service, always_spread_endpoints, service_records
 from microos.sync._ages import LeaseAges
 from microos.sync._leader_task import LeaderTasks
 from microos.sync._lock import Sync
@@ -148,7 +149,8 @@ def build_features(
     declared_values = DeclaredValues(kernel, resolver, front_ends.application.run_function)
     config = Config(kernel, resolver, declared_values)
     config_edits = ConfigEdits(kernel, resolver, declared_values)
-    routes = Routes(kernel, routing, config)
+    eligibility = Eligibility(catalog, service_records(services))
+    routes = Routes(kernel, routing, config, eligibility)
     locks = LockStateMachine()
     lease_ages = LeaseAges(kernel, locks)
     sync = Sync(kernel, settings.sync, kernel.name, locks, lease_ages)
@@ -157,7 +159,7 @@ def build_features(
     auth = Auth(kernel, auth_driver)
 
     # The application's handlers, health checks, leader tasks and lifespan hooks.
-    checks = CheckRunner(kernel, kernel.name)
+    checks = CheckRunner(kernel, kernel.name, eligibility)
     own_services = [*services, node_service(kernel, discovery)]
     host = ServiceHost(
         kernel, discovery, catalog, checks, leader_tasks, front_ends, middleware, own_services

@@ -27,6 +27,7 @@ from microos._base.clock import Clock
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import HEALTH, Health
 from microos._telemetry.log_record import log_event, safe_str
+from microos.discovery._eligibility import Eligibility
 
 MESSAGE_MAX = 500
 """A check's message is truncated to this many characters."""
@@ -86,8 +87,9 @@ class CheckRunner:
         name: The node's name.
     """
 
-    def __init__(self, kernel: Kernel, name: str) -> None:
+    def __init__(self, kernel: Kernel, name: str, eligibility: Eligibility) -> None:
         self._kernel = kernel
+        self._eligibility = eligibility
         self._name = name
         self._running: list[_RunningCheck] = []
 
@@ -97,6 +99,7 @@ class CheckRunner:
             running = _RunningCheck(self._kernel, self._name, *each, self._announce)
             self._running.append(running)
             self._kernel.tasks.on_serving(partial(self._repeat_until_stopping, running))
+        self._update_eligibility()
 
     async def _repeat_until_stopping(self, running: _RunningCheck) -> None:
         # A check must not outlive the resources that it uses, which are released after the drain.
@@ -114,6 +117,14 @@ class CheckRunner:
                 worst = health.get(result.service, "passing")
                 health[result.service] = max(worst, result.state, key=HEALTH.index)
         self._kernel.members.health.set_services(health)
+        self._update_eligibility()
+
+    def _update_eligibility(self) -> None:
+        results = [running.result for running in self._running if running.can_be_critical]
+        self._eligibility.set_checks(
+            critical=[each.service for each in results if each.state == "critical"],
+            unknown=[each.service for each in results if each.state == "unknown"],
+        )
 
 
 class _RunningCheck:
@@ -139,6 +150,7 @@ class _RunningCheck:
         self._random = kernel.runtime.random(f"check {check.service}.{check.name}")
         self._failures = 0
         """The number of consecutive failures."""
+        self.can_be_critical = check.critical
         self.result = CheckResult(check.service, check.name, node)
 
     async def repeat(self) -> None:

@@ -35,10 +35,11 @@ from microos._execution.handle import Handle
 from microos._telemetry.log_record import log_event
 from microos.config._config import Config
 from microos.config._value import update_unchecked
+from microos.discovery._eligibility import Eligibility
 from microos.errors import MicroosError
 from microos.gossip.members import MemberState
 from microos.router._routing import Routing
-from microos.router._split import SplitOutcomes
+from microos.router._split import SplitOutcomes, TrafficSplit
 
 DOCUMENT = "routes"
 NAMESPACE = "microos"
@@ -75,14 +76,18 @@ class Routes(Handle):
         {}
     """
 
-    def __init__(self, kernel: Kernel, routing: Routing, config: Config) -> None:
+    def __init__(
+        self, kernel: Kernel, routing: Routing, config: Config, eligibility: Eligibility
+    ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._routing = routing
         self._config = config
+        self._eligibility = eligibility
         self._value = config.value(DOCUMENT, TrafficSplits, namespace=NAMESPACE)
         kernel.calls.serve(OUTCOMES_ENDPOINT, self._serve_outcomes)
         kernel.tasks.on_start(self._run)
+        kernel.tasks.on_start(self._update_eligibility)
 
     def all(self) -> TrafficSplits:
         """Return this node's copy of all splits, as `{service: {version or label: share}}`."""
@@ -132,6 +137,14 @@ class Routes(Handle):
         # Apply the change on this node now. The background task would do so too, but possibly too
         # late for a call that is made right after we return.
         self._routing.set_splits(self.all())
+
+    async def _update_eligibility(self) -> None:
+        # Until this node has caught up, a missing document doesn't mean that there are no splits.
+        await self._kernel.readiness.wait_ready()
+        async with self._config.watch(DOCUMENT, namespace=NAMESPACE) as states:
+            async for _ in states:
+                splits = {name: TrafficSplit(name, shares) for name, shares in self.all().items()}
+                self._eligibility.set_splits(splits)
 
     async def _run(self) -> None:
         """Keep the router's splits up to date, and roll back failing canaries."""
