@@ -36,6 +36,7 @@ from microos._values import UNTYPED, InvalidValueError, codec_of
 from microos._values.writer import Format
 from microos.discovery._record import is_internal
 from microos.errors import MicroosError, RejectedError, RemoteProtocolError
+from microos.router._middleware import EncodedContract
 from microos.rpc.messages import APPLICATION, JSON, RETURNS_ITEMS, TAKES_ITEMS
 
 
@@ -61,22 +62,6 @@ def _join_arguments(parts: list[bytes]) -> bytes:
     if len(parts) < len(_SHORT_ARRAY_HEADERS):
         return b"".join([_SHORT_ARRAY_HEADERS[len(parts)], *parts])
     return encode(list(map(msgspec.Raw, parts)))
-
-
-class EncodedContract(msgspec.Struct, frozen=True):
-    """An `EndpointContract` that takes an already encoded body and returns raw bytes."""
-
-    name: str
-    idempotent: bool
-    timeout: float | None
-    flags: int = APPLICATION
-
-    def encode(self, arguments: tuple[Any, ...]) -> bytes:
-        body: bytes = arguments[0]
-        return body
-
-    def decode(self, body: bytes) -> Any:
-        return body
 
 
 class TypedContract:
@@ -121,7 +106,7 @@ class TypedContract:
         self.yields = yields
         self.idempotent = idempotent
         self.timeout = timeout
-        self.encoded = EncodedContract(name, idempotent, timeout)
+        self.encoded = EncodedContract(name, idempotent, timeout, APPLICATION)
         """The same endpoint, for a caller that has already encoded the arguments."""
         self.result_codec = codec_of(returns, name)
         self._item_codec = UNTYPED

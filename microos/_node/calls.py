@@ -163,7 +163,7 @@ class CallStarter:
         # Without middleware, nothing else needs the values, so they stay in the caller's thread.
         body = contract.encode(arguments)
         response = await run(call, contract.encoded, (body,), timeout, key, only, None)
-        return contract.decode(response)
+        return response.decode(contract)
 
     def _receiver(self, scheduler: Scheduler, name: str, codec: Codec[T]) -> ItemReceiver[T]:
         """Return the caller's end of the items that an endpoint yields."""
@@ -231,4 +231,4 @@ async def _call_for_one_result(
         return await call.scheduler.enter(call.begin(contract, values))
     body = contract.encode(values)
     response = await call.scheduler.enter(call.begin(contract.encoded, (body,)))
-    return contract.decode(response)
+    return response.decode(contract)

@@ -7,7 +7,11 @@
 | `failed` | raised any other exception | 5xx |
 | `cancelled` | was abandoned by its caller, so it neither succeeded nor failed | none |
 
-Every error rate in microos is derived from this label.
+Every error rate in microos is derived from this label, and so is every decision to eject an
+instance or to roll back a version. A call is classified once its result has been decoded.
+
+A *mismatch* is a call whose arguments (`rejected`) or result (`failed`) didn't fit the declared
+types. Either side may be wrong, so it only counts against an instance whose peers do better.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ from microos._telemetry.distribution import Distribution
 from microos._telemetry.metric import OVERFLOW, Histogram, HistogramSeries
 from microos._telemetry.metric_registry import MetricFamily, Registry
 from microos._telemetry.span import CANCELLED
-from microos.errors import OverloadedError, RejectedError
+from microos.errors import OverloadedError, RejectedError, RemoteProtocolError
 
 OK = "ok"
 REJECTED = "rejected"
@@ -81,6 +85,21 @@ def outcome_of(error: BaseException) -> str:
     if not isinstance(error, Exception):
         return CANCELLED
     return REJECTED if is_callers_fault(error) else FAILED
+
+
+def outcome_of_status(status: int) -> str:
+    """Return the outcome of an HTTP request that got a response with this status code."""
+    if status < CLIENT_ERROR:
+        return OK
+    return FAILED if status >= SERVER_ERROR else REJECTED
+
+
+def is_mismatch(error: BaseException, endpoint: str) -> bool:
+    """Return whether a call to `endpoint` raised `error` because a value didn't fit its type."""
+    if isinstance(error, RejectedError):
+        # An application's own rejections have this reason by default, but lack the fact.
+        return error.reason == "bad_request" and error.facts.get("endpoint") == endpoint
+    return isinstance(error, RemoteProtocolError)
 
 
 class _EncodedSeries(HistogramSeries):
@@ -164,8 +183,7 @@ class SpanDurations(Histogram):
         """Record the duration of an HTTP request. Its `error` label is the status code."""
         key: _BufferKey = route
         if status >= CLIENT_ERROR:
-            outcome = FAILED if status >= SERVER_ERROR else REJECTED
-            key = _ErrorKey(route, outcome, str(status))
+            key = _ErrorKey(route, outcome_of_status(status), str(status))
         try:
             self._buffers[key].append(duration)  # The next history sample merges it.
         except KeyError:

@@ -10,27 +10,25 @@ Source: RFC 9110, section 9.2.2, for the idempotent methods.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from http import HTTPStatus
 from types import TracebackType
 from typing import Any
 
+from microos._telemetry.durations import FAILED, REJECTED, outcome_of_status
 from microos.discovery._instance import Instance
-from microos.errors import MicroosError, RejectedError, RemoteError
-from microos.router._choice import SelectedInstance, count_as_error
+from microos.errors import MicroosError
+from microos.router._choice import SelectedInstance, count_as_rejected
 
 IDEMPOTENT = ("GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE")
 
 UNAVAILABLE = 503
 """The status code that an instance returns when it can't serve requests.
 
-The instance's circuit breaker counts such a response as a failure.
+The instance's circuit breaker counts such a response as a failure. Every other 5xx is treated like
+an exception in a handler.
 """
 
-UPSTREAM_FAILED = (502, 504)
-"""The status codes that an instance returns when one of its dependencies has failed.
-
-These responses don't trip the instance's circuit breaker.
-"""
+TRANSIENT = (502, 503, 504)
+"""The status codes after which an idempotent request is retried."""
 
 
 class HttpAttempt:
@@ -43,18 +41,18 @@ class HttpAttempt:
         self._service = service
         self._choice = choice
         self._may_retry = may_retry
-        self._has_failed = False
+        self._is_transient = False
         self.next: SelectedInstance | None = None
         """The instance chosen for the retry, or None if this is the last attempt."""
 
     def record_status(self, status: int) -> None:
         """Record the response's status code."""
-        if status == UNAVAILABLE or status in UPSTREAM_FAILED:
-            self._has_failed = True
-            self._choice.fail(f"status {status}", upstream=status in UPSTREAM_FAILED)
-        elif status >= HTTPStatus.BAD_REQUEST:
-            is_failure = status >= HTTPStatus.INTERNAL_SERVER_ERROR
-            count_as_error(self._choice, RemoteError() if is_failure else RejectedError())
+        self._is_transient = status in TRANSIENT
+        outcome = outcome_of_status(status)
+        if outcome == FAILED:
+            self._choice.fail(f"status {status}", upstream=status != UNAVAILABLE)
+        elif outcome == REJECTED:
+            count_as_rejected(self._choice)
 
     def __enter__(self) -> Instance:
         return self._choice.__enter__()
@@ -66,7 +64,7 @@ class HttpAttempt:
         traceback: TracebackType | None,
     ) -> bool:
         self._choice.__exit__(kind, error, traceback)
-        if self._may_retry and (self._has_failed or isinstance(error, Exception)):
+        if self._may_retry and (self._is_transient or isinstance(error, Exception)):
             try:
                 self.next = self._node.router.select(self._service, after=self._choice)
             except MicroosError:

@@ -13,6 +13,7 @@ from microos.metrics._traffic import (
     LENGTHS,
     PERIODS,
     POINTS,
+    CallSeries,
     CallStatistics,
     ClusterTraffic,
     TrafficHistory,
@@ -38,6 +39,8 @@ class RecentCalls(msgspec.Struct, frozen=True):
     """The attempts sent to each instance, keyed by `SERVICE@NODE`."""
     routes: Mapping[str, Series] = {}
     """The HTTP requests, as measured by their servers, keyed by `APPLICATION METHOD ROUTE`."""
+    by_caller: Mapping[str, Mapping[str, Series]] = {}
+    """Like `instances`, but for each calling service or application, and only the last minute."""
 
 
 def recent_calls(history: TrafficHistory) -> RecentCalls:
@@ -45,18 +48,21 @@ def recent_calls(history: TrafficHistory) -> RecentCalls:
     length = LENGTHS[0]
     points = int(WINDOW_MAX / length)
     split = start_of(history.time, length) - (points - 1) * length
-    recent = _merge(_between(history, archived_from=split, own_from=split, end=inf), points)
+    traffic = _decode(_between(history, archived_from=split, own_from=split, end=inf), points)
+    recent = _merge(traffic)
     if not any(map(_has_errors, [*recent.endpoints.values(), *recent.routes.values()])):
         return recent
 
     # The archive has the older calls already merged, which is far cheaper with many nodes.
     has_archive = any(node.archive for node in history.nodes.values())
     own_from = history.time - WINDOW_MAX - length if has_archive else 0
-    older = _merge(_between(history, archived_from=0, own_from=own_from, end=split), POINTS)
+    earlier = _between(history, archived_from=0, own_from=own_from, end=split)
+    older = _merge(_decode(earlier, POINTS))
     return RecentCalls(
         endpoints=_join(older.endpoints, recent.endpoints, split),
         instances=_join(older.instances, recent.instances, split),
         routes=_join(older.routes, recent.routes, split),
+        by_caller=_attempts_by_caller(traffic),
     )
 
 
@@ -91,22 +97,35 @@ def _between(
     return replace(history, nodes=nodes)
 
 
-def _merge(history: TrafficHistory, points: int) -> RecentCalls:
-    traffic = ClusterTraffic(history, PERIODS[0], is_live=True, live_points=points)
+def _decode(history: TrafficHistory, points: int) -> ClusterTraffic:
+    return ClusterTraffic(history, PERIODS[0], is_live=True, live_points=points)
 
+
+def _merge(traffic: ClusterTraffic) -> RecentCalls:
     def of_kind(kind: str) -> dict[str, Series]:
         groups = traffic.group_by(lambda _, other, name: name if other == kind else None)
         return {
-            name: {
-                start: calls
-                for start, calls in zip(traffic.starts, series.points, strict=True)
-                if calls.count
-            }
+            name: _by_start(series, traffic)
             for name, series in groups.items()
             if not is_internal(name)
         }
 
     return RecentCalls(of_kind("rpc"), of_kind("attempt"), of_kind("http"))
+
+
+def _attempts_by_caller(traffic: ClusterTraffic) -> dict[str, dict[str, Series]]:
+    def key(caller: str, kind: str, instance: str) -> tuple[str, str] | None:
+        return (caller, instance) if kind == "attempt" else None
+
+    by_caller: dict[str, dict[str, Series]] = {}
+    for (caller, instance), series in traffic.group_by(key).items():
+        by_caller.setdefault(caller, {})[instance] = _by_start(series, traffic)
+    return by_caller
+
+
+def _by_start(series: CallSeries, traffic: ClusterTraffic) -> Series:
+    points = zip(traffic.starts, series.points, strict=True)
+    return {start: calls for start, calls in points if calls.count}
 
 
 def latest(series: Series, now: float, enough: int) -> CallStatistics:

@@ -27,6 +27,7 @@ from microos._cluster.membership.ring_membership import RingAdvert, advert_of, m
 from microos._cluster.statistics import NodeStatistics
 from microos.auth._auth import Auth
 from microos.discovery._discovery import Discovery
+from microos.discovery._instance import Instance
 from microos.errors import MicroosError
 from microos.event._delegated import GroupInfo
 from microos.event._parts import EventParts
@@ -172,6 +173,8 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """Whether a new node needs the cluster secret."""
     cluster_label: str = "local"
     """The `cluster` setting, which a new node needs. `own.cluster` is the cluster's ID instead."""
+    instances: dict[str, tuple[Instance, ...]] = {}
+    """The instances of each service."""
 
     @property
     def join_command(self) -> str:
@@ -344,6 +347,7 @@ class _SnapshotReader:
             lock_settings=kernel.settings.sync,
             thresholds=kernel.settings.monitor,
             services=node.reports.services(),
+            instances={name: node.discovery.instances(name) for name in node.discovery.services()},
             has_tokens=bool(node.auth.cluster.machines()),
             has_secret=kernel.settings.secret is not None,
             cluster_label=kernel.settings.cluster,

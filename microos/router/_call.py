@@ -30,7 +30,7 @@ from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.outgoing import CallerStreams, OutcomeWaiter, command_flags
 from microos._execution.handle import Executor, current_deadline, run_inline
 from microos._security.access import Authorizer, actor, acts_for_operator
-from microos._telemetry.durations import FAILED, SpanDurations, outcome_of
+from microos._telemetry.durations import FAILED, SpanDurations, is_mismatch, outcome_of
 from microos._telemetry.log_record import safe_str
 from microos._telemetry.span import CANCELLED
 from microos._telemetry.span_recorder import SpanRecorder
@@ -40,6 +40,7 @@ from microos.router._error_classes import has_application_errors, restore
 from microos.router._hedges import HedgeableRequest, HedgedRequest
 from microos.router._middleware import (
     CallMiddleware,
+    EncodedContract,
     EndpointContract,
     OutgoingCall,
     compose,
@@ -75,6 +76,48 @@ class DispatchContext(msgspec.Struct, frozen=True):
     access: Authorizer
     recorder: SpanRecorder
     durations: SpanDurations
+
+
+class UndecodedResult(msgspec.Struct):
+    """A response whose outcome isn't known yet, because its body may not fit the declared type."""
+
+    encoded: EncodedCall
+    attempt: RoutedAttempt
+    """The request or hedge that got the response."""
+    body: bytes
+    received_at: float
+
+    def decode(self, contract: EndpointContract) -> Any:
+        """Return the result and end the call. This runs application code, such as validators."""
+        try:
+            result = self.decode_attempt(contract)
+        except BaseException as error:
+            _end_call(self.encoded.call, self.encoded.endpoint, error)
+            raise
+        _end_call(self.encoded.call, self.encoded.endpoint, None)
+        return result
+
+    def decode_attempt(self, contract: EndpointContract) -> Any:
+        """Like `decode`, but only end the attempt, because middleware has yet to see the result."""
+        try:
+            result = contract.decode(self.body)
+        except MicroosError as error:
+            self.attempt.conclude(error, self.received_at)
+            raise
+        if self.encoded.call._streams is None:
+            self.attempt.conclude(None, self.received_at)
+        else:  # A stream's duration doesn't belong in the instance's latency.
+            self.attempt.compare(None, self.received_at)
+        return result
+
+
+def _end_call(call: OutgoingCall, endpoint: RoutedEndpoint, error: BaseException | None) -> None:
+    """Add a call's outcome to the statistics, and end its span."""
+    if error is None:
+        endpoint.successes += 1
+    elif outcome_of(error) == FAILED:  # As opposed to cancelled or deliberately rejected.
+        endpoint.errors += 1
+    call._span.end(error)
 
 
 class CallDispatcher:
@@ -176,16 +219,19 @@ class CallDispatcher:
             if call._latest_attempt is not None:
                 # It is still open if a signal handler has raised outside `_attempt`'s `try`.
                 call._latest_attempt.close()
-            if outcome_of(error) == FAILED:  # As opposed to cancelled or deliberately rejected.
-                endpoint.errors += 1
-            span.end(error)
+            _end_call(call, endpoint, error)
             raise
         finally:
             endpoint.in_progress -= 1
 
-        span.end()
-        endpoint.successes += 1
-        return result
+        if self.has_middleware:
+            _end_call(call, endpoint, None)
+            return result
+        # We may be in the node's thread, which must leave decoding to the application's.
+        has_result = streams is None or streams.results is None
+        if has_result and isinstance(contract, EncodedContract):
+            return result
+        return result.decode(contract)
 
     async def _look_up_in_node(self, name: str) -> RoutedEndpoint:
         """Return an endpoint's routing state, which only the node's thread may create.
@@ -265,7 +311,8 @@ class CallDispatcher:
             service.budget.record_call(now)
             candidate = endpoint.choose(now, call.key, call._selector)
             assert candidate is not None  # No instance has declined the call yet.
-            attempt = call._latest_attempt = endpoint.begin(candidate, now)
+            attempt = endpoint.begin(candidate, now, call.key, call._selector)
+            call._latest_attempt = attempt
         call.attempt += 1
         call.instance = attempt.instance
         return EncodedCall(call, body, endpoint, endpoint.policy.retry, attempt)
@@ -357,9 +404,10 @@ class CallDispatcher:
             attempt.close()  # The middleware may never have proceeded to `_attempt`.
 
     async def _attempt(self, encoded: EncodedCall, attempt: RoutedAttempt) -> Any:
-        """Send the request, and return the decoded result or raise the attempt's error.
+        """Send the request, and return the result or raise the attempt's error.
 
         Either way, the outcome is reported to the balancer, the circuit breaker and the span.
+        Unless middleware needs its value, the result is an `UndecodedResult`.
         """
         call = encoded.call
         number = call.attempt  # A hedge would increment `call.attempt` while we wait.
@@ -404,6 +452,7 @@ class CallDispatcher:
         has_hedge_won = call.instance is not instance  # `call.instance` is the one that responded.
         if has_hedge_won:
             call._span.record_attempt(number, instance.name, now - attempt.since, CANCELLED)
+            attempt = encoded.winning_hedge or attempt
         elif number == 1:  # The only attempt needs no record apart from the call's span.
             call._span.node = instance.name
         else:  # A retry has succeeded, which an empty error stands for.
@@ -411,14 +460,15 @@ class CallDispatcher:
 
         if response.metadata:
             call.reply_metadata = Metadata(response.metadata)
+        result = UndecodedResult(encoded, attempt, response.body, now)
         if self.has_middleware:  # We may then be outside the application's thread.
-            return await self._executor(partial(call._contract.decode, response.body))
-        return call._contract.decode(response.body)
+            return await self._executor(partial(result.decode_attempt, call._contract))
+        return result
 
     def _stream(self, encoded: EncodedCall, attempt: RoutedAttempt) -> Awaitable[ResponseFrame]:
         """Send a streaming call, and transfer its items until it ends.
 
-        Neither a stream's duration nor a failure after its first item counts against the instance.
+        Neither a stream's duration nor a failure after its first item affects its circuit.
         """
         call = encoded.call
         attempt.close()
@@ -500,7 +550,7 @@ def _route_retry(encoded: EncodedCall, now: float) -> RoutedAttempt:
     if candidate is None:  # Every instance has declined the call.
         assert retry_state.last is not None
         raise retry_state.final_error(retry_state.last)
-    return encoded.endpoint.begin(candidate, now)
+    return encoded.endpoint.begin(candidate, now, call.key, call._selector)
 
 
 def _can_fail_over(encoded: EncodedCall) -> bool:
@@ -525,10 +575,12 @@ def _record_failure(
     streams = call._streams
     with shared_state.lock:
         if streams is not None:
-            # Cancelling is an ordinary way to end a stream, and a failure after the first item
-            # doesn't count against the instance either.
+            # Cancelling is an ordinary way to end a stream. After the first item, so are a timeout
+            # and a restart, and only the handler's own errors count against the instance.
             if isinstance(error, MicroosError) and not streams.have_started:
                 attempt.failed(error, now)
+            elif isinstance(error, MicroosError) and _is_handlers_fault(call, error):
+                attempt.compare(error, now)
         elif isinstance(error, MicroosError):
             attempt.failed(error, now)
         elif now >= call.deadline:
@@ -539,6 +591,10 @@ def _record_failure(
             # own, shorter timeout would hide an instance that hangs.
             attempt.measure(error, now)
         attempt.close()
+
+
+def _is_handlers_fault(call: OutgoingCall, error: MicroosError) -> bool:
+    return error.reason == "handler" or is_mismatch(error, call.endpoint)
 
 
 def _explained(call: OutgoingCall, attempt: RoutedAttempt, error: BaseException) -> BaseException:

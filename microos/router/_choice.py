@@ -19,10 +19,12 @@ from types import TracebackType
 from microos._base import shared_state
 from microos._base.clock import Clock
 from microos._base.urls import redact_urls
+from microos._telemetry.durations import FAILED, outcome_of
 from microos.discovery._instance import Instance
-from microos.errors import MicroosError, UnavailableError
+from microos.errors import MicroosError, RejectedError, RemoteError, UnavailableError
 from microos.router._explain import rank
 from microos.router._pick import Candidate
+from microos.router._selection import InstanceSelector
 from microos.router._state import RoutedAttempt, RoutedEndpoint
 from microos.rpc.messages import LoadReport
 
@@ -49,6 +51,8 @@ class SelectedInstance:
         candidate: Candidate,
         clock: Clock,
         earlier: tuple[SelectedInstance, ...] = (),
+        key: str | None = None,
+        selector: InstanceSelector | None = None,
     ) -> None:
         """Not part of the public API; use `Router.select`.
 
@@ -57,6 +61,8 @@ class SelectedInstance:
             candidate: The chosen instance.
             clock: The node's clock.
             earlier: The instances that were already tried for this request and failed.
+            key: The request's affinity key.
+            selector: The instances that a traffic split has assigned the request to.
         """
         self.instance: Instance = endpoint.service.instances[candidate.node_id]
         """The instance to send the request to."""
@@ -65,10 +71,10 @@ class SelectedInstance:
         self._candidate = candidate
         self._clock = clock
         self._attempt: RoutedAttempt | None = None
-        self._error = ""
-        self._is_upstream = False
-        self._status_error: MicroosError | None = None
-        """How the metrics count an HTTP error status that doesn't affect routing."""
+        self._key = key
+        self._selector = selector
+        self._error: MicroosError | None = None
+        """The error that an RPC call with the same outcome would have raised."""
 
     @cached_property
     def instances(self) -> tuple[Instance, ...]:
@@ -94,12 +100,11 @@ class SelectedInstance:
 
         Args:
             error: A description of the failure, such as `"status 503"`.
-            upstream: Pass True if the instance reported that one of its dependencies failed, as
-                with HTTP 502. The router then avoids the instance briefly but doesn't open its
-                circuit. Defaults to False.
+            upstream: Pass True if the instance responded, and the request or a dependency may be
+                at fault, as with HTTP 500 or 502. Its circuit then stays closed, and it only loses
+                its traffic if it fails more often than its peers. Defaults to False.
         """
-        self._error = error
-        self._is_upstream = upstream
+        self._error = RemoteError(error) if upstream else UnavailableError(error)
 
     def __exit__(
         self,
@@ -109,7 +114,7 @@ class SelectedInstance:
     ) -> None:
         """Record the outcome. An exception counts as a failure of the instance."""
         if isinstance(error, Exception):
-            self._error = redact_urls(repr(error))
+            self.fail(redact_urls(repr(error)))
         with shared_state.lock:
             if error is None or isinstance(error, Exception):
                 self._end()
@@ -123,29 +128,31 @@ class SelectedInstance:
         # Recheck the instance, because it may have left the cluster since it was selected, or
         # another thread may have started a trial call through its circuit breaker.
         if endpoint.may_call(self._candidate, now):
-            self._attempt = endpoint.begin(self._candidate, now)
+            self._attempt = endpoint.begin(self._candidate, now, self._key, self._selector)
 
     def _end(self) -> None:
         endpoint = self._endpoint
         attempt = self._attempt
         now = self._clock.now()
-        if self._error:
-            endpoint.errors += 1
-        else:
+        error = self._error
+        has_failed = error is not None and outcome_of(error) == FAILED
+        if error is None:
             endpoint.successes += 1
+        elif has_failed:
+            endpoint.errors += 1
+
         if attempt is None:
             return  # `_begin` found the instance unusable, so there is nothing to report to.
-        if self._is_upstream:
-            attempt.upstream_failed(now)
-        elif self._error:
-            attempt.failed(UnavailableError(self._error), now)
+        if isinstance(error, UnavailableError):
+            attempt.failed(error, now)
         else:
-            elapsed = now - attempt.since
-            load = LoadReport(in_flight=0, service_us=int(elapsed * 1e6))
-            attempt.record_response(load, now, self._status_error)
+            # A quick failure mustn't make the instance look fast.
+            load = LoadReport(in_flight=0, service_us=int((now - attempt.since) * 1e6))
+            attempt.record_response(None if has_failed else load, now)
+            attempt.conclude(error, now)
         attempt.close()
 
 
-def count_as_error(choice: SelectedInstance, error: MicroosError) -> None:
-    """Count a response as an error in the metrics, without holding it against the instance."""
-    choice._status_error = error
+def count_as_rejected(choice: SelectedInstance) -> None:
+    """Count a response as a rejection, which isn't held against the instance."""
+    choice._error = RejectedError()

@@ -11,6 +11,7 @@ import msgspec
 from microos._base.types import is_in_region
 from microos.discovery._instance import Instance
 from microos.router._breaker import NO_PENALTIES, CircuitState
+from microos.router._outliers import Outliers
 from microos.router._pick import SLOW_THRESHOLD, Candidate
 from microos.router._state import RoutedEndpoint, RoutedService
 
@@ -26,7 +27,9 @@ class Demotion(IntEnum):
     CRITICAL = auto()
     GOSSIP_SUSPECT = auto()
     REPORTED = auto()
+    EJECTED = auto()
     AVOIDED = auto()
+    PROBATION = auto()
     SMALL_SHARE = auto()
     REMOTE = auto()
     WARNING = auto()
@@ -168,6 +171,7 @@ def _endpoint_demotions(endpoint: RoutedEndpoint, candidate: Candidate, now: flo
         if circuit is not None and circuit.state != CircuitState.CLOSED:
             wait = max(0.0, circuit.until - now)
             yield Demotion.CIRCUIT_OPEN, f"circuit open; next trial call in {wait:.1f} s"
+        yield from _outlier_demotions(endpoint.outliers, candidate.node_id, now)
 
     # Internal endpoints aren't announced, so an unannounced endpoint may still exist.
     function = endpoint.name.rpartition(".")[2]
@@ -175,6 +179,21 @@ def _endpoint_demotions(endpoint: RoutedEndpoint, candidate: Candidate, now: flo
     if function != "*" and not any(function in each.endpoints for each in instances):
         advice = "no instance advertises this endpoint; check the endpoint name"
         yield Demotion.NOT_ANNOUNCED, advice
+
+
+def _outlier_demotions(outliers: Outliers, node_id: str, now: float) -> Demotions:
+    if node_id in outliers.reported:
+        yield Demotion.REPORTED, "ejected by several other nodes, because it fails their calls"
+    probation = outliers.probations.get(node_id)
+    if probation is None:
+        return
+    own = probation.comparison.own
+    record = f"{own.failures} of {own.calls} recent calls failed"
+    if outliers.is_ejected(node_id):
+        wait = max(0.0, probation.trial_at - now)
+        yield Demotion.EJECTED, f"ejected, because {record}; next trial call in {wait:.1f} s"
+    else:
+        yield Demotion.PROBATION, f"{record}; traffic reduced"
 
 
 def _health_demotions(

@@ -89,7 +89,7 @@ class HedgedRequest:
 
         endpoint.retries += 1
         self._call.attempt += 1
-        hedge = endpoint.begin(candidate, now)
+        hedge = endpoint.begin(candidate, now, self._call.key, self._call._selector)
         self.newest = hedge
 
         # Register the hedge before posting it, because `post` may call `_ended` right away.
@@ -120,7 +120,9 @@ class HedgedRequest:
             return None
         # An unhealthy instance is only worth a try if those that we are waiting for are all gone.
         is_last_resort = all(attempt.is_orphaned for attempt in unanswered)
-        if endpoint.service.unhealthy.get(candidate.node_id) == "critical" and not is_last_resort:
+        is_critical = endpoint.service.unhealthy.get(candidate.node_id) == "critical"
+        is_failing = endpoint.outliers.is_known_to_fail(candidate.node_id)
+        if (is_critical or is_failing) and not is_last_resort:
             return None
         return candidate
 
@@ -133,6 +135,7 @@ class HedgedRequest:
             decides_call = not (self._waiter.is_settled or self._defers_to_others(hedge, outcome))
             if decides_call:
                 self._call.instance = hedge.instance
+                request.encoded.winning_hedge = hedge
                 self._waiter.settle(outcome)
                 request.cancel()
                 # The hedged request started later but finished first, so count the original

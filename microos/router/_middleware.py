@@ -82,6 +82,25 @@ class EndpointContract(Protocol):
         """
 
 
+class EncodedContract(msgspec.Struct, frozen=True):
+    """An `EndpointContract` for a caller that encodes and decodes in its own thread.
+
+    A call takes the encoded body as its only argument, and returns an `UndecodedResult`.
+    """
+
+    name: str
+    idempotent: bool
+    timeout: float | None
+    flags: int
+
+    def encode(self, arguments: tuple[Any, ...]) -> bytes:
+        body: bytes = arguments[0]
+        return body
+
+    def decode(self, body: bytes) -> Any:
+        return body
+
+
 class OutgoingCall(msgspec.Struct, eq=False):
     """An outgoing call, as passed to `call` and `attempt` middleware.
 

@@ -137,6 +137,7 @@ class Candidate:
     __slots__ = (
         "calls",
         "cap",
+        "failing_since",
         "is_gossip_suspect",
         "last_queue",
         "node_id",
@@ -189,6 +190,8 @@ class Candidate:
         """The time until which the instance is considered suspect."""
         self.suspicions = 0
         """The number of times the instance has become suspect since it last succeeded."""
+        self.failing_since = math.inf
+        """The time of the first of those suspicions."""
 
     @property
     def in_flight(self) -> int:
@@ -244,7 +247,8 @@ class LoadBalancer:
         self.callers = 1
         """The estimated number of nodes that call this service, at least 1."""
         self.on_failing: Callable[[Candidate], None] = do_nothing
-        """Called when an instance fails two or more times in a row."""
+        """Called when an instance fails two or more times in a row, unless its peers do too."""
+        self._responded_at = -math.inf
         self._queue_mean = 0.0
         self._has_service_times = False
         self._number = 0
@@ -311,6 +315,7 @@ class LoadBalancer:
         """Record a successful response, clearing any suspicion and updating load estimates."""
         candidate.suspicions = 0
         candidate.suspect_until = -math.inf
+        self._responded_at = now
         if load is None:
             return
         self.record_load(candidate, load, now)
@@ -364,11 +369,16 @@ class LoadBalancer:
             weight: The severity relative to an ordinary failure, in (0, 1].
         """
         has_failed_before = candidate.suspicions > 0
+        if not has_failed_before:
+            candidate.failing_since = now
         if now >= candidate.suspect_until:
             wait = SUSPICION_BACKOFF.jittered_delay(candidate.suspicions, self._random)
             candidate.suspect_until = now + weight * wait
             candidate.suspicions += 1
-        if has_failed_before:
+
+        # If no instance responds, our requests or a common dependency are the likelier cause.
+        has_peer_responded = self._responded_at >= candidate.failing_since
+        if has_failed_before and (has_peer_responded or len(self.candidates) == 1):
             self.on_failing(candidate)
 
     def is_suspect(self, candidate: Candidate, now: float) -> bool:

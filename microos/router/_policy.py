@@ -101,7 +101,8 @@ class Breaker(msgspec.Struct, frozen=True):
     failures in a row, or when the failure rate reaches `failure_ratio`. After `cooldown` seconds,
     the circuit becomes half-open and admits trial calls. Three successful trial calls close it
     again, and traffic then ramps up over 10 seconds. Timeouts, lost connections and unavailability
-    count as failures, but handler exceptions don't.
+    count as failures. Handler exceptions don't, but an instance that raises them clearly more often
+    than its peers is ejected, which needs no settings.
 
     Raises:
         ValueError: If a value is out of range.
@@ -135,8 +136,8 @@ class Breaker(msgspec.Struct, frozen=True):
     """The number of concurrent trial calls that a half-open circuit allows. Defaults to 1."""
 
     eject_max: float = 0.5
-    """The largest fraction of instances that may be ejected while others are healthy, from 0 to 1.
-    If a larger fraction of the circuits is open, the ejected instances receive traffic again so
+    """The largest fraction of instances that circuits may block while others are healthy, from 0
+    to 1. If a larger fraction of the circuits is open, those instances receive traffic again so
     that the healthy ones aren't overloaded (Envoy's panic mode). Defaults to 0.5.
     """
 
@@ -172,8 +173,8 @@ class Policy(msgspec.Struct, frozen=True):
     a draining instance is resent to another instance. Defaults to `Retry()`.
     """
     breaker: Breaker | None = Breaker()
-    """The circuit breaker policy, or None to disable circuit breaking, in which case a failing
-    instance is avoided for only about a second. Defaults to `Breaker()`.
+    """The circuit breaker policy, or None to disable circuit breaking and ejection. An instance
+    that doesn't respond is then avoided for only about a second. Defaults to `Breaker()`.
     """
 
     def __post_init__(self) -> None:

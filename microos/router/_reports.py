@@ -1,9 +1,12 @@
 """Shared outlier detection, so that not every caller has to discover a failing instance itself.
 
-When two consecutive calls to an instance fail, the caller gossips a failure report to all nodes
+When an instance fails two calls in a row while its peers respond, the caller gossips a report
 (`_cluster/membership/health.py`). While at least two other nodes report an instance as failing, a
 caller uses that instance only as a last resort. A single report has no effect, because the
 reporter's own network may be at fault.
+
+A report names either a service, if the instance doesn't respond, or a single endpoint, if the
+caller has ejected the instance for its errors there (`_outliers.py`).
 
 The reporting nodes keep trying the instance, as they do with any suspect instance (`_pick.py`),
 and withdraw their reports once a call succeeds. The remaining nodes neither try nor report the
@@ -14,7 +17,7 @@ report changes.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import health_of, name_hash
@@ -46,8 +49,8 @@ class FailureReports:
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._own: dict[int, tuple[Candidate, float]] = {}
-        """The candidate and expiry time of each of our reports, keyed by instance hash."""
+        self._own: dict[int, tuple[Callable[[], bool], float]] = {}
+        """For each of our reports, by hash: whether the instance still fails, and the expiry."""
         self._announced: Mapping[int, None] = {}
         """The instance hashes in the reports that we have already gossiped."""
         self._others: Mapping[int, None] = {}
@@ -69,11 +72,11 @@ class FailureReports:
         reporters = Counter(hash for member in members for hash in health_of(member).failing)
         self._others = {hash: None for hash, n in reporters.items() if n >= REPORTERS_MIN}
 
-    def failing(self, service: str, nodes: Sequence[str]) -> Mapping[str, None]:
-        """Return the nodes whose instances are reported as failing by peers but not by us."""
+    def failing(self, subject: str, nodes: Sequence[str]) -> Mapping[str, None]:
+        """Return the nodes on which peers, but not we, report a service or endpoint as failing."""
         if not self._others:
             return {}
-        hashes = {node: _hash(service, node) for node in nodes}
+        hashes = {node: _hash(subject, node) for node in nodes}
         return {node: None for node, hash in hashes.items() if self._is_left_to_others(hash)}
 
     def _is_left_to_others(self, hash: int) -> bool:
@@ -83,12 +86,16 @@ class FailureReports:
     # Reports from this node.
 
     def add(self, service: str, candidate: Candidate) -> None:
-        """Report a repeatedly failing instance, unless enough peers have already reported it."""
-        hash = _hash(service, candidate.node_id)
+        """Report an instance that repeatedly hasn't responded."""
+        self.add_while(service, candidate.node_id, lambda: candidate.suspicions > 0)
+
+    def add_while(self, subject: str, node_id: str, is_failing: Callable[[], bool]) -> None:
+        """Report a service or endpoint as failing on a node, unless enough peers already have."""
+        hash = _hash(subject, node_id)
         if self._is_left_to_others(hash):
             return
         now = self._clock.now()
-        self._own[hash] = candidate, now + REPORT_TTL
+        self._own[hash] = is_failing, now + REPORT_TTL
         if not self._is_scheduled:
             self._schedule(now + self._delay * self._random.random())
 
@@ -100,9 +107,8 @@ class FailureReports:
         """Gossip the current reports, and schedule the next update if any remain."""
         self._is_scheduled = False
         now = self._clock.now()
-        for hash, (candidate, expires_at) in list(self._own.items()):
-            has_recovered = candidate.suspicions == 0
-            if has_recovered or now >= expires_at or self._is_left_to_others(hash):
+        for hash, (is_failing, expires_at) in list(self._own.items()):
+            if not is_failing() or now >= expires_at or self._is_left_to_others(hash):
                 del self._own[hash]
         self._announced = dict.fromkeys(self._own)
         self._kernel.members.health.set_failing(sorted(self._own))
@@ -110,5 +116,5 @@ class FailureReports:
             self._schedule(now + ANNOUNCE_INTERVAL)
 
 
-def _hash(service: str, node: str) -> int:
-    return name_hash(f"{service}/{node}")
+def _hash(subject: str, node: str) -> int:
+    return name_hash(f"{subject}/{node}")

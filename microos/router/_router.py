@@ -127,7 +127,7 @@ class Router(Handle):
             tried = {choice.instance.node: False for choice in earlier}
             best = endpoint.choose(now, key, split_selector, tried)
             assert best is not None  # None requires `declined`, which only RPC calls pass.
-            return SelectedInstance(endpoint, best, self._clock, earlier)
+            return SelectedInstance(endpoint, best, self._clock, earlier, key, split_selector)
 
     def explain(self, endpoint: str) -> tuple[RankedInstance, ...]:
         """Return an endpoint's instances, best first, with the reasons for their ranking.

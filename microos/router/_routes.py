@@ -7,21 +7,14 @@
 a single config document, which every node watches. `router/_split.py` applies the splits to each
 call.
 
-A failing canary is rolled back automatically. While a split exists, one node polls the others every
-second for their recent call and error counts, and sets a version's share to 0 if
-
-- that version has received at least 20 calls, as have the other versions combined,
-- its error rate is at least 5 percentage points higher than that of the other versions, and
-- the difference exceeds 3 standard errors (a two-proportion z-test).
-
-This analysis runs on the live member with the lowest node ID, so if that member fails, another
-takes over automatically.
+A failing canary is rolled back automatically. While a split exists, the Raft leader polls all nodes
+every second for the outcomes of their calls, and `router/_rollback.py` judges them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from math import inf, sqrt
+from collections.abc import Mapping
+from math import inf
 from typing import Any
 
 import msgspec
@@ -37,25 +30,21 @@ from microos.config._config import Config
 from microos.config._value import update_unchecked
 from microos.discovery._eligibility import Eligibility
 from microos.errors import MicroosError
-from microos.gossip.members import MemberState
+from microos.router._rollback import Rollback, SplitTallies
 from microos.router._routing import Routing
-from microos.router._split import SplitOutcomes, TrafficSplit
+from microos.router._split import TrafficSplit
 
 DOCUMENT = "routes"
 NAMESPACE = "microos"
 
-OUTCOMES_ENDPOINT = "microos.outcomes"
-"""The internal endpoint on which every node serves `Routing.split_outcomes()`."""
+TALLIES_ENDPOINT = "microos.tallies"
+"""The internal endpoint on which every node serves `Routing.take_tallies()`."""
 
 ANALYSIS_INTERVAL = 1.0
 """Seconds between comparisons of the canary's error rate with that of the other versions."""
 
 RESPONSE_TIMEOUT = 0.5
 """Seconds to wait for each node to return its call and error counts."""
-
-CALLS_MIN = 20
-DIFFERENCE_MIN = 0.05
-DEVIATIONS_MIN = 3.0
 
 TrafficSplits = dict[str, dict[str, float]]
 """Traffic shares, keyed by service name (with any conditions) and then by version or label."""
@@ -85,7 +74,7 @@ class Routes(Handle):
         self._config = config
         self._eligibility = eligibility
         self._value = config.value(DOCUMENT, TrafficSplits, namespace=NAMESPACE)
-        kernel.calls.serve(OUTCOMES_ENDPOINT, self._serve_outcomes)
+        kernel.calls.serve(TALLIES_ENDPOINT, self._serve_tallies)
         kernel.tasks.on_start(self._run)
         kernel.tasks.on_start(self._update_eligibility)
 
@@ -161,50 +150,28 @@ class Routes(Handle):
 
     def _runs_canary_analysis(self) -> bool:
         """Return whether this node is responsible for canary analysis."""
-        members = self._kernel.members.all()
-        alive = [
-            each.node_id
-            for each in members
-            if each.state is MemberState.ALIVE and not each.is_client
-        ]
-        return min(alive, default="") == self._kernel.node_id
+        return self._kernel.log.leads()
 
-    async def _serve_outcomes(self, call: IncomingCall) -> bytes:
-        return encode(self._routing.split_outcomes())
+    async def _serve_tallies(self, call: IncomingCall) -> bytes:
+        return encode(self._routing.take_tallies())
 
     async def _compare(self) -> None:
-        """Collect call and error counts from all nodes, and roll back any failing versions."""
+        """Collect the latest outcomes from all nodes, and roll back any failing versions."""
+        splits = list(self._routing.splits.values())
         responses, _ = await call_all(
-            self._kernel,
-            OUTCOMES_ENDPOINT,
-            b"",
-            dict[str, dict[str, SplitOutcomes]],
-            RESPONSE_TIMEOUT,
+            self._kernel, TALLIES_ENDPOINT, b"", dict[str, SplitTallies], RESPONSE_TIMEOUT
         )
-        for service, shares in self.all().items():
-            per_node = [response.get(service, {}) for response in responses.values()]
-            for version, share in shares.items():
-                if not share:
-                    continue  # There is no traffic left to take away.
-                outcomes, others = _totals(per_node, version)
-                if has_higher_error_rate(outcomes, others):
-                    await self._roll_back(service, version, shares, outcomes, others)
+        for split in splits:
+            callers = [response.get(split.name, {}) for response in responses.values()]
+            for analysis in split.analyses:
+                analysis.add(callers)
+                if analysis.verdict is not None:
+                    await self._roll_back(split.shares, analysis.verdict)
 
-    async def _roll_back(
-        self,
-        service: str,
-        version: str,
-        shares: dict[str, float],
-        outcomes: SplitOutcomes,
-        others: SplitOutcomes,
-    ) -> None:
-        """Set a version's share to 0, provided that the service's split still has `shares`.
-
-        Args:
-            outcomes: The call and error counts of the failing version, for the log.
-            others: Those of all other versions combined.
-        """
-        new_shares = {**shares, version: 0.0}
+    async def _roll_back(self, shares: dict[str, float], rollback: Rollback) -> None:
+        """Set a version's share to 0, provided that its split still has `shares`."""
+        service = rollback.split
+        new_shares = {**shares, rollback.rule: 0.0}
 
         def change(splits: TrafficSplits) -> TrafficSplits:
             if splits.get(service) != shares:
@@ -218,14 +185,15 @@ class Routes(Handle):
 
         is_rolled_back = splits.get(service) == new_shares
         if is_rolled_back:
+            self._routing.rollbacks[service, rollback.rule] = rollback
             log_event(
                 self._kernel.runtime.observe,
                 "warning",
                 "router.version_failed",
                 service=service,
-                version=version,
-                error_rate=_error_rate(outcomes),
-                others=_error_rate(others),
+                version=rollback.rule,
+                error_rate=round(rollback.own.failure_rate, 3),
+                others=round(rollback.peers.failure_rate, 3),
             )
 
 
@@ -249,34 +217,6 @@ def _check_shares(name: str, shares: dict[str, float]) -> None:
             f"traffic shares for {name!r} must each be between 0 and 1 and sum to at most "
             f"1, got {shares}"
         )
-
-
-def has_higher_error_rate(tried: SplitOutcomes, others: SplitOutcomes) -> bool:
-    """Return whether a version's error rate is significantly higher than the others'."""
-    if min(tried.calls, others.calls) < CALLS_MIN:
-        return False
-    difference = _error_rate(tried) - _error_rate(others)
-    rate = (tried.errors + others.errors) / (tried.calls + others.calls)
-    deviation = sqrt(rate * (1.0 - rate) * (1.0 / tried.calls + 1.0 / others.calls))
-    return difference >= DIFFERENCE_MIN and difference > DEVIATIONS_MIN * deviation
-
-
-def _error_rate(outcomes: SplitOutcomes) -> float:
-    return round(outcomes.errors / outcomes.calls, 3)
-
-
-def _totals(
-    per_node: Iterable[Mapping[str, SplitOutcomes]], version: str
-) -> tuple[SplitOutcomes, SplitOutcomes]:
-    """Add up all nodes' counts for one version, and for the other versions combined."""
-    tried = SplitOutcomes()
-    others = SplitOutcomes()
-    for by_version in per_node:
-        for name, outcomes in by_version.items():
-            total = tried if name == version else others
-            total.calls += outcomes.calls
-            total.errors += outcomes.errors
-    return tried, others
 
 
 def _parse_splits(value: Any) -> TrafficSplits:

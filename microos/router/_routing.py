@@ -23,10 +23,13 @@ from microos.errors import LimitError
 from microos.gossip.members import MemberState
 from microos.router._call import CallDispatcher, DispatchContext
 from microos.router._middleware import CallMiddleware, EndpointContract
+from microos.router._outliers import Ejection
+from microos.router._pick import Candidate
 from microos.router._policy import Policy
 from microos.router._reports import FailureReports
+from microos.router._rollback import Rollback, SplitTallies
 from microos.router._selection import InstanceSelector
-from microos.router._split import SplitOutcomes, TrafficSplit
+from microos.router._split import TrafficSplit
 from microos.router._state import RoutedEndpoint, RoutedService
 from microos.router._statistics import EndpointStatistics, InstanceStatistics, RouterStatistics
 
@@ -63,8 +66,10 @@ class Routing:
         self._endpoints: dict[str, RoutedEndpoint] = {}
         self._seen_services: dict[str, None] = {}
         """The names of the services that have been in the catalog, oldest first."""
-        self._splits: dict[str, TrafficSplit] = {}
+        self.splits: dict[str, TrafficSplit] = {}
         """The traffic splits of all services, by split name."""
+        self.rollbacks: dict[tuple[str, str], Rollback] = {}
+        """The rollbacks that this node has made and that are still in force, by split and rule."""
         self._zone = zone
         self._always_spread = always_spread
         self._reports = FailureReports(kernel)
@@ -196,6 +201,15 @@ class Routing:
                     circuits.append((name, node_id, now - since))
         return circuits
 
+    def ejections(self) -> list[Ejection]:
+        """Return the instances that this node has ejected."""
+        now = self.clock.now()
+        ejections: list[Ejection] = []
+        with shared_state.lock:
+            for name, endpoint in sorted(self._endpoints.items()):
+                ejections += endpoint.outliers.ejections(name, now)
+        return ejections
+
     def missing_services(self, since: float) -> list[str]:
         """Return the services without instances that this node has tried to call since then."""
         services = sorted(self._services.items())
@@ -211,24 +225,38 @@ class Routing:
         Args:
             splits: The shares of each split, keyed by name, in the form that `TrafficSplit` takes.
         """
-        before = self._splits
-        self._splits = {}
+        before = self.splits
+        self.splits = {}
         for name, shares in splits.items():
             split = before.get(name)
             # An unchanged split keeps its object, and with it the counts for canary analysis.
             if split is None or split.shares != shares:
                 split = TrafficSplit(name, shares)
-            self._splits[name] = split
+            self.splits[name] = split
         for service in self._services.values():
             service.splits = self._splits_for(service.name)
+        for name, rule in list(self.rollbacks):
+            if splits.get(name, {}).get(rule) != 0.0:
+                del self.rollbacks[name, rule]
 
     def _splits_for(self, service: str) -> tuple[TrafficSplit, ...]:
-        matching = (split for split in self._splits.values() if split.service == service)
+        matching = (split for split in self.splits.values() if split.service == service)
         return tuple(sorted(matching, key=lambda split: split.priority))
 
-    def split_outcomes(self) -> dict[str, dict[str, SplitOutcomes]]:
-        """Return recent call and error counts, keyed by split name and then by version or label."""
-        return {name: dict(split.outcomes) for name, split in self._splits.items()}
+    def take_tallies(self) -> dict[str, SplitTallies]:
+        """Return the outcomes under each split since the previous call, keyed by split name."""
+        with shared_state.lock:
+            return {name: split.take_tallies() for name, split in self.splits.items()}
+
+    def rolled_back(self) -> list[tuple[Rollback, list[str]]]:
+        """Return each of the `rollbacks`, with the IDs of the nodes that still run its version."""
+        found = []
+        for (name, rule), rollback in self.rollbacks.items():
+            if split := self.splits.get(name):
+                instances = self._discovery.instances(split.service)
+                node_ids = [each.node for each in instances if split.rule(each) == rule]
+                found.append((rollback, node_ids))
+        return found
 
     # Services and endpoints.
 
@@ -272,6 +300,17 @@ class Routing:
             zone=self._zone,
             callers_in_zone=self._callers_in_zone,
         )
+        for endpoint in service.endpoints.values():
+            self._read_reports(endpoint)
+
+    def _read_reports(self, endpoint: RoutedEndpoint) -> None:
+        nodes = list(endpoint.service.instances)
+        endpoint.outliers.reported = self._reports.failing(endpoint.name, nodes)
+
+    def _report_ejection(self, name: str, node_id: str) -> None:
+        endpoint = self._endpoints.get(name)
+        if endpoint is not None:
+            self._reports.add_while(name, node_id, partial(endpoint.outliers.is_ejected, node_id))
 
     def endpoint(self, name: str) -> RoutedEndpoint:
         """Return an endpoint's routing state, creating it on first use.
@@ -300,7 +339,9 @@ class Routing:
             self.random,
             observe,
             is_always_spread=name in self._always_spread,
+            report=partial(self._kernel.tasks.portal.marshal(self._report_ejection), name),
         )
+        self._read_reports(endpoint)
         self._endpoints[name] = service.endpoints[name] = endpoint
         return endpoint
 
@@ -354,11 +395,18 @@ def _instances(service: RoutedService, now: float) -> list[InstanceStatistics]:
                 service=service.name,
                 node=candidate.node_id,
                 in_flight=candidate.in_flight,
-                suspect=candidate.is_gossip_suspect or now < candidate.suspect_until,
+                suspect=_is_avoided(service, candidate, now),
                 breakers=_circuit_states(service, candidate.node_id),
             )
             for candidate in candidates
         ]
+
+
+def _is_avoided(service: RoutedService, candidate: Candidate, now: float) -> bool:
+    if candidate.is_gossip_suspect or now < candidate.suspect_until:
+        return True
+    endpoints = service.endpoints.values()
+    return any(each.outliers.is_known_to_fail(candidate.node_id) for each in endpoints)
 
 
 def _circuit_states(service: RoutedService, node_id: str) -> dict[str, str]:

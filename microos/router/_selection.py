@@ -33,6 +33,10 @@ class InstanceSelector(msgspec.Struct, frozen=True):
     """Whether to keep retrying the matching instances after all of them have been tried, instead of
     falling back to other instances.
     """
+    split: str = ""
+    """The name of the traffic split that has assigned the call, if one has."""
+    is_canary: bool = False
+    """Whether that split has assigned the call to a canary."""
 
     def __post_init__(self) -> None:
         if self.node is not None:

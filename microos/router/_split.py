@@ -21,31 +21,24 @@ away from that version. Calls without a key are assigned at random.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import isclose
 
 import msgspec
 
 from microos._base.hashing import u64
 from microos._base.types import RandomSource
 from microos.discovery._instance import Instance
+from microos.router._comparison import Tally
+from microos.router._rollback import CanaryAnalysis, SplitTallies
 from microos.router._selection import ANY, InstanceSelector
 from microos.rpc.metadata import Metadata
-
-HALF_LIFE = 30.0
-"""The half-life of the call and error counts, in seconds."""
 
 HASH_RANGE = 1 << 64
 """The number of possible key hashes."""
 
 
-class SplitOutcomes(msgspec.Struct, array_like=True):
-    """Exponentially decaying call and error counts for one version or label in a split."""
-
-    calls: float = 0.0
-    errors: float = 0.0
-
-
 class TrafficSplit:
-    """A traffic split, with the call and error counts recorded since it took effect.
+    """A traffic split, with the outcomes of the calls since it took effect.
 
     Args:
         name: The service name, optionally with conditions: `NAME@KEY=VALUE,KEY=VALUE`.
@@ -53,6 +46,7 @@ class TrafficSplit:
     """
 
     def __init__(self, name: str, shares: Mapping[str, float]) -> None:
+        self.name = name
         self.service, _, conditions = name.partition("@")
         self._conditions = [_parse_pair(each) for each in conditions.split(",") if each]
         self.priority = (-len(self._conditions), name)
@@ -66,18 +60,39 @@ class TrafficSplit:
         self._criteria = {rule: _selector_for(rule) for rule in lowest_first}
         """What an instance must match for each rule to apply, starting with the lowest share."""
 
+        self._baseline = _baseline(self.shares)
+        """The rule of the established instances. All others with a share are *canaries*."""
+
         fallback = self._fallback()
-        self._selectors = _exclusive_selectors(self._criteria, fallback)
+        self._selectors = self._exclusive_selectors(fallback)
         """The selector for the calls that are assigned to each rule."""
         self._rest_selector = InstanceSelector(
-            without=tuple(self._criteria.values()), fallback=fallback
+            without=tuple(self._criteria.values()), fallback=fallback, split=name
         )
         """The selector for all other calls, which go to the instances that match no rule."""
 
-        self.outcomes: dict[str, SplitOutcomes] = {}
-        """Call and error counts per rule. Instances that match no rule are counted under `""`."""
-        self._halved_at = 0.0
-        """When those counts were last halved, so that old outcomes fade."""
+        self._tallies: SplitTallies = {}
+        """This node's outcomes since it was last polled. Instances without a rule are at `""`."""
+        self.analyses = [
+            CanaryAnalysis(name, rule, is_baseline=rule == self._baseline)
+            for rule, share in self.shares.items()
+            if share
+        ]
+        """The whole cluster's outcomes, which only the leader collects."""
+
+    def _exclusive_selectors(self, fallback: InstanceSelector) -> dict[str, InstanceSelector]:
+        """Return a selector for each rule, so that an instance only belongs to its first match."""
+        in_order = tuple(self._criteria.values())
+        return {
+            rule: msgspec.structs.replace(
+                selector,
+                without=in_order[:index],
+                fallback=fallback,
+                split=self.name,
+                is_canary=rule != self._baseline,
+            )
+            for index, (rule, selector) in enumerate(self._criteria.items())
+        }
 
     def _fallback(self) -> InstanceSelector:
         """Return the selector for a call whose chosen instances are all unusable."""
@@ -119,31 +134,36 @@ class TrafficSplit:
         """Return a rule's share of the traffic, or the unassigned remainder if it isn't listed."""
         return self.shares.get(rule, 1.0 - sum(self.shares.values()))
 
-    def count(self, instance: Instance, now: float, *, failed: bool) -> None:
-        """Record the outcome of an attempt."""
-        if now - self._halved_at > HALF_LIFE:
-            for each in self.outcomes.values():
-                each.calls /= 2
-                each.errors /= 2
-            self._halved_at = now
-        rule = self.rule(instance)
-        outcomes = self.outcomes.get(rule)
-        if outcomes is None:
-            outcomes = self.outcomes[rule] = SplitOutcomes()
-        outcomes.calls += 1.0
-        if failed:
-            outcomes.errors += 1.0
+    def is_evidence(self, selector: InstanceSelector | None, rule: str) -> bool:
+        """Return whether a call with this selector, served under `rule`, counts for a rollback.
+
+        Calls that chose their own instances, or that another split assigned, may simply be worse.
+        """
+        if selector is not None and selector.split == self.name:
+            return True
+        # A tenant's split often sends all of its calls to the canary. The only calls to compare
+        # them with are then everyone else's.
+        return bool(self._conditions) and not self.shares.get(rule)
+
+    def tally(self, function: str, rule: str) -> Tally:
+        """Return the tally for the calls to one function that were served under `rule`."""
+        by_rule = self._tallies.setdefault(function, {})
+        if rule not in by_rule:
+            by_rule[rule] = Tally()
+        return by_rule[rule]
+
+    def take_tallies(self) -> SplitTallies:
+        """Return the outcomes since the previous call."""
+        tallies = self._tallies
+        self._tallies = {}
+        return tallies
 
 
-def _exclusive_selectors(
-    criteria: Mapping[str, InstanceSelector], fallback: InstanceSelector
-) -> dict[str, InstanceSelector]:
-    """Return a selector for each rule, so that an instance only belongs to its first match."""
-    in_order = tuple(criteria.values())
-    return {
-        rule: msgspec.structs.replace(selector, without=in_order[:index], fallback=fallback)
-        for index, (rule, selector) in enumerate(criteria.items())
-    }
+def _baseline(shares: Mapping[str, float]) -> str:
+    """Return `""` for the unnamed instances, unless a split spells out all of its shares."""
+    is_complete = isclose(sum(shares.values()), 1.0)
+    majority = (rule for rule, share in shares.items() if 0.5 < share < 1.0)
+    return next(majority, "") if is_complete else ""
 
 
 def _selector_for(rule: str) -> InstanceSelector:

@@ -1,12 +1,16 @@
 """The routing state for the services that this node calls.
 
     RoutedService         one service: its instances, their load, and the retry budget
-     └─ RoutedEndpoint    one endpoint: its policy, circuit breakers, latency and statistics
+     └─ RoutedEndpoint    one endpoint: its policy, circuits, outliers, latency and statistics
          └─ RoutedAttempt one request to one instance
 
 An attempt reports its outcome directly to the load balancer and the circuit breaker. If the breaker
 were implemented as ordinary middleware, it wouldn't see timeouts imposed by outer middleware
 (moleculer#1202).
+
+Whether an instance *responds* is a matter for the balancer and the circuit breaker. Whether it
+*works* is only known once the result has been decoded. `RoutedAttempt.conclude` then gives that
+one outcome to the metrics, to outlier detection and to canary analysis.
 """
 
 from __future__ import annotations
@@ -18,9 +22,10 @@ from typing import NamedTuple
 import msgspec
 
 from microos._base import shared_state
+from microos._base.callbacks import do_nothing
 from microos._base.fields import closest_name
 from microos._base.types import NodeId, RandomSource, is_in_region
-from microos._telemetry.durations import SpanDurations
+from microos._telemetry.durations import FAILED, SpanDurations, is_mismatch, outcome_of
 from microos.discovery._instance import Instance
 from microos.errors import (
     CircuitOpenError,
@@ -29,13 +34,12 @@ from microos.errors import (
     NoQuorumError,
     OverloadedError,
     RejectedError,
-    RemoteError,
     UnavailableError,
     UncertainError,
-    root_cause,
 )
 from microos.router._breaker import NO_PENALTIES, CircuitPermit, EndpointCircuits
 from microos.router._budget import RetryBudget
+from microos.router._outliers import Outliers
 from microos.router._pick import Candidate, EndpointLatency, LoadBalancer
 from microos.router._policy import LeastLoad, Policy, RoundRobin
 from microos.router._retry import has_declined, lacks_endpoint
@@ -264,6 +268,7 @@ class RoutedEndpoint:
     Args:
         observe: Receives an event whenever a circuit changes state.
         is_always_spread: Whether calls must not prefer this process's own instance.
+        report: Tells other callers about an ejected instance, given its node ID.
     """
 
     def __init__(
@@ -275,11 +280,13 @@ class RoutedEndpoint:
         observe: Callable[[object], None],
         *,
         is_always_spread: bool = False,
+        report: Callable[[str], None] = do_nothing,
     ) -> None:
         self.name = name
         self.service = service
         self.averages = EndpointLatency()
         """The mean handler time and round-trip time, across all instances."""
+        self.outliers = Outliers(random, report)
 
         # Statistics.
         self.calls = 0
@@ -291,10 +298,10 @@ class RoutedEndpoint:
         self.last_failure = ""
         """The most recent failure message, for use in `CircuitOpenError`."""
 
-        _, _, self._function = name.rpartition(".")
+        _, _, self.function = name.rpartition(".")
         # The requests of `Router.select` gain nothing from staying local, because they cross a
         # socket anyway. A worker with a single thread could never even serve its own.
-        is_for_select = self._function == "*"
+        is_for_select = self.function == "*"
         self._may_prefer_local = not (is_always_spread or is_for_select)
         self._unimplemented: dict[str, Instance] = {}
         """Instances that rejected the endpoint as unknown, keyed by node ID. Each entry is dropped
@@ -355,7 +362,7 @@ class RoutedEndpoint:
         instances = self.service.instances
         eligible = [each for each in all_candidates if each.node_id not in self._unimplemented]
         announcing = [
-            each for each in eligible if self._function in instances[each.node_id].endpoints
+            each for each in eligible if self.function in instances[each.node_id].endpoints
         ]
         candidates = announcing or eligible
         if not candidates:
@@ -375,8 +382,9 @@ class RoutedEndpoint:
             node: each for node, each in self._unimplemented.items() if instances.get(node) == each
         }
         self.candidates = self._find_candidates()
-        if self.circuits is not None:
-            for node in removed:
+        for node in removed:
+            self.outliers.forget(node)
+            if self.circuits is not None:
                 self.circuits.forget(node)
 
     def mark_unimplemented(self, instance: Instance) -> None:
@@ -396,9 +404,9 @@ class RoutedEndpoint:
             {name for each in self.service.instances.values() for name in each.endpoints}
         )
         listed = ", ".join(map(repr, names[:NAMES_MAX])) or "none advertised"
-        advice = _suggestion(self._function, names) or f"available endpoints: {listed}"
+        advice = _suggestion(self.function, names) or f"available endpoints: {listed}"
         return RejectedError(
-            f"service {self.service.name!r} has no endpoint {self._function!r}; {advice}",
+            f"service {self.service.name!r} has no endpoint {self.function!r}; {advice}",
             reason="unknown_endpoint",
         )
 
@@ -440,16 +448,23 @@ class RoutedEndpoint:
         # First, rule out the instances that must not get the call. A call with `declined` nodes
         # counts as restricted too, because they have all been tried.
         is_restricted = selector is not None or tried
-        is_degraded = service.unhealthy or self._unhealthy_circuits
+        avoided: Collection[str] = ()
+        if (self.outliers.probations or self.outliers.reported) and self.circuits is not None:
+            avoided = self.outliers.draw_avoided(key, now)
+        is_degraded = service.unhealthy or self._unhealthy_circuits or avoided
         usable: Sequence[Candidate]
         if self.candidates and not (is_restricted or is_degraded):
             # This is the common case, in which there is nothing to rule out or to raise.
             usable = self.candidates
             penalties = NO_PENALTIES
         else:
+            if avoided and selector is not None and self._must_fall_back(selector, key, avoided):
+                selector = selector.fallback
             usable = self._usable(now, selector, tried, declined)
             if not usable:
                 return None
+            if avoided:
+                usable = self._without_outliers(usable, avoided)
             penalties = NO_PENALTIES if self.circuits is None else self.circuits.penalties(now)
 
         # Then choose among the rest, by key, by proximity and finally by the policy's strategy.
@@ -470,14 +485,47 @@ class RoutedEndpoint:
             usable = self._without_warnings(usable)
         return self._pick(usable, now, penalties)
 
-    def begin(self, candidate: Candidate, now: float) -> RoutedAttempt:
-        """Record that a request is being sent to an instance that `choose` has returned."""
+    def _must_fall_back(
+        self, selector: InstanceSelector, key: str | None, avoided: Collection[str]
+    ) -> bool:
+        """Return whether a call should look beyond its selector, whose instances are failing."""
+        selected = [each.node_id for each in self.selected(selector)]
+        if selector.fallback is None or not all(node_id in avoided for node_id in selected):
+            return False
+        if selector.is_canary:
+            # A canary keeps its calls, because they are the evidence that gets it rolled back.
+            # But only another version can show whether a key fails because of its own data.
+            return self.outliers.is_key_in_doubt(key)
+        # A few failures are no reason to give a canary more than its share.
+        return not selector.split or all(map(self.outliers.is_known_to_fail, selected))
+
+    def _without_outliers(
+        self, candidates: Sequence[Candidate], avoided: Collection[str]
+    ) -> Sequence[Candidate]:
+        """Filter out the avoided instances, or else only the ejected ones, or else none."""
+        alive = [each for each in candidates if not each.is_gossip_suspect]
+        preferred = [each for each in alive if each.node_id not in avoided]
+        if preferred:
+            return preferred
+        in_service = [each for each in alive if not self.outliers.is_known_to_fail(each.node_id)]
+        return in_service or candidates
+
+    def begin(
+        self,
+        candidate: Candidate,
+        now: float,
+        key: str | None = None,
+        selector: InstanceSelector | None = None,
+    ) -> RoutedAttempt:
+        """Record that a request is being sent to the instance that `choose` has returned for it."""
         service = self.service
         node_id = candidate.node_id
         instance = service.instances[node_id]
         permit = None if self.circuits is None else self.circuits.begin(node_id, now)
         number = service.balancer.sent(candidate, self.averages, now)
-        return RoutedAttempt(node_id, instance, now, self, candidate, permit, number)
+        if self.outliers.probations:
+            self.outliers.sent(node_id, now)
+        return RoutedAttempt(node_id, instance, now, self, candidate, permit, number, key, selector)
 
     def preferred_local(self, usable: Sequence[Candidate], now: float) -> Candidate | None:
         """Return this process's own instance if it is healthy and no busier than the others."""
@@ -661,6 +709,8 @@ class RoutedAttempt(msgspec.Struct, eq=False):
     _permit: CircuitPermit | None
     _number: int
     """The balancer's number for the request."""
+    _key: str | None
+    _selector: InstanceSelector | None
     _is_settled: bool = False
     """Whether an outcome has been recorded."""
     _is_closed: bool = False
@@ -675,14 +725,8 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         """Whether the instance has left the service catalog since the request was sent."""
         return self.node_id not in self._endpoint.service.instances
 
-    def record_response(
-        self, load: LoadReport | None, now: float, error: MicroosError | None = None
-    ) -> None:
-        """Record a response from a healthy instance, and close the attempt.
-
-        Args:
-            error: The equivalent of an HTTP error status, which only affects the metrics.
-        """
+    def record_response(self, load: LoadReport | None, now: float) -> None:
+        """Record a response and close the attempt. Call `conclude` once it has been decoded."""
         if self._is_settled:
             # The attempt already has an outcome, for example because a hedge has overtaken it.
             self.close()
@@ -691,14 +735,6 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         service = self._endpoint.service
         averages = self._endpoint.averages
         candidate = self._candidate
-
-        # Every response counts for canary analysis and the metrics.
-        if service.splits:
-            self._count_for_splits(now, failed=False)
-        if service.attempt_durations is not None:
-            service.attempt_durations.add(
-                (service.name, self.instance.name), error, now - self.since
-            )
 
         # Responses that arrive together say much the same about the instance's load, so we only
         # update estimates that are older than `SAMPLE_INTERVAL`. The last call in flight always
@@ -720,14 +756,13 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         if self._is_settled:
             return
         self._is_settled = True
-        if not has_declined(error):  # Instances decline calls during every rolling deployment.
-            self.measure(error, now)
-        self._count_for_splits(now, failed=not _is_rejection(error))
         load = load_of(error)
         if load is not None:
             self._balancer.record_load(self._candidate, load, now)
         # Only the instance itself can have attached a load report.
         self._judge_instance(error, now, has_responded=load is not None)
+        if not has_declined(error):  # Instances decline calls during every rolling deployment.
+            self.conclude(error, now)
 
     def _judge_instance(self, error: MicroosError, now: float, *, has_responded: bool) -> None:
         """Tell the balancer and the circuit breaker what an error says about the instance.
@@ -741,21 +776,18 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             self._endpoint.mark_unimplemented(self.instance)
         elif isinstance(error, UnavailableError) and error.reason == "draining":
             self._balancer.mark_draining(self._candidate, now)
-        elif isinstance(error, OverloadedError) and error.reason in THROTTLING_REASONS:
+        elif _is_throttling(error):
             if error.reason == "shed":  # Give it a moment to work off its queue.
                 self._balancer.avoid(self._candidate, now + SHED_WAIT)
             # Throttling is deliberate, so it mustn't open the circuit.
             self._record_circuit_success(now)
         elif isinstance(error, OverloadedError):
             self._record_failure(weight=OVERLOAD_WEIGHT, now=now, failure=str(error))
-        elif isinstance(root_cause(error), UPSTREAM_ERRORS) and has_responded:
-            # The instance works, but something that its handler depends on doesn't.
-            self._avoid_briefly(now)
-        elif isinstance(error, UnavailableError | UncertainError):
+        elif _is_unavailable(error):
             self._record_failure(weight=1.0, now=now, failure=str(error))
         elif has_responded:
-            # The error was caused by the request or the handler, so it doesn't count against the
-            # instance's circuit breaker.
+            # The request, the handler or one of its dependencies is at fault. Only a comparison
+            # with the other instances can tell which, so the circuit stays closed.
             self._record_circuit_success(now)
         else:
             pass  # The error has no load report, and says nothing about the instance's health.
@@ -764,22 +796,64 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         if self._permit is not None:
             self._permit.succeeded(now)
 
-    def upstream_failed(self, now: float) -> None:
-        """Record that the instance responded, but reported that one of its dependencies failed."""
-        self._is_settled = True
-        self.measure(RemoteError(), now)
-        self._count_for_splits(now, failed=True)
-        self._avoid_briefly(now)
+    def conclude(self, error: MicroosError | None, now: float) -> None:
+        """Record the attempt's outcome, where `error` is None for a result that was decoded."""
+        self.measure(error, now)
+        self.compare(error, now)
 
-    def _avoid_briefly(self, now: float) -> None:
-        # The instance may be unable to reach one of its dependencies, so temporarily prefer other
-        # instances. Leave its circuit breaker closed, because other requests to it may still
-        # succeed.
-        self._balancer.failed(self._candidate, now)
-        self._record_circuit_success(now)
+    def compare(self, error: MicroosError | None, now: float) -> None:
+        """Count an outcome for or against the instance and its version."""
+        endpoint = self._endpoint
+        if error is None and not (endpoint.outliers.probations or endpoint.service.splits):
+            return  # The common case, in which nothing is being compared.
+        if error is not None and _is_throttling(error):
+            return  # No handler ran, so the call shows neither that it works nor that it doesn't.
 
-    def measure(self, error: BaseException, now: float) -> None:
-        """Add an unsuccessful attempt to the instance's metrics, without affecting routing."""
+        has_mismatched = error is not None and is_mismatch(error, endpoint.name)
+        has_failed = error is not None and (has_mismatched or outcome_of(error) == FAILED)
+        with shared_state.lock:
+            for split in endpoint.service.splits:
+                self._count_for(split, has_failed=has_failed, has_mismatched=has_mismatched)
+
+            if not self._has_peers():
+                return
+            outliers = endpoint.outliers
+            if not has_failed:
+                outliers.succeeded(self.node_id, self._key, self.since, now)
+            elif _is_unavailable(error):
+                outliers.unavailable(self.node_id)
+            else:
+                outliers.failed(
+                    self.node_id, self._key, self.since, now, is_mismatch=has_mismatched
+                )
+
+    def _has_peers(self) -> bool:
+        """Return whether outlier detection applies, because the call could have gone elsewhere."""
+        endpoint = self._endpoint
+        if endpoint.circuits is None or self.is_orphaned:
+            return False
+        selector = self._selector
+        is_pinned = selector is not None and selector.fallback is None
+        return not is_pinned or len(endpoint.selected(selector)) > 1
+
+    def _count_for(self, split: TrafficSplit, *, has_failed: bool, has_mismatched: bool) -> None:
+        endpoint = self._endpoint
+        rule = split.rule(self.instance)
+        if not split.is_evidence(self._selector, rule):
+            return
+        instances = endpoint.service.instances
+        if all(split.rule(instances[each.node_id]) == rule for each in endpoint.candidates):
+            return  # No other version serves this endpoint, so there is nothing to compare.
+
+        tally = split.tally(endpoint.function, rule)
+        if has_failed:
+            key_hash = endpoint.outliers.blamable_key(self.node_id, self._key)
+            tally.add_failure(key_hash, is_mismatch=has_mismatched)
+        else:
+            tally.successes += 1
+
+    def measure(self, error: BaseException | None, now: float) -> None:
+        """Add the attempt to the instance's metrics, without affecting routing."""
         service = self._endpoint.service
         if service.attempt_durations is not None:
             service.attempt_durations.add(
@@ -798,7 +872,7 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             # The metrics count anything that isn't an `Exception` as a cancellation.
             outcome = BaseException() if is_overtaken else UncertainError()
             self.measure(outcome, now)
-            self._count_for_splits(now, failed=True)
+            self.compare(UncertainError(), now)
             self._record_failure(1.0, now, f"node {self.instance.name!r} did not respond in time")
 
     def close(self) -> None:
@@ -817,11 +891,14 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         if self._permit is not None:
             self._permit.failed(now, weight)
 
-    def _count_for_splits(self, now: float, *, failed: bool) -> None:
-        for split in self._endpoint.service.splits:
-            split.count(self.instance, now, failed=failed)
+
+def _is_throttling(error: MicroosError) -> bool:
+    return isinstance(error, OverloadedError) and error.reason in THROTTLING_REASONS
 
 
-def _is_rejection(error: MicroosError) -> bool:
-    """Return whether the error is a deliberate rejection by a healthy instance."""
-    return isinstance(error, RejectedError) or error.reason in ("draining", *THROTTLING_REASONS)
+def _is_unavailable(error: MicroosError | None) -> bool:
+    """Return whether an error shows that the instance didn't take the call or didn't respond."""
+    # A built-in service passes on the errors of its dependencies, along with its load.
+    if isinstance(error, UPSTREAM_ERRORS) and load_of(error) is not None:
+        return False
+    return isinstance(error, UnavailableError | UncertainError)

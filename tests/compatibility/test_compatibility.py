@@ -31,6 +31,9 @@ CANDIDATE = Path(__file__).with_name("0.3.0")
 
 RELEASES = [path for path in SAVED if path != CANDIDATE]
 
+RETIRED = {"SplitOutcomes"}
+"""Messages that were never stored, and whose endpoint is gone, so that no node can receive one."""
+
 
 @pytest.fixture(params=RELEASES, ids=lambda path: path.name)
 def release(request: pytest.FixtureRequest) -> Path:
@@ -164,7 +167,7 @@ def test_saved_messages_keep_their_meaning_and_their_encoding(release: Path) -> 
     problems = [
         f"{name} {problem}"
         for name, saved in load(release / "messages.json").items()
-        if (problem := incompatibility(message_types().get(name), saved))
+        if name not in RETIRED and (problem := incompatibility(message_types().get(name), saved))
     ]
 
     assert problems == []

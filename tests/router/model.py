@@ -35,9 +35,11 @@ ONE_WAY = 0.00025
 DEADLINE = 1.0
 
 
-def instance(number: int, *, service: str = "shop", state: str = "alive") -> Instance:
+def instance(
+    number: int, *, service: str = "shop", state: str = "alive", version: str = "1"
+) -> Instance:
     node = f"{number:032x}"
-    return Instance(service, "1", node, f"node-{number}", "127.0.0.1:1", {}, (), state)
+    return Instance(service, version, node, f"node-{number}", "127.0.0.1:1", {}, (), state)
 
 
 class Server:
@@ -184,6 +186,7 @@ class Model:
     def _respond(self, request: Request, load: LoadReport) -> None:
         if not request.is_over:
             request.attempt.record_response(load, self.now)
+            request.attempt.conclude(None, self.now)
             self._over(request)
 
     def _reject(self, request: Request) -> None:

@@ -93,8 +93,8 @@ def test_keys_without_a_quorum_do_not_block_the_calls_for_other_keys() -> None:
     attach_load(error, IDLE)  # Raised by the handler.
     shop.attempt(0, error)
 
-    # The instance may be partitioned from the others.
-    assert {shop.choose() for _ in range(50)} == {1}
+    # The instance may be partitioned from the others, so it is on probation.
+    assert 50 < Counter(shop.choose() for _ in range(1000))[0] < 150
 
     shop.attempt(1, error)
     assert shop.choose() in (0, 1)

@@ -485,6 +485,7 @@ class ItemReceiver(Handle, Generic[T]):
             f"{self._endpoint}: request stream item {number} does not match the handler's declared "
             f"type {declared}: {error}; send items of the declared type",
             reason="bad_request",
+            endpoint=self._endpoint,
         )
         return mark_as_request_error(rejection)
 

@@ -1,0 +1,214 @@
+"""Finds the instance or version behind failing calls, so that findings name it, not its callers.
+
+Ejections and rollbacks are the router's own verdicts, so a finding always agrees with the routing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from microos.discovery._instance import Instance
+from microos.metrics._traffic import CallStatistics, service_of
+from microos.monitor._findings import LEVELS, Finding, format_names, subject_link
+from microos.monitor._recent_calls import WINDOW_MAX, Series
+from microos.monitor._snapshot import ClusterSnapshot
+from microos.router._outliers import Ejection
+from microos.router._rollback import ALL_ENDPOINTS, Rollback
+
+EXPLAINED_MIN = 0.9
+"""The fraction of a service's errors that a cause must account for."""
+
+
+class _Culprit(NamedTuple):
+    finding: Finding
+    instances: Sequence[Instance]
+
+
+def blame_culprits(findings: list[Finding], snapshot: ClusterSnapshot) -> list[Finding]:
+    """Add findings for the instances at fault, in place of the error rates of their callers."""
+    error_rates = {each.subject: each for each in findings if each.check == "error_rate"}
+    rolled_back = list(_rolled_back(snapshot))
+    culprits = [*rolled_back, *_ejected(snapshot, rolled_back)]
+    at_fault = {culprit.finding.subject for culprit in culprits}
+
+    blamed = []
+    replaced = []
+    for finding, instances in culprits:
+        victims = _victims(instances, set(error_rates) - at_fault, snapshot)
+        replaced += [error_rates[victim] for victim in victims]
+        blamed.append(_with_victims(finding, [error_rates[victim] for victim in victims]))
+
+    remaining = [each for each in findings if each not in replaced]
+    return [*blamed, *(_with_location(each, snapshot) for each in remaining)]
+
+
+def _rolled_back(snapshot: ClusterSnapshot) -> Iterator[_Culprit]:
+    for node in snapshot.nodes:
+        for rollback, node_ids in node.symptoms.rollbacks:
+            service, _, _ = rollback.split.partition("@")
+            instances = [
+                each for each in snapshot.instances.get(service, ()) if each.node in node_ids
+            ]
+            if instances:  # Stopping the version ends the problem.
+                yield _rollback_culprit(rollback, instances)
+
+
+def _rollback_culprit(rollback: Rollback, instances: Sequence[Instance]) -> _Culprit:
+    service = instances[0].service
+    own = rollback.own
+    peers = rollback.peers
+    kind = "label" if "=" in rollback.rule else "version"
+    is_whole_service = rollback.function == ALL_ENDPOINTS
+    calls = "calls" if is_whole_service else _calls_to(f"{service}.{rollback.function}")
+    fault = "had arguments or results that didn't fit" if own.is_mostly_mismatches else "failed"
+    return _culprit(
+        "rolled_back",
+        instances,
+        problem=(
+            f"{kind} {rollback.rule} of {rollback.split} was rolled back: {own.failures} of its "
+            f"{own.calls} {calls} {fault}, against {peers.failures} of {peers.calls} elsewhere"
+        ),
+        advice=(
+            f"fix or stop {format_names(each.name for each in instances)}; to try again, run "
+            f"`microos route {rollback.split} {rollback.rule}=10%`"
+        ),
+    )
+
+
+def _ejected(snapshot: ClusterSnapshot, rolled_back: Sequence[_Culprit]) -> Iterator[_Culprit]:
+    ejections: dict[tuple[str, str], list[Ejection]] = {}
+    for caller in snapshot.nodes:
+        for each in caller.symptoms.ejections:
+            ejections.setdefault((service_of(each.endpoint), each.node_id), []).append(each)
+    for culprit in rolled_back:
+        for instance in culprit.instances:
+            ejections.pop((instance.service, instance.node), None)
+
+    for service, instances in snapshot.instances.items():
+        ejected = [each for each in instances if (service, each.node) in ejections]
+        if ejected:
+            reports = [report for each in ejected for report in ejections[service, each.node]]
+            yield _ejection_culprit(ejected, reports, snapshot.time)
+
+
+def _ejection_culprit(
+    instances: Sequence[Instance], ejections: Sequence[Ejection], now: float
+) -> _Culprit:
+    service = instances[0].service
+    calls = format_names(sorted({_calls_to(each.endpoint) for each in ejections}))
+    if all(each.is_mismatch for each in ejections):
+        fault = f"the arguments or results of {calls} fit its peers, but not it"
+        advice = "compare its signatures with those of the other instances"
+    else:
+        fault = f"it fails {calls} that its peers complete"
+        advice = f"check its log, its settings and `microos traces --failed --service {service}`"
+    return _culprit(
+        "failing_instance",
+        instances,
+        problem=f"{service} is ejected on {_describe(instances)}: {fault}",
+        advice=f"{advice}; it gets its traffic back once trial calls succeed",
+        since=now - max(each.age for each in ejections),
+    )
+
+
+def _culprit(
+    check: str, instances: Sequence[Instance], *, problem: str, advice: str, since: float = 0.0
+) -> _Culprit:
+    service = instances[0].service
+    # The console marks the instances that a finding links to.
+    nodes = [replace(subject_link("node", each.name), label=each.name) for each in instances]
+    links = (subject_link("service", service), *nodes)
+    finding = Finding(check, "warning", "service", service, problem, advice, since, links)
+    return _Culprit(finding, instances)
+
+
+def _calls_to(endpoint: str) -> str:
+    return "HTTP requests" if endpoint.endswith(".*") else f"calls to {endpoint}"
+
+
+def _describe(instances: Sequence[Instance]) -> str:
+    return format_names(
+        f"{each.name} (version {each.version})" if each.version else each.name for each in instances
+    )
+
+
+def _victims(
+    culprits: Sequence[Instance], failing: set[str], snapshot: ClusterSnapshot
+) -> list[str]:
+    """Return the `failing` services whose errors come from the culprits, however indirectly."""
+    victims: list[str] = []
+    while newly_explained := [
+        service
+        for service in sorted(failing.difference(victims))
+        if _received_errors(service, culprits, victims, snapshot)
+        >= EXPLAINED_MIN * max(1, _own_errors(service, snapshot))
+    ]:
+        victims += newly_explained
+    return victims
+
+
+def _received_errors(
+    caller: str, culprits: Sequence[Instance], victims: Sequence[str], snapshot: ClusterSnapshot
+) -> int:
+    names = set(map(_key, culprits))
+    errors = 0
+    for instance, series in snapshot.calls.by_caller.get(caller, {}).items():
+        calls = _last_minute(series, snapshot.time)
+        if instance in names:
+            errors += calls.errors + calls.rejections  # Arguments that don't fit are rejected.
+        elif instance.partition("@")[0] in victims:
+            errors += calls.errors
+    return errors
+
+
+def _own_errors(service: str, snapshot: ClusterSnapshot) -> int:
+    calls = snapshot.calls
+    own = [series for name, series in calls.endpoints.items() if service_of(name) == service]
+    own += [series for name, series in calls.routes.items() if name.startswith(f"{service} ")]
+    return sum(_last_minute(series, snapshot.time).errors for series in own)
+
+
+def _with_victims(finding: Finding, victims: Sequence[Finding]) -> Finding:
+    """Let a finding stand in for the error rates of its victims, and be as urgent as they are."""
+    if not victims:
+        return finding
+    level = min((each.level for each in (finding, *victims)), key=LEVELS.index)
+    names = format_names(each.subject for each in victims)
+    return replace(
+        finding, level=level, problem=f"{finding.problem}; this caused errors in {names}"
+    )
+
+
+def _with_location(finding: Finding, snapshot: ClusterSnapshot) -> Finding:
+    """Name the instances behind an error rate, if the others have had calls but no errors.
+
+    This needs no ejection, which callers that are quiet or short-lived may never get to.
+    """
+    if finding.check != "error_rate":
+        return finding
+    failing = []
+    has_working = False
+    for instance in snapshot.instances.get(finding.subject, ()):
+        calls = _last_minute(snapshot.calls.instances.get(_key(instance), {}), snapshot.time)
+        if calls.errors:
+            failing.append(instance)
+        elif calls.count:
+            has_working = True
+    if not (failing and has_working):
+        return finding
+    return replace(finding, problem=f"{finding.problem}, on {_describe(failing)}")
+
+
+def _key(instance: Instance) -> str:
+    return f"{instance.service}@{instance.name}"
+
+
+def _last_minute(series: Series, now: float) -> CallStatistics:
+    total = CallStatistics()
+    for begin, calls in series.items():
+        if begin > now - WINDOW_MAX:
+            total.add(calls)
+    return total
