@@ -215,6 +215,9 @@ def test_bad_requests_do_not_roll_back_a_canary_even_if_they_select_it() -> None
             await cluster[0].call(raises, 1)
             with pytest.raises(microos.RemoteError):
                 await cluster[0].call(raises, -1, version="2")
+        await cluster.sleep(2.0)
+        for _ in range(60):
+            await cluster[0].call(raises, 1)
             with pytest.raises(microos.RejectedError):
                 await cluster[4].call(raises, "one")
 
