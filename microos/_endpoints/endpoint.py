@@ -507,6 +507,19 @@ class Endpoint(TypedContract):
             arguments += [parameter.new_default() for parameter in self.parameters[len(parts) :]]
         return tuple(arguments)
 
+    def reject_unknown_fields(self, body: bytes, values: tuple[Any, ...]) -> None:
+        """Raise `RejectedError` if `arguments` has ignored a field to turn `body` into `values`."""
+        sent = _split_arguments(body)
+        if isinstance(sent, list):
+            sent = SentArguments(positional=sent)
+        positional, keywords = self._name_moved_arguments(sent)
+        parts = self._bind_at_callee(*positional, **keywords)
+        for index, part in enumerate(parts):
+            if part is not types.OMITTED and self._codecs[index].has_dropped(part, values[index]):
+                name = self.parameters[index].name
+                problem = f"{self.name}() got an unknown field in the argument {name!r}"
+                raise self._mismatch(problem, f"$.{name}")
+
     def _may_disagree(self, sent: SentArguments) -> bool:
         """Return whether a caller without our parameter names may have meant other parameters."""
         has_other_signature = bool(sent.names)

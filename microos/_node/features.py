@@ -173,7 +173,7 @@ def build_features(
     task_inspector = TaskInspector(task_store, locks, discovery)
     task_auditor = TaskAuditor(kernel)
     tasks = Tasks(task_store, TaskResults(task_store), task_inspector)
-    task_worker = _build_worker(kernel, host, task_store, front_ends, middleware)
+    task_worker = _build_worker(kernel, host, task_store, eligibility, front_ends, middleware)
     if settings.task.schedules:
         leader_tasks.add(schedule_tasks(task_inspector, host.schedules()))
     if not settings.client:
@@ -297,6 +297,7 @@ def _build_worker(
     kernel: Kernel,
     host: ServiceHost,
     task_store: TaskStore,
+    eligibility: Eligibility,
     front_ends: FrontEnds,
     middleware: Sequence[Callable[..., Any]],
 ) -> TaskWorker | None:
@@ -305,7 +306,7 @@ def _build_worker(
     if not host.is_worker:
         return None
     children = _child_processes(kernel, host, front_ends, middleware)
-    worker = TaskWorker(task_store, assignments, host.tasks(), children)
+    worker = TaskWorker(task_store, assignments, host.tasks(), children, eligibility)
     kernel.tasks.on_serving(worker.run)
     return worker
 

@@ -349,6 +349,16 @@ class Codec(Generic[T]):
             raise redact_error(error, plain) from None
         return value
 
+    def has_dropped(self, data: Any, decoded: T) -> bool:
+        """Return whether some MessagePack seems to have fields that its decoded value lacks."""
+        if self.is_primitive or self.hint is Any:
+            return False
+        try:
+            kept = self._write(decoded, "msgpack", allows_substitutes=True)
+        except InvalidValueError:
+            return False  # A validator has returned something that can't be compared.
+        return _has_more_fields(msgspec.msgpack.decode(data), msgspec.msgpack.decode(kept))
+
     def _validate(self, data: Any, format: Format, strict: bool) -> Any:
         if self._pydantic is not None:
             return self._pydantic.validate(data)
@@ -360,6 +370,18 @@ class Codec(Generic[T]):
             builtin_types=(bytes,) if format == "msgpack" else (),
             dec_hook=_decode_custom,
         )
+
+
+def _has_more_fields(sent: Any, kept: Any) -> bool:
+    if type(sent) is list and type(kept) is list:  # An array-like Struct grows at its end.
+        return len(sent) > len(kept) or any(map(_has_more_fields, sent, kept))
+    if type(sent) is not dict or type(kept) is not dict:
+        return False
+    return any(
+        key not in kept or _has_more_fields(value, kept[key])
+        for key, value in sent.items()
+        if key != UNSET
+    )
 
 
 def _input_to_redact(data: Any, format: Format) -> Any:

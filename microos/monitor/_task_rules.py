@@ -66,6 +66,8 @@ def _check_backlog(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             yield _handed_back_finding(each)
         elif has_old_backlog and not each.has_workers:
             yield _no_workers_finding(each)
+        elif has_old_backlog and each.stranded:
+            yield _stranded_finding(each)
         elif has_old_backlog and _is_function_behind(each, snapshot):
             yield _slow_workers_finding(each, age)
 
@@ -84,9 +86,26 @@ def _no_workers_finding(counts: TaskCounts) -> Finding:
     )
 
 
+def _stranded_finding(counts: TaskCounts) -> Finding:
+    name = counts.name
+    waiting = pluralize(counts.stranded, "waiting task")
+    return Finding(
+        check="task_backlog",
+        level="warning",
+        kind="task",
+        subject=name,
+        problem=f"{name} has {waiting} that no running worker understands",
+        advice=f"`microos task list {name} --state queued` says what doesn't fit; deploy the code "
+        "that they were enqueued for, or cancel them",
+        since=counts.queued_since,
+    )
+
+
 def _slow_workers_finding(counts: TaskCounts, age: float) -> Finding:
     name = counts.name
     waiting = pluralize(counts.queued, "waiting task")
+    if counts.declined:
+        waiting += f", {counts.declined} of which some workers don't understand"
     return Finding(
         check="task_backlog",
         level="warning",

@@ -36,6 +36,8 @@ class Assignment(msgspec.Struct, frozen=True, array_like=True, gc=False):
     setbacks: int = 0
     """The number of failures and crashes so far, from which the backoff follows."""
     expires: float | None = None
+    is_strict: bool = False
+    """Whether to decline if in doubt. If all other code does too, the task returns without this."""
 
 
 class PollAssignments(msgspec.Struct, frozen=True, array_like=True):
@@ -136,6 +138,7 @@ class AssignmentFeed:
                     attempt=task.attempts,
                     setbacks=task.failures + task.crashes,
                     expires=task.expires,
+                    is_strict=self._state_machine.workers.may_be_strict(task, attempt.function),
                 )
                 news.assigned.append(assignment)
         return news

@@ -43,8 +43,9 @@ class AttemptEnd(NamedTuple):
 
     @property
     def is_error(self) -> bool:
-        """Whether something went wrong, as opposed to a retry that was asked for."""
-        return bool(self.outcome.error) and self.retry_delay is None
+        """Whether something went wrong, as opposed to a decline or a retry that was asked for."""
+        is_deliberate = self.outcome.is_decline or self.retry_delay is not None
+        return bool(self.outcome.error) and not is_deliberate
 
 
 async def report_failure(assignment: Assignment, end: AttemptEnd) -> AttemptEnd:
@@ -116,6 +117,7 @@ class LocalAttempt:
         self.task = CurrentTask(assignment.id, assignment.name, assignment.attempt, self)
         self.is_blocking = not function.endpoint.is_async
         """Whether the function is a `def` function, and so runs in a thread."""
+        self.is_strict = assignment.is_strict
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._function = function
@@ -237,7 +239,7 @@ class LocalAttempt:
         """Classify the error that a call's caller would have received."""
         has_invalid_arguments = isinstance(error, RejectedError) and origin_of(error) == "request"
         if has_invalid_arguments:
-            return _mismatched(error)
+            return _declined(error)
 
         # `error` is stored for `TaskHandle.result`, and what the function raised is for the log.
         raised = _raised_by_function(error)
@@ -299,15 +301,12 @@ def _raised_by_function(error: MicroosError) -> BaseException:
     return error
 
 
-def _mismatched(error: MicroosError) -> AttemptEnd:
-    """Return the end of an attempt whose arguments don't fit the function's signature."""
-    # Amend the message in place, so that the stored error has the advice too.
-    error.args = (
-        f"{error}; the task was enqueued for a different signature, and is kept until you retry it "
-        "with a compatible function or delete it",
-    )
+def _declined(error: MicroosError) -> AttemptEnd:
+    """Return the end of an attempt whose task this worker doesn't understand."""
     problem = safe_excerpt(error, limits.HANDLER_ERROR_LENGTH)
-    return AttemptEnd(AttemptOutcome("mismatched", problem, _pack(error)))
+    if error.reason == "unknown_task":
+        return AttemptEnd(AttemptOutcome("undeclared", problem))
+    return AttemptEnd(AttemptOutcome("unfit", problem))
 
 
 def _pack(error: MicroosError) -> bytes:

@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from microos._base import limits
+from microos.discovery._eligibility import Standing
 from microos.task._record import (
     Number,
     Priority,
@@ -43,6 +44,7 @@ class EnqueueTask(msgspec.Struct, frozen=True, array_like=True, tag=1):
         tuple[TaskReference, ...], msgspec.Meta(max_length=limits.TASK_DEPENDENCIES_MAX)
     ] = ()
     replace: bool = False
+    region: _Label = ""
 
 
 class DelayEvent(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -73,7 +75,7 @@ class RescheduleTask(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class FunctionSpec(msgspec.Struct, frozen=True, array_like=True):
-    """The options of `Service.task` that the state machine enforces."""
+    """A worker's offer to run a function, with the options that the state machine enforces."""
 
     name: TaskName
     concurrency: _Count = 1
@@ -83,10 +85,13 @@ class FunctionSpec(msgspec.Struct, frozen=True, array_like=True):
     max_interruptions: _Count = 1
     global_concurrency: _Count | None = None
     rate: _Rate | None = None
+    fingerprint: Annotated[str, msgspec.Meta(max_length=16)] = ""
+    """A hash of the function's signature. It is empty only in the log entries of 0.4.0."""
+    standing: Standing = Standing()
 
 
 class RegisterWorker(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Offer capacity for as long as the command's session lasts, or resume after a pause."""
+    """Offer capacity for as long as the command's session lasts, or renew that offer."""
 
     generation: Number
     """Increases with each registration, so that a delayed command can't undo a later one."""
@@ -100,6 +105,7 @@ class RegisterWorker(msgspec.Struct, frozen=True, array_like=True, tag=5):
     cpus: _Count = 1
     processes: _Count | None = None
     """The number of child processes, if it doesn't follow from `cpus`."""
+    region: _Label = ""
 
 
 class PauseWorker(msgspec.Struct, frozen=True, array_like=True, tag=6):
@@ -118,7 +124,9 @@ class AttemptOutcome(msgspec.Struct, frozen=True, array_like=True):
     | `succeeded` | the function returned | succeeds |
     | `failed` | it raised an exception or timed out | is retried within `attempts` |
     | `rejected` | it raised a `RejectedError` | fails |
-    | `mismatched` | the arguments don't fit its signature | fails, and is kept |
+    | `unfit` | the arguments don't fit its signature | waits a while for another worker |
+    | `undeclared` | the worker lacks the Django task | waits for another worker |
+    | `mismatched` | what 0.4.0 reported instead of `unfit` | fails, and is kept |
     | `crashed` | its process died | is retried within `max_crashes` |
     | `interrupted` | its worker stopped it | is retried within `max_interruptions` |
     | `unstarted` | it was never called | is queued again, at no cost |
@@ -134,6 +142,8 @@ class AttemptOutcome(msgspec.Struct, frozen=True, array_like=True):
         "interrupted",
         "unstarted",
         "expired",
+        "unfit",
+        "undeclared",
     ]
     error: _Message = ""
     data: _Value = b""
@@ -141,6 +151,10 @@ class AttemptOutcome(msgspec.Struct, frozen=True, array_like=True):
     traceback: Annotated[str, msgspec.Meta(max_length=limits.TRACEBACK_LENGTH)] = ""
     retry_at: UnixTime | None = None
     """When the next attempt is due, or None if it needn't wait."""
+
+    @property
+    def is_decline(self) -> bool:
+        return self.kind in ("unfit", "undeclared")
 
 
 class FinishAttempt(msgspec.Struct, frozen=True, array_like=True, tag=7):

@@ -55,6 +55,8 @@ class RunningAttempt(Protocol):
     task: CurrentTask
     is_blocking: bool
     """Whether the function is a `def` function, which holds a thread or a process."""
+    is_strict: bool
+    """See `Assignment.is_strict`."""
 
     def set_progress(self, fraction: float, message: str) -> None: ...
     def note_return(self) -> None: ...

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import wraps
+from hashlib import sha256
 from numbers import Real
 from typing import Any, Literal, NamedTuple
 
@@ -15,6 +16,7 @@ from microos._cluster.calls.incoming import Handler
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.types import is_async, require_awaited
 from microos._values.times import is_datetime_type
+from microos.discovery._eligibility import Standing
 from microos.errors import LimitError
 from microos.task._commands import FunctionSpec
 from microos.task._current import RETRY_DELAY_MAX, running_attempt
@@ -132,8 +134,17 @@ class TaskEndpoint(Endpoint):
         if self.yields or self.stream_index is not None:
             raise TypeError(f"{self.name}: a task cannot take or return a stream")
         self.options = options
+        self.fingerprint = fingerprint_of(self.schema)
+        """Tells apart the code of workers, even if their services have no version."""
         self.is_async = is_async(function)
         self.invoke = _noting_return(self.name, self.invoke, is_async=self.is_async)
+
+    def arguments(self, body: bytes, *, is_json: bool = False) -> tuple[Any, ...]:
+        """Decode the running attempt's arguments, or raise the error that declines its task."""
+        values = super().arguments(body, is_json=is_json)
+        if is_attempt_strict():
+            self.reject_unknown_fields(body, values)
+        return values
 
     def result(self, value: Any, *, is_json: bool = False) -> bytes:
         """Hand the encoded result to the running attempt, and return an empty response.
@@ -155,6 +166,16 @@ class TaskEndpoint(Endpoint):
         else:
             running.note_result(data)
         return b""
+
+
+def fingerprint_of(signature: bytes) -> str:
+    return sha256(signature).hexdigest()[:12]
+
+
+def is_attempt_strict() -> bool:
+    """Return the `Assignment.is_strict` of the running attempt."""
+    running = running_attempt.get()
+    return running is not None and running.is_strict
 
 
 def takes_tick(endpoint: Endpoint) -> bool:
@@ -190,7 +211,7 @@ class BoundTask(NamedTuple):
     """Runs the function in this process, inside its middleware and its span."""
     uses_process: bool
 
-    def spec(self) -> FunctionSpec:
+    def spec(self, standing: Standing) -> FunctionSpec:
         options = self.endpoint.options
         return FunctionSpec(
             name=self.endpoint.name,
@@ -201,6 +222,8 @@ class BoundTask(NamedTuple):
             max_interruptions=options.max_interruptions,
             global_concurrency=options.global_concurrency,
             rate=None if options.rate is None else float(options.rate),
+            fingerprint=self.endpoint.fingerprint,
+            standing=standing,
         )
 
 

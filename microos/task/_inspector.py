@@ -262,6 +262,11 @@ class TaskInspector:
             function_counts = TaskCounts(name, has_workers, **by_name[name])
             if function_counts.queued:
                 function_counts.queued_since = table.queued_since(name)
+            for (_, declines), queue in table.queues.get(name, {}).items():
+                if declines.fingerprints:
+                    function_counts.declined += len(queue)
+                if self._state_machine.workers.have_all_declined(name, declines):
+                    function_counts.stranded += len(queue)
             counts.append(function_counts)
         return counts
 

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder
+from microos._base.codec import Decoder, encode
 
 TaskState = Literal[
     "scheduled", "blocked", "queued", "running", "retrying", "succeeded", "failed", "cancelled"
@@ -190,6 +190,47 @@ StoredAttempt = tuple[int, str, float, float, str, str]
 """The fields of a `TaskAttempt`, without their names."""
 
 
+class Declines(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The running workers that haven't understood a task. Each tuple is sorted.
+
+    The first decline counts for all workers with the same fingerprint, so that a task needn't visit
+    every old worker. A fingerprint doesn't cover all code, such as validators, so once they have
+    all declined, each worker is asked individually.
+    """
+
+    fingerprints: tuple[str, ...] = ()
+    unfit: tuple[Number, ...] = ()
+    """The sessions of the workers whose function doesn't accept the arguments."""
+    undeclared: tuple[Number, ...] = ()
+    """The sessions of the workers that lack the Django task which the arguments name."""
+
+    def excludes(self, session: int) -> bool:
+        return session in self.unfit or session in self.undeclared
+
+
+class TaskRouting(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a task contributes to the choice of its worker (`_placement.py`)."""
+
+    region: str = ""
+    """The region of the node that enqueued it, if that has one."""
+    failed_on: tuple[Number, ...] = ()
+    """The sessions of the last few workers on which it has failed, latest last."""
+    declines: Declines = Declines()
+    review_at: float | None = None
+    """The uptime at which to check whether the arguments fit no worker."""
+    failed_reviews: Number = 0
+
+
+_NO_ROUTING = TaskRouting()
+
+Lane = tuple[bool, Declines]
+"""Whether a task is isolated, and who has declined it.
+
+A function has a queue for each lane, so that tasks which wait for particular workers don't hold up
+the others.
+"""
+
+
 class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     """A task or a delayed event. It is stored encoded, so changing a copy has no effect.
 
@@ -230,7 +271,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     crashes: Number = 0
     interruptions: Number = 0
     is_isolated: bool = False
-    """Whether the task is suspected of killing its workers (see `WorkerTable.choose`)."""
+    """Whether the task is suspected of killing its workers (see `WorkerTable.has_capacity`)."""
     history: tuple[StoredAttempt, ...] = ()
     error: str = ""
     traceback: str = ""
@@ -248,6 +289,11 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
 
     was_handed_back: bool = False
     """Whether a worker has failed to start a child process for the next attempt."""
+    routing: TaskRouting = _NO_ROUTING
+
+    @property
+    def lane(self) -> Lane:
+        return self.is_isolated, self.routing.declines
 
     @property
     def runnable_since(self) -> float:
@@ -274,3 +320,21 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
 
 
 decode_task: Decoder[TaskRecord] = Decoder(TaskRecord)
+
+_ARRAY_HEADER_SIZE = 3
+_HEADER_WITHOUT_ROUTING = encode([None] * (len(TaskRecord.__struct_fields__) - 1))[
+    :_ARRAY_HEADER_SIZE
+]
+_NO_ROUTING_SIZE = len(encode(_NO_ROUTING))
+
+
+def encode_task(task: TaskRecord) -> bytes:
+    """Encode a record, leaving out its last field, `routing`, if that is empty.
+
+    Sizes decide what fits the quota, so replaying a log of 0.4.0 must produce the same ones.
+    """
+    # Either result is a copy, which is half the size, because the encoder over-allocates.
+    data = memoryview(encode(task))
+    if task.routing != _NO_ROUTING:
+        return bytes(data)
+    return _HEADER_WITHOUT_ROUTING + data[_ARRAY_HEADER_SIZE:-_NO_ROUTING_SIZE]

@@ -11,8 +11,8 @@ freed capacity, so a lone task costs two commits. Workers learn of their assignm
 
 Invariants:
 
-- After each command, no queued task is left that a worker could start. A command that would cause
-  too much work leaves the rest to the leader's next `AdvanceTasks` (`_timer.py`).
+- After each command, no queued task is left that `_placement.py` has a worker for. A command that
+  would cause too much work leaves the rest to the leader's next `AdvanceTasks` (`_timer.py`).
 - A task is assigned again only after its attempt has been reported, handed back or has lost its
   session. Only the attempt with the task's current fencing number can change it.
 - Only finished tasks are removed without being asked.
@@ -56,6 +56,7 @@ from microos.task._commands import (
     Verdict,
 )
 from microos.task._dependencies import Dependencies, DependenciesState
+from microos.task._placement import Placement
 from microos.task._record import (
     FINISHED,
     TIME_MAX,
@@ -63,6 +64,7 @@ from microos.task._record import (
     Number,
     TaskRecord,
     TaskReference,
+    TaskRouting,
     TaskState,
     UnixTime,
     event_key,
@@ -88,6 +90,21 @@ BRIEF_ERROR_LENGTH = 80
 
 ISOLATE_AFTER = 2
 """The number of workers that must die while running a task before it is isolated."""
+
+FAILED_ON_MAX = 8
+"""The number of workers that a retry remembers to avoid."""
+
+REVIEW_INTERVAL = 60.0
+REVIEWS_MAX = 5
+"""A task fails once this many reviews, so many seconds apart, have found that it fits no worker.
+
+A plain deadline would also run while the right worker is merely busy, and one that restarted with
+each new worker would never pass where workers are recycled.
+"""
+
+LANES_MAX = 64
+LANE_WAIT = 5.0
+"""Each command visits every lane, so a task that needs one too many waits this many seconds."""
 
 
 class TasksChanged(msgspec.Struct, frozen=True):
@@ -303,6 +320,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             priority=request.priority,
             expires=request.expires,
             after=tuple(dependency_keys),
+            routing=TaskRouting(request.region),
         )
         return self._admit(key, task)
 
@@ -420,6 +438,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             after=task.after,
             attempts=task.attempts,
             history=task.history,
+            routing=task.routing,
         )
         return self._admit(key, fresh)
 
@@ -442,7 +461,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def _assign_all(self) -> None:
         """Assign tasks until none can start. Functions take turns, one task at a time."""
         turns = self.workers.state.turns
-        waiting = {name for name, _ in self.tasks.queues if name in self.workers.offers}
+        waiting = {name for name in self.tasks.queues if name in self.workers.offers}
         # The function whose last assignment is the oldest is at the top of the heap.
         order = [(turns[name].last_fence, name) for name in sorted(waiting)]
         heapify(order)
@@ -457,20 +476,27 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         """Assign a function's next task, or return False if none of its tasks can start."""
         if self.workers.allowed_at(name) > self.uptime:
             return False
-        # Isolated tasks have a queue of their own, so that they don't hold up the others while they
-        # wait for a worker that runs no such task.
-        for is_isolated in (True, False):
-            queue = self.tasks.queues.get((name, is_isolated))
-            if queue is None:
-                continue
-            session = self.workers.choose(name, is_isolated=is_isolated)
+        offers = self.workers.offers[name].items()
+        if not any(self.workers.has_capacity(*offer, is_isolated=False) for offer in offers):
+            return False  # This is the usual case with a backlog, so don't decode any task.
+
+        # Isolated tasks go first, and otherwise the lanes merge into one order.
+        lanes = self.tasks.queues.get(name, {})
+        heads = [(not is_isolated, queue[0]) for (is_isolated, _), queue in lanes.items()]
+        placement = self._placement(name)
+        for _, entry in sorted(heads):
+            key = key_of(entry)
+            task = self.tasks[key]
+            session = placement.place(task)
             if session is not None:
-                self._assign(key_of(queue[0]), session)
+                self._assign(key, task, session)
                 return True
         return False
 
-    def _assign(self, key: str, session: int) -> None:
-        task = self.tasks[key]
+    def _placement(self, name: str) -> Placement:
+        return Placement(self.workers, name, self.uptime)
+
+    def _assign(self, key: str, task: TaskRecord, session: int) -> None:
         task.state = "running"
         task.fence = self._next_serial()
         task.attempts += 1
@@ -487,10 +513,9 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     # Workers and their attempts.
 
     def _pause_worker(self, session: int, request: PauseWorker) -> None:
-        worker = self.workers.state.workers.get(session)
-        if worker is None or worker.registration.generation != request.generation:
+        if not self.workers.pause(session, request.generation):
             return
-        self.workers.pause(session)
+        worker = self.workers.state.workers[session]
         for fence in [fence for fence in worker.attempts if fence > request.accepted]:
             self._end_attempt(fence, AttemptOutcome("unstarted"))
 
@@ -527,6 +552,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         """Free an attempt's capacity, and decide what becomes of its task."""
         attempt = self.workers.attempt(fence)
         assert attempt is not None
+        session = self.workers.sessions[fence]
         self.workers.release(fence)
         if attempt.is_cancelled:
             return  # By now, the key may belong to a new task.
@@ -534,6 +560,10 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         key = attempt.key
         task = self.tasks[key]
         task.is_overdue = False
+        # A client may have withdrawn the function while the attempt was running.
+        is_declared = session in self.workers.declarations.get(task.name, ())
+        if is_declared and attempt.function.fingerprint:
+            self._learn(task, session, outcome)
         match outcome.kind:
             case "succeeded":
                 self._succeed(key, task, outcome)
@@ -544,11 +574,58 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
                     task.traceback = outcome.traceback or task.traceback
                     task.was_handed_back = True
                 self._wait_again(key, task, outcome)
+            case "unfit" | "undeclared":
+                _undo_start(task)
+                task.was_handed_back = False
+                # A worker that has the function knows more about what is wrong.
+                if outcome.kind == "unfit" or not task.routing.declines.unfit:
+                    task.error = outcome.error
+                self._wait_again(key, task, outcome)
             case "expired":
                 _undo_start(task)
                 self._expire(key, task)
             case _:  # It has failed, crashed, been interrupted or rejected, or is mismatched.
                 self._record_failure(key, task, attempt.function, outcome)
+
+    def _learn(self, task: TaskRecord, session: int, outcome: AttemptOutcome) -> None:
+        """Note what an outcome says about the worker, and about where the task should go next."""
+        placement = self._placement(task.name)
+        routing = task.routing
+        could_not_start = outcome.kind == "unstarted" and bool(outcome.error)
+        if outcome.kind in ("succeeded", "rejected"):
+            placement.note_success(session)
+        elif outcome.kind in ("failed", "crashed") or could_not_start:
+            # A task that has failed before may be poisonous, and so says nothing about the worker.
+            if could_not_start or task.failures + task.crashes == 0:
+                placement.note_failure(session)
+            others = [each for each in routing.failed_on if each != session]
+            task.routing = TaskRouting(routing.region, (*others, session)[-FAILED_ON_MAX:])
+        elif outcome.is_decline:
+            placement.note_decline(session)
+            self.workers.refund_rate(task.name, task.fence)
+            declines = self.workers.add_decline(task, session, is_declared=outcome.kind == "unfit")
+            review_at = (routing.review_at or self._next_review()) if declines.unfit else None
+            task.routing = msgspec.structs.replace(routing, declines=declines, review_at=review_at)
+
+    def _next_review(self) -> float:
+        """Return the next multiple of the interval, so that one command reviews many tasks."""
+        return (self.uptime // REVIEW_INTERVAL + 1) * REVIEW_INTERVAL
+
+    def _review(self, key: str, task: TaskRecord) -> None:
+        """Fail a task whose arguments have fitted no worker for too long."""
+        failed_reviews = task.routing.failed_reviews + self.workers.fits_nobody(task)
+        if failed_reviews < REVIEWS_MAX:
+            task.routing = msgspec.structs.replace(
+                task.routing, review_at=self._next_review(), failed_reviews=failed_reviews
+            )
+            self.tasks.put(key, task)
+            return
+        error = (
+            f"{task.error}; the task was enqueued for a different signature than any worker has, "
+            "and is kept until you retry it with a compatible function or delete it"
+        )
+        task.is_held = True
+        self._finish(key, task, "failed", error, "bad_request")
 
     def _succeed(self, key: str, task: TaskRecord, outcome: AttemptOutcome) -> None:
         self._add_to_history(task, "succeeded", outcome.error)
@@ -611,7 +688,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
     def _wait_again(self, key: str, task: TaskRecord, outcome: AttemptOutcome) -> None:
         if outcome.retry_at is None:
-            task.state = "queued"  # It keeps its place in the queue.
+            self._requeue(task)
         else:
             task.state = "retrying"
             task.due = outcome.retry_at
@@ -621,6 +698,16 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             task.traceback = ""
             task.history = ()
         self.tasks.put(key, task)
+
+    def _requeue(self, task: TaskRecord) -> None:
+        """Mark a task as queued, in its old place, unless that would open too many lanes."""
+        lanes = self.tasks.queues.get(task.name, {})
+        was_declined = bool(task.routing.declines.fingerprints)
+        if was_declined and task.lane not in lanes and len(lanes) >= LANES_MAX:
+            task.state = "retrying"
+            task.due = min(self._wall_time + LANE_WAIT, TIME_MAX - 1.0)
+        else:
+            task.state = "queued"
 
     def _add_to_history(self, task: TaskRecord, outcome: str, error: str) -> None:
         attempt = (task.attempts, task.worker, task.started or 0.0, self._wall_time, outcome, error)
@@ -652,6 +739,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         task.error = error
         task.reason = reason
         task.is_overdue = False
+        task.routing = TaskRouting(task.routing.region, task.routing.failed_on)  # For a retry.
         task.finished = self._wall_time
         task.retained_since = self.uptime
         self.tasks.put(key, task)
@@ -671,8 +759,10 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             self._expire(key, self.tasks[key])
         for key in keys_until(self.tasks.delayed_tasks, command.now, STEPS_MAX):
             task = self.tasks[key]
-            task.state = "queued"
+            self._requeue(task)
             self.tasks.put(key, task)
+        for key in keys_until(self.tasks.under_review, self.uptime, STEPS_MAX):
+            self._review(key, self.tasks[key])
         self.tasks.remove_outdated(self.uptime)
         for name, schedule in list(self.schedules.items()):
             if schedule.has_expired(command.now):
@@ -690,8 +780,12 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
     @property
     def next_allowed(self) -> float:
-        """The uptime at which a rate limit next lets a queued task start."""
-        times = (self.workers.allowed_at(name) for name, _ in self.tasks.queues)
+        """The uptime at which a rate limit or a worker's backoff next lets a queued task start."""
+        times: list[float] = []
+        for name in self.tasks.queues:
+            if name in self.workers.offers:
+                times.append(self.workers.allowed_at(name))
+                times += self._placement(name).trial_times()
         return min((time for time in times if time > self.uptime), default=inf)
 
     # Delayed events.

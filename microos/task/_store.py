@@ -13,6 +13,7 @@ import msgspec
 import trio
 
 from microos._base.codec import Decoder, encode
+from microos._base.types import region_of
 from microos._cluster.consensus.ask_member.queries import MemberQuery
 from microos._cluster.consensus.batches import BatchWriter
 from microos._cluster.consensus.sessions.session import NodeSession
@@ -50,6 +51,9 @@ class TaskStore:
         """Empty unless this node stores the Raft log."""
         self.changed = trio.Event()
         """Set and replaced whenever the state machine changes while this node is the leader."""
+        zone = kernel.settings.ring.zone
+        self.region = region_of(zone) if "/" in zone else ""
+        """This node's region, or empty if its zone names none."""
 
         # Hooks, which the code that opens the node may replace.
         self.is_stray: Callable[[], bool] = lambda: False
@@ -154,6 +158,13 @@ class TaskStore:
         status = task.status(id)
         if task.state == "queued" and task.name not in self.state_machine.workers.offers:
             return replace(status, error=no_worker_message(task.name))
+        declines = task.routing.declines
+        if task.state == "queued" and declines.fingerprints:
+            if self.state_machine.workers.have_all_declined(task.name, declines):
+                return replace(status, error=f"no running worker understands it: {task.error}")
+            return replace(status, error=f"waiting for a worker that understands it: {task.error}")
+        if task.state == "running" and declines.fingerprints and not task.is_overdue:
+            return replace(status, error="")  # That was another worker's problem.
         return status
 
     async def wait_for_change(self, subjects: Iterable[Hashable], seconds: float) -> None:

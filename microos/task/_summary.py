@@ -27,6 +27,10 @@ class TaskCounts(msgspec.Struct):
     """The Unix time since which the oldest queued task could have run, or 0 if there is none."""
     handed_back: int = 0
     """How many of the unfinished tasks went to a worker that couldn't start a child process."""
+    declined: int = 0
+    """How many of the queued tasks wait for another worker, because one didn't understand them."""
+    stranded: int = 0
+    """How many of the declined tasks no running worker understands."""
 
 
 class ScheduleStatus(msgspec.Struct):

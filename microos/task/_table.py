@@ -20,15 +20,16 @@ import msgspec
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
 from microos._base import limits
-from microos._base.codec import encode
 from microos.task._commands import TaskLimits
 from microos.task._finished_ids import FinishedIds, FinishedIdsState
 from microos.task._record import (
     FINISHED,
     WAITING,
+    Lane,
     Number,
     TaskRecord,
     decode_task,
+    encode_task,
     is_event_key,
     service_of,
 )
@@ -103,8 +104,10 @@ class TaskTable:
         self.counts: Counter[tuple[str, str]] = Counter()
         """The number of tasks by function and state, plus `held`, `overdue` and `handed_back`."""
 
-        self.queues: dict[tuple[str, bool], Index] = {}
-        """The queued tasks by function and by whether they are isolated, next to run first."""
+        self.queues: dict[str, dict[Lane, Index]] = {}
+        """The queued tasks by function and lane, next to run first."""
+        self.under_review: Index = SortedList()
+        """The waiting tasks whose arguments didn't fit a worker, by their `review_at`."""
         self.delayed_tasks: Index = SortedList()
         """The scheduled and retrying tasks, by the time at which they are due."""
         self.delayed_events: Index = SortedList()
@@ -159,8 +162,7 @@ class TaskTable:
     def queued_since(self, name: str) -> float:
         """Return the Unix time at which a function's oldest queued task became runnable."""
         oldest = inf
-        for is_isolated in (False, True):
-            queue = self.queues.get((name, is_isolated), ())
+        for queue in self.queues.get(name, {}).values():
             position = 0
             while position < len(queue):  # Visit the head of each priority.
                 entry = queue[position]
@@ -178,8 +180,7 @@ class TaskTable:
             self._unindex(key, before, data)
             if before.serial != task.serial:
                 del records[key]  # This moves it to the end.
-        # The copy is half the size, because the encoder over-allocates its buffer.
-        data = bytes(memoryview(encode(task)))
+        data = encode_task(task)
         records[key] = data
         self._index(key, task, data)
 
@@ -207,7 +208,7 @@ class TaskTable:
 
     def has_room(self, key: str, task: TaskRecord) -> bool:
         """Return whether an unfinished task may be stored, in place of the key's current one."""
-        growth = _cost(key, task, encode(task))
+        growth = _cost(key, task, encode_task(task))
         if (data := self.state.records.get(key)) is not None:
             before = decode_task(data)
             if before.state not in FINISHED:
@@ -285,8 +286,10 @@ class TaskTable:
 
     def _index(self, key: str, task: TaskRecord, data: bytes) -> None:
         self._account(key, task, _cost(key, task, data), 1)
-        if task.state == "queued" and (task.name, task.is_isolated) not in self.queues:
-            self.queues[task.name, task.is_isolated] = SortedList()
+        if task.state == "queued":
+            lanes = self.queues.setdefault(task.name, {})
+            if task.lane not in lanes:
+                lanes[task.lane] = SortedList()
         for index, entry in self._entries(key, task):
             index.add(entry)
 
@@ -294,8 +297,12 @@ class TaskTable:
         self._account(key, task, -_cost(key, task, data), -1)
         for index, entry in self._entries(key, task):
             index.remove(entry)
-        if task.state == "queued" and not self.queues[task.name, task.is_isolated]:
-            del self.queues[task.name, task.is_isolated]
+        if task.state == "queued":
+            lanes = self.queues[task.name]
+            if not lanes[task.lane]:
+                del lanes[task.lane]
+            if not lanes:
+                del self.queues[task.name]
 
     def _account(self, key: str, task: TaskRecord, size: int, count: int) -> None:
         """Add a task to the sizes and counts, or subtract it if `size` and `count` are negative."""
@@ -318,7 +325,7 @@ class TaskTable:
         """Yield the indexes in which a task belongs, each with the task's entry."""
         if task.state == "queued":
             rank = limits.TASK_PRIORITY_MAX - task.priority
-            queue = self.queues[task.name, task.is_isolated]
+            queue = self.queues[task.name][task.lane]
             yield queue, _entry(key, task, task.runnable_since, rank)
         elif task.state in ("scheduled", "retrying"):
             index = self.delayed_events if is_event_key(key) else self.delayed_tasks
@@ -333,6 +340,8 @@ class TaskTable:
             yield index, _entry(key, task, task.retained_since or 0)
         if task.expires is not None and task.state in WAITING:
             yield self.expiring, _entry(key, task, task.expires)
+        if task.routing.review_at is not None and task.state in WAITING:
+            yield self.under_review, _entry(key, task, task.routing.review_at)
 
     def check(self) -> None:
         rebuilt = TaskTable(self.state)

@@ -271,6 +271,7 @@ class Tasks(Handle):
                 expires=expiry,
                 after=dependencies,
                 replace=replace,
+                region=self._store.region,
             )
             return self._enqueue(contract, request, time_left)
 
@@ -591,7 +592,8 @@ def _check_arguments(contract: TypedContract, body: bytes) -> None:
     if isinstance(contract, Endpoint):
         # Unlike a call, a task has nobody waiting to hear that its worker rejected it.
         try:
-            contract.arguments(body)
+            # The override would apply the strictness of the task that may be enqueuing this one.
+            Endpoint.arguments(contract, body)
         except RejectedError as error:
             # The original would blame the request that this process may be serving.
             raise RejectedError(str(error), reason=error.reason, **error.facts) from None

@@ -1,8 +1,9 @@
 """The leader's timer, which tells the task state machine what it can't know by itself.
 
 The state machine has neither a clock nor a failure detector. The leader sends it `AdvanceTasks`
-when a task becomes due or expires, when a rate limit allows the next start, when a result has been
-kept long enough, and when gossip changes its mind about a worker. An idle queue causes no commands.
+when a task becomes due, expires or is up for review, when a rate limit or a backoff allows the next
+start, when a result has been kept long enough, and when gossip changes its mind about a worker. An
+idle queue causes no commands.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from microos.raft.diagnostics import BecameLeader
 from microos.task._commands import AdvanceTasks, TaskLimits
 from microos.task._state_machine import TaskStateMachine
 from microos.task._store import TaskStore, no_worker_message
+from microos.task._table import first_time
 
 TIMEOUT = 5.0
 """Seconds to wait for a command to be committed."""
@@ -157,7 +159,8 @@ class TaskTimer:
             return 0.0
         # Due times are on the wall clock, whereas rate limits and retention are on the uptime.
         next_removal = state_machine.tasks.next_removal + REMOVAL_SLACK
-        next_uptime = min(state_machine.next_allowed, next_removal)
+        next_review = first_time(state_machine.tasks.under_review)
+        next_uptime = min(state_machine.next_allowed, next_removal, next_review)
         until_due = state_machine.next_due - self._clock.wall()
         return min(until_due, next_uptime - self._store.uptime())
 
@@ -209,7 +212,7 @@ class TaskTimer:
         now = self._clock.now()
         self._unserved_since = {
             name: self._unserved_since.get(name, now)
-            for name, _ in self._state_machine.tasks.queues
+            for name in self._state_machine.tasks.queues
             if name not in self._state_machine.workers.offers
         }
         next_check = inf

@@ -27,6 +27,7 @@ from microos._base.task_pool import TaskPool
 from microos._cluster.consensus.sessions.session import NodeSession
 from microos._telemetry import sentry
 from microos._telemetry.log_record import log_event
+from microos.discovery._eligibility import Eligibility
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
 from microos.task._assignments import Assignment, AssignmentFeed, PollAssignments, WorkerNews
 from microos.task._attempt import (
@@ -46,8 +47,10 @@ from microos.task._commands import (
     UpdateAttempt,
 )
 from microos.task._function import BoundTask
+from microos.task._record import service_of
 from microos.task._reporter import OutcomeReport, OutcomeReporter
 from microos.task._store import TaskStore
+from microos.task._timer import RepeatedWarnings
 
 TIMEOUT = 5.0
 """Seconds to wait for a command to be committed."""
@@ -103,6 +106,7 @@ class TaskWorker:
         feed: AssignmentFeed,
         functions: Sequence[BoundTask],
         children: ChildProcesses | None,
+        eligibility: Eligibility,
     ) -> None:
         self._kernel = kernel = store.kernel
         self._clock = kernel.runtime.clock
@@ -124,6 +128,15 @@ class TaskWorker:
         self._reporter = OutcomeReporter(kernel, self._commit, self._report_problem)
         self.has_registered = trio.Event()
         """Set once the worker has offered its capacity, or has logged its rejection."""
+        self._warnings = RepeatedWarnings(store)
+        self._eligibility = eligibility
+        self._is_standing_outdated = False
+        self._news_wait = trio.CancelScope()
+        eligibility.on_change(self._on_standing_changed)
+
+    def _on_standing_changed(self) -> None:
+        self._is_standing_outdated = True
+        self._news_wait.cancel()
 
     async def run(self) -> None:
         """Stay registered until the node stops, and then wait for the last outcomes."""
@@ -195,14 +208,20 @@ class TaskWorker:
         self._generation += 1
         registration.is_paused = False
         registration.position = 0
+        self._is_standing_outdated = False
+        functions = [
+            function.spec(self._eligibility.standing(service_of(name)))
+            for name, function in self._functions.items()
+        ]
         request = RegisterWorker(
             generation=self._generation,
             node_id=self._kernel.node_id,
             node_name=self._kernel.name,
-            functions=tuple(function.spec() for function in self._functions.values()),
+            functions=tuple(functions),
             host=self._children.host if self._children else "",
             cpus=self._children.cpus if self._children else 1,
             processes=self._kernel.settings.task.processes,
+            region=self._store.region,
         )
         await self._commit([request], registration.session)
 
@@ -214,7 +233,12 @@ class TaskWorker:
 
     async def _take_news(self, registration: _Registration, jobs: TaskPool) -> bool:
         """Poll once and act on the response. Return whether the worker is still registered."""
-        news = await self._poll(registration, jobs)
+        while self._is_standing_outdated:
+            await self._register(registration)
+        with trio.CancelScope() as self._news_wait:
+            news = await self._poll(registration, jobs)
+        if self._news_wait.cancelled_caught:
+            return True
         needs_loop = any(self._functions[each.name].endpoint.is_async for each in news.assigned)
         if needs_loop and not await self._is_loop_responsive():
             # These tasks haven't been accepted yet, so pausing lets other workers have them.
@@ -306,6 +330,15 @@ class TaskWorker:
             with sentry.isolated(assignment.name):
                 await report_failure(assignment, end)
             self._log(assignment, end)
+        elif end.outcome.is_decline and self._warnings.is_due(assignment.name):
+            log_event(
+                self._kernel.runtime.observe,
+                "warning",
+                "task.task_declined",
+                task=assignment.name,
+                id=assignment.id,
+                reason=end.outcome.error,
+            )
 
         # The attempt stays in the registration until its outcome has been committed.
         outcome = self._outcome_of(assignment, end)

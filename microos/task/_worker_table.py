@@ -12,7 +12,7 @@ from math import ceil, inf
 import msgspec
 
 from microos.task._commands import FunctionSpec, RegisterWorker
-from microos.task._record import Number
+from microos.task._record import Declines, Number, TaskRecord
 from microos.task._table import add_to
 
 BURST_DURATION = 0.1
@@ -26,6 +26,21 @@ class AssignedAttempt(msgspec.Struct, array_like=True, gc=False):
     is_cancelled: bool = False
 
 
+class TrackRecord(msgspec.Struct, array_like=True, gc=False):
+    """How one function fares on one worker (`_placement.py`). Times are on the uptime."""
+
+    failure_rate: float = 0.0
+    """An exponentially weighted moving average."""
+    backoff: float = 0.0
+    """The seconds between trials, or 0 if the worker has succeeded since it last failed."""
+    failing_since: float = 0.0
+    next_trial: float = 0.0
+    has_declined: bool = False
+    """Whether the worker has declined a task since it last succeeded."""
+    skips_until: Number = 0
+    """The value of `FunctionTurn.assignments` up to which other free workers may go first."""
+
+
 class WorkerRecord(msgspec.Struct, array_like=True):
     registration: RegisterWorker
     is_paused: bool = False
@@ -33,6 +48,8 @@ class WorkerRecord(msgspec.Struct, array_like=True):
     attempts: dict[int, AssignedAttempt] = {}
     """By fencing number, in ascending order."""
     last_fence: Number = 0
+    track_records: dict[str, TrackRecord] = {}
+    """By function."""
 
 
 class FunctionTurn(msgspec.Struct, array_like=True, gc=False):
@@ -40,6 +57,11 @@ class FunctionTurn(msgspec.Struct, array_like=True, gc=False):
     """The function's latest assignment. The function with the lowest has waited the longest."""
     rate_time: float = 0.0
     """The theoretical arrival time of the generic cell rate algorithm (ITU-T I.371)."""
+    assignments: Number = 0
+    succeeded_at: float = -inf
+    """The uptime at which any worker last completed a task."""
+    credits: dict[str, float] = {}
+    """The number of tasks by which each group of a split is behind its share."""
 
 
 class WorkerTableState(msgspec.Struct, array_like=True):
@@ -49,7 +71,7 @@ class WorkerTableState(msgspec.Struct, array_like=True):
 
 
 class WorkerTable:
-    """Decides which worker, if any, may start a function's next task."""
+    """Knows which workers declare a function, and whether they have room for another task."""
 
     def __init__(self, state: WorkerTableState) -> None:
         self.state = state
@@ -70,11 +92,15 @@ class WorkerTable:
         workers = self.state.workers
         self.offers: dict[str, dict[int, FunctionSpec]] = {}
         """For each function, the active workers that declare it, oldest session first."""
-        active = [session for session in sorted(workers) if not workers[session].is_paused]
-        for session in active:
+        self.declarations: dict[str, dict[int, FunctionSpec]] = {}
+        """The same, but including the paused workers, which may be back in a moment."""
+        for session in sorted(workers):
             for function in workers[session].registration.functions:
-                self.offers.setdefault(function.name, {})[session] = function
+                self.declarations.setdefault(function.name, {})[session] = function
+                if not workers[session].is_paused:
+                    self.offers.setdefault(function.name, {})[session] = function
 
+        active = [session for session in sorted(workers) if not workers[session].is_paused]
         self._process_capacity = self._divide_cpus(active)
         """How many child processes each worker may keep busy, by session."""
 
@@ -105,6 +131,9 @@ class WorkerTable:
         elif registration.generation > worker.registration.generation:
             worker.registration = registration
             worker.is_paused = False
+            names = {function.name for function in registration.functions}
+            for name in worker.track_records.keys() - names:
+                del worker.track_records[name]
         for function in self.state.workers[session].registration.functions:
             turn = self.state.turns.setdefault(function.name, FunctionTurn())
             if function.rate is not None:
@@ -113,23 +142,32 @@ class WorkerTable:
                 turn.rate_time = min(turn.rate_time, now + longest_wait)
         self._survey()
 
-    def pause(self, session: int) -> None:
-        self.state.workers[session].is_paused = True
+    def pause(self, session: int, generation: int) -> bool:
+        """Pause a worker, or return False if the request is outdated."""
+        worker = self.state.workers.get(session)
+        if worker is None or generation < worker.registration.generation:
+            return False
+        if generation > worker.registration.generation:
+            if not any(function.fingerprint for function in worker.registration.functions):
+                return False  # This is how 0.4.0 applied the entry.
+            # The pause has overtaken a new standing, whose registration must not undo it.
+            worker.registration = msgspec.structs.replace(
+                worker.registration, generation=generation
+            )
+        worker.is_paused = True
         self._survey()
+        return True
 
     def remove(self, session: int, now: float) -> None:
         """Remove a worker whose attempts have all been released."""
         del self.state.workers[session]
-        declared: set[str] = set()
-        for worker in self.state.workers.values():
-            declared.update(function.name for function in worker.registration.functions)
+        self._survey()
         # A rate limit must hold even if a function's only worker is replaced.
         self.state.turns = {
             name: turn
             for name, turn in self.state.turns.items()
-            if name in declared or turn.rate_time > now
+            if name in self.declarations or turn.rate_time > now
         }
-        self._survey()
 
     @property
     def suspected(self) -> tuple[int, ...]:
@@ -140,6 +178,45 @@ class WorkerTable:
         suspected = set(sessions)
         for session, worker in self.state.workers.items():
             worker.is_suspected = session in suspected
+
+    def is_reachable(self, session: int) -> bool:
+        return not self.state.workers[session].is_suspected
+
+    # Declined tasks.
+
+    def add_decline(self, task: TaskRecord, session: int, *, is_declared: bool) -> Declines:
+        """Return a task's declines with one more, and without those of workers that have left."""
+        declarations = self.declarations[task.name]
+        before = task.routing.declines
+        fingerprints = {each.fingerprint for each in declarations.values()}
+        fingerprints.intersection_update(before.fingerprints)
+        unfit = declarations.keys() & before.unfit
+        undeclared = declarations.keys() & before.undeclared
+
+        fingerprint = declarations[session].fingerprint
+        if fingerprint not in fingerprints:
+            fingerprints.add(fingerprint)
+        elif is_declared:
+            unfit.add(session)
+        else:
+            undeclared.add(session)
+        return Declines(*[tuple(sorted(each)) for each in (fingerprints, unfit, undeclared)])
+
+    def have_all_declined(self, name: str, declines: Declines) -> bool:
+        return name in self.declarations and all(map(declines.excludes, self.declarations[name]))
+
+    def fits_nobody(self, task: TaskRecord) -> bool:
+        """Return whether some worker declares a task, but none accepts its arguments."""
+        declines = task.routing.declines
+        is_declared = any(session in self.state.workers for session in declines.unfit)
+        return is_declared and self.have_all_declined(task.name, declines)
+
+    def may_be_strict(self, task: TaskRecord, function: FunctionSpec) -> bool:
+        """Return whether other code runs, and the task could still come back after a decline."""
+        if function.fingerprint in task.routing.declines.fingerprints:
+            return False
+        others = self.declarations.get(task.name, {}).values()
+        return any(other.fingerprint != function.fingerprint for other in others)
 
     # Capacity.
 
@@ -162,29 +239,14 @@ class WorkerTable:
         """Return the declaration whose cluster-wide limits apply, even during a deployment."""
         return next(reversed(self.offers[name].values()))
 
-    def choose(self, name: str, *, is_isolated: bool) -> int | None:
-        """Return the least busy worker that has free capacity for a function.
+    def has_capacity(self, session: int, function: FunctionSpec, *, is_isolated: bool) -> bool:
+        """Return whether a worker has room for a task.
 
         Args:
             is_isolated: Whether the task was running on several workers that died. A worker gets
                 only one such task at a time, so that the culprit can't take the others with it.
         """
-        candidates: list[tuple[int, int, int]] = []
-        for session, function in self.offers[name].items():
-            if not self._has_capacity(session, function):
-                continue
-            if is_isolated and self._isolated_on[session]:
-                continue
-            # Among equally busy workers, the one whose last assignment is the oldest wins.
-            worker = self.state.workers[session]
-            candidates.append((len(worker.attempts), worker.last_fence, session))
-        if not candidates:
-            return None
-        _, _, chosen = min(candidates)
-        return chosen
-
-    def _has_capacity(self, session: int, function: FunctionSpec) -> bool:
-        if self.state.workers[session].is_suspected:
+        if is_isolated and self._isolated_on[session]:
             return False
         if function.uses_process and self._processes_on[session] >= self._process_capacity[session]:
             return False
@@ -201,6 +263,14 @@ class WorkerTable:
         turn.last_fence = fence
         if (rate := self._newest_declaration(name).rate) is not None:
             turn.rate_time = max(turn.rate_time, now) + 1 / rate
+
+    def refund_rate(self, name: str, fence: int) -> None:
+        """Give back a start that didn't happen, unless a later one has been timed from it."""
+        turn = self.state.turns[name]
+        if name not in self.offers or turn.last_fence != fence:
+            return
+        if (rate := self._newest_declaration(name).rate) is not None:
+            turn.rate_time -= 1 / rate
 
     def attempt(self, fence: int) -> AssignedAttempt | None:
         session = self.sessions.get(fence)

@@ -44,7 +44,7 @@ def run_tasks(node: Any, *, timeout: float = TIMEOUT) -> Any:
         timeout: Seconds to wait. Defaults to 30.
 
     Raises:
-        AssertionError: If the queue isn't idle in time, or no node declares a task that is due.
+        AssertionError: If the queue isn't idle in time, or no node can run a task that is due.
         NoQuorumError: If the cluster has no leader.
 
     Example:
@@ -84,6 +84,10 @@ async def _run_tasks(node: Node, timeout: float) -> None:
             has_waited = is_late or summary.now - each.queued_since > UNSERVED_TIMEOUT
             if each.queued and not each.has_workers and has_waited:
                 raise AssertionError(no_worker_message(each.name))
+            if each.stranded and has_waited:
+                raise AssertionError(
+                    f"no running worker understands a task of {each.name}; its status says why"
+                )
         if is_late:
             names = ", ".join(each.name for each in busy)
             raise AssertionError(f"the queue is still busy after {timeout:g} s, with {names}")

@@ -122,6 +122,7 @@ def test_tasks_wait_for_a_worker_and_results_expire() -> None:
     run_cluster(scenario, 2, first=1, seeds=1, settings=settings, services=services)
 
 
+@pytest.mark.slow
 def test_a_task_whose_signature_changed_is_kept_until_it_is_retried() -> None:
     runs: list[int] = []
     changed = Service("mailer")

@@ -208,6 +208,41 @@ def test_django_tasks_run_in_child_processes(site: Site) -> None:
     assert "\nOK\n" in site.run("python -m django check_against_server BackendChecks")
 
 
+def test_django_tasks_wait_for_the_release_that_understands_them(site: Site) -> None:
+    header = "from django.db.transaction import atomic\nfrom orders.tasks import task\n"
+    old = "@task\ndef changed(): ...\n@task\n@atomic\ndef wrapped(): ...\n"
+    new = old.replace("()", "(express=False)") + "@task\nasync def added(express): ...\n"
+    script = """
+from microos.integrations.django import node
+from microos.testing import eventually
+import release
+
+def enqueue(task):
+    return node.tasks.get(task.enqueue(express=True).id)
+
+waiting = [enqueue(release.changed), enqueue(release.added)]
+for handle in waiting:
+    eventually(lambda: "no running worker" in handle.status().error, "it waits", timeout=100)
+open("declined", "w").close()
+for handle in waiting:
+    handle.result(timeout=100)
+    assert handle.status().attempts == 1
+for handle in [enqueue(release.wrapped) for _ in range(4)]:
+    handle.result(timeout=100)
+"""
+    site.write({"old/release.py": header + old, "new/release.py": header + new, "check.py": script})
+    site.write({"orders/services.py": "import release"})
+    site.variables["OPTIONS"] = '{"TASK": {"PROCESSES": 1}}'
+    site.start("gunicorn mysite.wsgi --pythonpath old")
+    site.wait_ready()
+
+    check = site.start("python -m django shell --pythonpath new -c 'import check'")
+    eventually((site.path / "declined").exists, "the old worker declines", timeout=100)
+    site.start("python -m django microos_worker --pythonpath new")
+
+    assert check.wait(200) == 0, site.log
+
+
 @pytest.mark.parametrize("database", ["pool", "persistent"])
 def test_handlers_and_tasks_give_their_connections_back(
     database: str, site: Site, postgresql: str

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 import microos
+import microos.testing
 from microos import LimitError, Service, Settings
 from microos._node.node import Node
 from tests.acceptance.test_admission import SETTINGS, form_cluster
@@ -52,7 +53,10 @@ def test_waiting_tasks_are_a_backlog_but_running_ones_are_not() -> None:
     run_cluster(scenario, 4, first=3, services=on_machine(3, [mailer([], 500.0, concurrency=1)]))
 
 
-def test_a_failed_task_is_reported_until_it_has_been_dealt_with() -> None:
+def test_a_failed_task_is_reported_until_it_has_been_dealt_with(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("microos.task._state_machine.REVIEW_INTERVAL", 8.0)
     service, errors = Service("mailer"), [KeyError(), KeyError()]
 
     @service.task(attempts=1)
@@ -77,6 +81,12 @@ def test_a_failed_task_is_reported_until_it_has_been_dealt_with() -> None:
         assert await found(node) == []
 
         held = await node.tasks.enqueue(stub, "an argument too many")
+        await cluster.sleep(25.0)
+        (finding,) = [each for each in await node.monitor.findings() if each.kind == "task"]
+        assert "1 waiting task that no running worker understands" in finding.problem
+        with pytest.raises(AssertionError, match="no running worker understands"):
+            await microos.testing.run_tasks(node)
+        await cluster.sleep(15.0)
         await assert_reported()
         await held.delete()
         assert await found(node) == []

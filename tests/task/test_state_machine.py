@@ -10,6 +10,7 @@ import pytest
 from microos._base import limits
 from microos._base.codec import encode, encode_in_order
 from microos._base.types import Index, SessionId, Term
+from microos.discovery._eligibility import Standing
 from microos.event._record import EventRecord
 from microos.raft.entry import CommandStamp
 from microos.task._commands import (
@@ -405,12 +406,22 @@ def random_operation(rng: random.Random, driver: Driver) -> TaskOperation:
             return RescheduleTask(id, name, time)
         case 5:
             function = FunctionSpec(
-                name, 2, rng.random() < 0.5, 2, 3, 2, rng.choice([None, 2]), 5.0
+                name,
+                2,
+                rng.random() < 0.5,
+                2,
+                3,
+                2,
+                rng.choice([None, 2]),
+                5.0,
+                rng.choice(["", "old", "new"]),
+                rng.choice([Standing(1), Standing(0, "", 0.7), Standing(0, "2", 0.3)]),
             )
             register = RegisterWorker(rng.randrange(9), "n", "n", (function,))
             return register if rng.random() < 0.8 else PauseWorker(rng.randrange(9), 0)
     task = driver.state_machine.tasks.get(task_key(name, id))
     kinds: Any = "succeeded failed rejected mismatched crashed interrupted unstarted expired"
+    kinds += " unfit undeclared"
     outcome = AttemptOutcome(rng.choice(kinds.split()), "error", bytes(500), "", time)
     return FinishAttempt(id, name, task.fence if task else 0, outcome)
 

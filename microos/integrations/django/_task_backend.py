@@ -11,11 +11,12 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
-from inspect import iscoroutinefunction
+from inspect import iscoroutinefunction, signature
 from traceback import format_exception
 from typing import Any, Self
 
@@ -28,14 +29,16 @@ from django.core import checks
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
+from microos._base.exceptions import mark_as_request_error
 from microos._base.extras import missing_extra
-from microos._endpoints.remote import remote
+from microos._endpoints.remote import DECLARATION, remote
 from microos._node.node import current_node
 from microos.errors import ConflictError, RejectedError, SettingsError
 from microos.integrations._frameworks import process_node
 from microos.integrations.django import _project
 from microos.service._service import Service
 from microos.task._current import current_task
+from microos.task._function import fingerprint_of, is_attempt_strict
 from microos.task._record import TaskDetails
 
 if django.VERSION >= (6, 0):
@@ -53,6 +56,14 @@ else:
     except ImportError as error:
         raise ImportError(missing_extra("django.tasks on Django 5", "django-tasks")) from error
 
+if sys.version_info >= (3, 14):
+    from annotationlib import Format
+
+    # Annotations may use names that exist only for type checkers.
+    _signature = partial(signature, annotation_format=Format.FORWARDREF)
+else:
+    _signature = signature
+
 OPTIONS = (
     *("attempts", "timeout", "backoff", "concurrency", "global_concurrency", "rate"),
     *("max_crashes", "max_interruptions", "executor"),
@@ -66,6 +77,9 @@ STATUSES = {
     "cancelled": "FAILED",
 }
 """Django's status for each state of a task. Those that are missing count as `READY`."""
+
+_known_functions: dict[str, Callable[..., Any]] = {}
+"""The functions of the tasks that this process has imported, by path."""
 
 
 class QueuedCall(msgspec.Struct):
@@ -135,6 +149,11 @@ class MicroosTaskBackend(BaseTaskBackend):  # type: ignore[misc]
     """Tells Django that any process can retrieve a result, for `task.result_ttl` seconds."""
     supports_priority: bool = True
     """Tells Django that the tasks of a queue start in the order of their priorities."""
+
+    def validate_task(self, task: Any) -> None:
+        """Raise `InvalidTask` if this backend can't run `task`. Django calls this in `@task`."""
+        super().validate_task(task)
+        _known_functions[task.module_path] = task.func
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """Store a task, and return its `TaskResult`."""
@@ -293,15 +312,33 @@ async def _run_async(call: QueuedCall) -> Any:
     return value
 
 
+def _load_or_decline(call: QueuedCall) -> Any:
+    """Return a call's Django task, or raise the error that leaves it for another worker."""
+    try:
+        return call.load()
+    except InvalidTask as error:
+        # If the path leads to something else, other code may have turned that into a task.
+        if isinstance(error.__cause__, ImportError) or is_attempt_strict():
+            raise mark_as_request_error(RejectedError(str(error), reason="unknown_task")) from None
+        raise
+
+
 class _Attempt:
     """Keeps the `TaskResult` of a running task, and sends Django's signals about it."""
 
     def __init__(self, call: QueuedCall) -> None:
-        self.task = call.load()
+        self.task = _load_or_decline(call)
         self._result = call.result(self.task, current_task().id)
         self.arguments = list(call.args)
         if self.task.takes_context:
             self.arguments.insert(0, base.TaskContext(task_result=self._result))
+
+        # A decorator may supply arguments, so the signature behind it is only grounds for doubt.
+        accepted = _signature(self.task.func, follow_wrapped=is_attempt_strict())
+        try:
+            accepted.bind(*self.arguments, **call.kwargs)
+        except TypeError as error:
+            raise mark_as_request_error(RejectedError(f"{call.path}(): {error}")) from None
 
     def __enter__(self) -> Self:
         now = timezone.now()
@@ -360,11 +397,24 @@ def queue_service() -> Service:
 def _declare_queues(service: Service, alias: str, entry: Mapping[str, Any]) -> None:
     options = _task_options(entry.get("OPTIONS", {}))
     queues = entry.get("QUEUES") or [base.DEFAULT_TASK_QUEUE_NAME]
+    fingerprint = fingerprint_of(_describe_known_tasks())
     for queue in dict.fromkeys(queues):  # A queue may be listed twice.
         for is_async in (False, True):
             name = _function_name(alias, queue, is_async=is_async)
             declare = service.task(name=name, **options)
-            declare(_new_runner(name, is_async=is_async))
+            runner = declare(_new_runner(name, is_async=is_async))
+            # A runner's own signature is the same in every release.
+            getattr(runner, DECLARATION).fingerprint = fingerprint
+
+
+def _describe_known_tasks() -> bytes:
+    """Describe the tasks' parameters, without defaults, whose reprs may differ between workers."""
+    described = []
+    for path, function in sorted(_known_functions.items()):
+        parameters = _signature(function).parameters.values()
+        shape = [(each.name, each.kind, each.default is each.empty) for each in parameters]
+        described.append((path, shape))
+    return msgspec.json.encode(described)
 
 
 def _task_options(given: Mapping[str, Any]) -> dict[str, Any]:

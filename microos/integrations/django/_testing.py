@@ -118,11 +118,15 @@ async def run_within_test(served: Collection[str], handle: TaskHandle[Any]) -> N
 
     give_up_at = trio.current_time() + START_TIMEOUT
     while True:
-        state = (await handle.status()).state
+        status = await handle.status()
+        state = status.state
         if state not in ("queued", "running"):
             break
         if state == "queued" and trio.current_time() > give_up_at:
-            logger.warning("task %s hasn't started, so the test continues without it", handle.id)
+            reason = status.error or "no worker is free"
+            logger.warning(
+                "task %s hasn't started, so the test continues without it: %s", handle.id, reason
+            )
             return
         await trio.sleep(POLL_INTERVAL)
     if state in FINISHED:

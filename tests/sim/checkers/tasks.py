@@ -139,7 +139,7 @@ class TaskChecker:
         self._last_metered = now
 
     def _check_idle_capacity(self) -> None:
-        if ("shop.work", False) not in self._state_machine.tasks.queues:
+        if "shop.work" not in self._state_machine.tasks.queues:
             return
         self._sim.sometimes("task.backlog")
         for worker in self._state_machine.workers.state.workers.values():

@@ -1,0 +1,217 @@
+"""Chooses the worker for a task, and learns from the outcomes. It is part of the state machine.
+
+Four rules narrow down the candidates, busy or not, so a task may wait beside a free worker:
+
+1. Understanding: not a worker that has declined the task, nor its twins while other code runs.
+2. Rank: only the best `Standing.rank` that is left.
+3. Failures: a worker that fails clearly more than another gets only a trial task now and then.
+4. Shares: a group of a split gets no more than its share. The largest group is exempt, so that a
+   slow canary can't hold up the queue.
+
+Only the first rule can leave no candidate at all. Everything else is a preference among those that
+are free (`Placement._preference`).
+
+The registrations of 0.4.0 have no fingerprint, and nothing is learned about their workers. Its log
+entries therefore replay to the same assignments, on which its fencing numbers depend.
+
+Models: Envoy's outlier detection, and nginx's smooth weighted round robin.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import fsum
+
+from microos.task._commands import FunctionSpec
+from microos.task._record import Declines, TaskRecord
+from microos.task._worker_table import TrackRecord, WorkerTable
+
+OUTCOME_WEIGHT = 0.1
+"""The weight of the latest outcome in a worker's failure rate."""
+
+FAILURE_MARGIN = 0.35
+"""By how much a failing worker's rate exceeds the best one. That takes five failures in a row."""
+
+BACKOFF_MIN = 0.25
+BACKOFF_MAX = 30.0
+"""The range of the seconds between a failing worker's trials."""
+
+BACKOFF_IN_DOUBT = 1.0
+"""The longest backoff while no other worker completes tasks, so that the tasks may be at fault."""
+
+TURNS_SKIPPED = 10
+"""For how many assignments a worker that has failed or declined a task lets free ones go first."""
+
+CREDIT_MAX = 8.0
+"""The number of tasks that a group can be ahead or behind, which limits its burst to catch up."""
+
+Offers = dict[int, FunctionSpec]
+"""Some workers' declarations of one function, by session."""
+
+
+class Placement:
+    """Places the tasks of one registered function at the uptime `now`. It keeps no state itself."""
+
+    def __init__(self, workers: WorkerTable, name: str, now: float) -> None:
+        self._workers = workers
+        self._name = name
+        self._now = now
+        self._turn = workers.state.turns[name]
+        self._offers = workers.offers.get(name, {})
+
+    def place(self, task: TaskRecord) -> int | None:
+        """Return the session that the caller must assign a task to, or None if it has to wait."""
+        candidates = _best_ranked(self._understanding(task.routing.declines))
+        if not candidates:
+            return None
+        failing = self._failing(candidates)
+        sound = {session: each for session, each in candidates.items() if session not in failing}
+        largest_share = max(each.standing.share for each in sound.values())
+
+        free: list[int] = []
+        for session, function in candidates.items():
+            if not self._workers.has_capacity(session, function, is_isolated=task.is_isolated):
+                continue
+            if session in failing and self._now < self._trial_time(session, task, sound):
+                continue
+            if function.standing.share >= largest_share or self._credit(session) > 0:
+                free.append(session)
+        if not free:
+            return None
+
+        chosen = min(free, key=lambda session: self._preference(session, task, session in failing))
+        self._turn.assignments += 1
+        self._charge(chosen, candidates)
+        if chosen in failing:
+            self._back_off(self._record_of(chosen))
+        return chosen
+
+    def _preference(self, session: int, task: TaskRecord, is_failing: bool) -> tuple[float, ...]:
+        """Return a free worker's sort key. The lowest gets the task."""
+        worker = self._workers.state.workers[session]
+        routing = task.routing
+        record = worker.track_records.get(self._name)
+        skips_turn = record is not None and self._turn.assignments < record.skips_until
+        # A task that has failed everywhere returns to where it failed longest ago.
+        recency = routing.failed_on.index(session) if session in routing.failed_on else -1
+        is_remote = routing.region not in ("", worker.registration.region)
+        return (
+            is_failing and skips_turn,
+            recency,
+            -self._credit(session),
+            is_remote,
+            skips_turn and record is not None and record.has_declined,
+            len(worker.attempts),
+            worker.last_fence,
+            session,
+        )
+
+    # Understanding.
+
+    def _understanding(self, declines: Declines) -> Offers:
+        """Return the reachable workers that are the most likely to understand a task."""
+        untried = {
+            session: function
+            for session, function in self._offers.items()
+            if self._workers.is_reachable(session) and not declines.excludes(session)
+        }
+        with_other_code = {
+            session: function
+            for session, function in untried.items()
+            if function.fingerprint not in declines.fingerprints
+        }
+        return with_other_code or untried
+
+    def note_decline(self, session: int) -> None:
+        record = self._record_of(session)
+        record.has_declined = True
+        record.skips_until = self._turn.assignments + TURNS_SKIPPED
+
+    # Shares.
+
+    def _credit(self, session: int) -> float:
+        return self._turn.credits.get(self._offers[session].standing.group, 0.0)
+
+    def _charge(self, chosen: int, candidates: Offers) -> None:
+        """Credit each group with its share of a task, at the cost of the one that gets it."""
+        shares = {each.standing.group: each.standing.share for each in candidates.values()}
+        total = fsum(shares.values())  # How `sum` rounds depends on the version of Python.
+        if len(shares) == 1 or not total:
+            return
+        credits: dict[str, float] = {}
+        for group, share in shares.items():
+            credit = self._turn.credits.get(group, 0.0) + share / total
+            if group == candidates[chosen].standing.group:
+                credit -= 1
+            credits[group] = max(-CREDIT_MAX, min(credit, CREDIT_MAX))
+        self._turn.credits = credits
+
+    # Failures.
+
+    def _record_of(self, session: int) -> TrackRecord:
+        records = self._workers.state.workers[session].track_records
+        return records.setdefault(self._name, TrackRecord())
+
+    def _records(self, offers: Offers) -> Iterator[tuple[int, TrackRecord]]:
+        """Yield the track records that exist. A worker gets one with its first setback."""
+        for session in offers:
+            record = self._workers.state.workers[session].track_records.get(self._name)
+            if record is not None:
+                yield session, record
+
+    def _failing(self, candidates: Offers) -> set[int]:
+        """Return the workers that fail clearly more than the best one, until they next succeed."""
+        records = dict(self._records(candidates))
+        best_rate = 0.0
+        if len(records) == len(candidates):
+            best_rate = min(record.failure_rate for record in records.values())
+        return {
+            session
+            for session, record in records.items()
+            if record.backoff and record.failure_rate > best_rate + FAILURE_MARGIN
+        }
+
+    def _trial_time(self, session: int, task: TaskRecord, sound: Offers) -> float:
+        """Return when a failing worker may be tried with a task."""
+        next_trial = self._record_of(session).next_trial
+        failed_on = task.routing.failed_on
+        if session in failed_on and any(other not in failed_on for other in sound):
+            # Don't spend another of its attempts here, as long as others are getting tasks done.
+            return max(next_trial, self._turn.succeeded_at + BACKOFF_MAX)
+        return next_trial
+
+    def trial_times(self) -> Iterator[float]:
+        """Yield the uptimes at which `place` may find a worker although nothing else changes."""
+        for _, record in self._records(self._offers):
+            if record.backoff and record.failure_rate > FAILURE_MARGIN:
+                yield record.next_trial
+                yield self._turn.succeeded_at + BACKOFF_MAX
+
+    def _back_off(self, record: TrackRecord) -> None:
+        do_others_succeed = self._turn.succeeded_at > record.failing_since
+        longest = BACKOFF_MAX if do_others_succeed else BACKOFF_IN_DOUBT
+        record.backoff = min(2 * record.backoff, longest)
+        record.next_trial = self._now + record.backoff
+        record.skips_until = self._turn.assignments + TURNS_SKIPPED
+
+    def note_failure(self, session: int) -> None:
+        record = self._record_of(session)
+        record.failure_rate += OUTCOME_WEIGHT * (1 - record.failure_rate)
+        if not record.backoff:
+            record.backoff = BACKOFF_MIN
+            record.failing_since = self._now
+        record.next_trial = self._now + record.backoff
+        record.skips_until = self._turn.assignments + TURNS_SKIPPED
+
+    def note_success(self, session: int) -> None:
+        self._turn.succeeded_at = self._now
+        record = self._workers.state.workers[session].track_records.get(self._name)
+        if record is not None:
+            record.failure_rate *= 1 - OUTCOME_WEIGHT
+            record.backoff = 0.0
+            record.has_declined = False
+
+
+def _best_ranked(offers: Offers) -> Offers:
+    best = min((each.standing.rank for each in offers.values()), default=0)
+    return {session: each for session, each in offers.items() if each.standing.rank == best}
