@@ -132,7 +132,7 @@ class WorkerTable:
             worker.registration = registration
             worker.is_paused = False
             names = {function.name for function in registration.functions}
-            for name in worker.track_records.keys() - names:
+            for name in sorted(worker.track_records.keys() - names):
                 del worker.track_records[name]
         for function in self.state.workers[session].registration.functions:
             turn = self.state.turns.setdefault(function.name, FunctionTurn())
@@ -200,7 +200,9 @@ class WorkerTable:
             unfit.add(session)
         else:
             undeclared.add(session)
-        return Declines(*[tuple(sorted(each)) for each in (fingerprints, unfit, undeclared)])
+        return Declines(
+            tuple(sorted(fingerprints)), tuple(sorted(unfit)), tuple(sorted(undeclared))
+        )
 
     def have_all_declined(self, name: str, declines: Declines) -> bool:
         return name in self.declarations and all(map(declines.excludes, self.declarations[name]))

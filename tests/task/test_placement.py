@@ -178,9 +178,10 @@ def test_a_task_that_needs_one_lane_too_many_waits(monkeypatch: pytest.MonkeyPat
     driver.enqueue("behind")
 
     driver.finish("t", "unfit")
-    assert driver["t"].state == "retrying"
+    before = driver["t"].state
     driver.advance(5.0)
-    assert driver["t"].state == "queued"
+
+    assert (before, driver["t"].state) == ("retrying", "queued")
 
 
 def test_a_pause_holds_if_it_overtakes_a_new_standing() -> None:
