@@ -5,7 +5,7 @@
 | task.lost | every acknowledged task runs, and every acknowledged delayed event is published |
 | task.no_effect | a task or delayed event is never stored after a definite error |
 | task.early | nothing runs or is published before some clock has shown its due time |
-| task.assignment | no task waits beside free capacity, and no paused or suspected worker gets one |
+| task.assignment | no task waits beside a free, sound worker; no paused or suspected one gets any |
 | task.concurrency | no more attempts run than a worker's or the cluster's limit allows |
 | task.rate | attempts are assigned no faster than the function's rate |
 | task.dependency | a task starts only after all of its dependencies, and fails only if one has |
@@ -29,8 +29,10 @@ from typing import Any, NamedTuple
 from microos._base.types import SessionId
 from microos.raft.composite import ApplyResult, CompositeStateMachine
 from microos.task._current import running_attempt
-from microos.task._record import FINISHED, TaskRecord, id_of, task_key
+from microos.task._placement import FAILURE_MARGIN
+from microos.task._record import FINISHED, Declines, TaskRecord, id_of, task_key
 from microos.task._state_machine import TasksChanged, TaskStateMachine
+from microos.task._worker_table import TrackRecord
 from microos.testing._sim.simulation import SECOND, Simulation
 from tests.sim.checkers.events import EventChecker
 
@@ -139,12 +141,22 @@ class TaskChecker:
         self._last_metered = now
 
     def _check_idle_capacity(self) -> None:
-        if "shop.work" not in self._state_machine.tasks.queues:
+        if (False, Declines()) not in self._state_machine.tasks.queues.get("shop.work", {}):
             return
         self._sim.sometimes("task.backlog")
-        for worker in self._state_machine.workers.state.workers.values():
+        table = self._state_machine.workers
+        claims = {
+            session: (-function.standing.rank, function.standing.share)
+            for session, function in table.offers.get("shop.work", {}).items()
+            if not table.state.workers[session].is_suspected
+        }
+        for session, claim in claims.items():
+            worker = table.state.workers[session]
+            record = worker.track_records.get("shop.work", TrackRecord())
+            keeps_failing = record.backoff > 0 and record.failure_rate > FAILURE_MARGIN
+            may_idle = claim < max(claims.values()) or (keeps_failing and len(claims) > 1)
             busy = sum(each.function.name == "shop.work" for each in worker.attempts.values())
-            if busy < CONCURRENCY and not (worker.is_paused or worker.is_suspected):
+            if busy < CONCURRENCY and not may_idle:
                 self._fail("assignment", f"a task is queued beside {worker}")
 
     def _finished(self, id: str) -> None:
