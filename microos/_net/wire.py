@@ -53,7 +53,7 @@ from microos._security.keyring import DecryptionError, Keyring
 from microos.errors import RemoteProtocolError
 
 MAGIC = b"MO"
-VERSION = 12
+VERSION = 13
 PREFACE_SIZE = 8
 TLS = b"\x16\x03"
 """The first bytes of a TLS handshake."""

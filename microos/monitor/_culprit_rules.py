@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from microos.discovery._instance import Instance
 from microos.metrics._traffic import CallStatistics, service_of
-from microos.monitor._findings import LEVELS, Finding, format_names, subject_link
+from microos.monitor._findings import LEVELS, Finding, FindingLink, format_names, subject_link
 from microos.monitor._recent_calls import WINDOW_MAX, Series
 from microos.monitor._snapshot import ClusterSnapshot
 from microos.router._outliers import Ejection
@@ -53,10 +53,10 @@ def _rolled_back(snapshot: ClusterSnapshot) -> Iterator[_Culprit]:
                 each for each in snapshot.instances.get(service, ()) if each.node in node_ids
             ]
             if instances:  # Stopping the version ends the problem.
-                yield _rollback_culprit(rollback, instances)
+                yield _Culprit(_rollback_finding(rollback, instances), instances)
 
 
-def _rollback_culprit(rollback: Rollback, instances: Sequence[Instance]) -> _Culprit:
+def _rollback_finding(rollback: Rollback, instances: Sequence[Instance]) -> Finding:
     service = instances[0].service
     own = rollback.own
     peers = rollback.peers
@@ -64,9 +64,12 @@ def _rollback_culprit(rollback: Rollback, instances: Sequence[Instance]) -> _Cul
     is_whole_service = rollback.function == ALL_ENDPOINTS
     calls = "calls" if is_whole_service else _calls_to(f"{service}.{rollback.function}")
     fault = "had arguments or results that didn't fit" if own.is_mostly_mismatches else "failed"
-    return _culprit(
+    return Finding(
         "rolled_back",
-        instances,
+        "warning",
+        kind="service",
+        subject=service,
+        links=_links(instances),
         problem=(
             f"{kind} {rollback.rule} of {rollback.split} was rolled back: {own.failures} of its "
             f"{own.calls} {calls} {fault}, against {peers.failures} of {peers.calls} elsewhere"
@@ -91,12 +94,12 @@ def _ejected(snapshot: ClusterSnapshot, rolled_back: Sequence[_Culprit]) -> Iter
         ejected = [each for each in instances if (service, each.node) in ejections]
         if ejected:
             reports = [report for each in ejected for report in ejections[service, each.node]]
-            yield _ejection_culprit(ejected, reports, snapshot.time)
+            yield _Culprit(_ejection_finding(ejected, reports, snapshot.time), ejected)
 
 
-def _ejection_culprit(
+def _ejection_finding(
     instances: Sequence[Instance], ejections: Sequence[Ejection], now: float
-) -> _Culprit:
+) -> Finding:
     service = instances[0].service
     calls = format_names(sorted({_calls_to(each.endpoint) for each in ejections}))
     if all(each.is_mismatch for each in ejections):
@@ -105,24 +108,22 @@ def _ejection_culprit(
     else:
         fault = f"it fails {calls} that its peers complete"
         advice = f"check its log, its settings and `microos traces --failed --service {service}`"
-    return _culprit(
+    return Finding(
         "failing_instance",
-        instances,
+        "warning",
+        kind="service",
+        subject=service,
+        links=_links(instances),
         problem=f"{service} is ejected on {_describe(instances)}: {fault}",
         advice=f"{advice}; it gets its traffic back once trial calls succeed",
         since=now - max(each.age for each in ejections),
     )
 
 
-def _culprit(
-    check: str, instances: Sequence[Instance], *, problem: str, advice: str, since: float = 0.0
-) -> _Culprit:
-    service = instances[0].service
+def _links(instances: Sequence[Instance]) -> tuple[FindingLink, ...]:
     # The console marks the instances that a finding links to.
     nodes = [replace(subject_link("node", each.name), label=each.name) for each in instances]
-    links = (subject_link("service", service), *nodes)
-    finding = Finding(check, "warning", "service", service, problem, advice, since, links)
-    return _Culprit(finding, instances)
+    return subject_link("service", instances[0].service), *nodes
 
 
 def _calls_to(endpoint: str) -> str:
