@@ -225,6 +225,8 @@ def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     # each departure of a member.
     monkeypatch.setattr("microos.kv._driver.REPORT_INTERVAL_MIN", 0.02)
     monkeypatch.setattr("microos.ring.planner.SETTLE_INTERVAL", 0.02)
+    # No newer code is going to take over an event that can't be decoded.
+    monkeypatch.setattr("microos.event._delivery.UNDECODABLE_WAIT", 0.0)
     # `open` stops waiting for the cluster after two seconds, which a busy machine can exceed.
     monkeypatch.setattr("microos._startup.open.CONNECT_TIMEOUT", 60.0)
     # The nodes share one GIL, so a burst of calls can stall a handshake for more than a second.

@@ -154,7 +154,7 @@ def build_features(
     locks = LockStateMachine()
     lease_ages = LeaseAges(kernel, locks)
     sync = Sync(kernel, settings.sync, kernel.name, locks, lease_ages)
-    leader_tasks = LeaderTasks(kernel, sync)
+    leader_tasks = LeaderTasks(kernel, sync, eligibility)
     auth_driver = AuthDriver(kernel, settings.auth, kernel.name, service_names)
     auth = Auth(kernel, auth_driver)
 
@@ -180,8 +180,8 @@ def build_features(
         TaskTimer(task_store).register()
 
     # Messages and events. A delayed event waits in the task store.
-    messages = MessageBus(kernel, catalog, host.message_subscribers())
-    event_parts, events = _build_events(kernel, host, messages, task_store)
+    messages = MessageBus(kernel, catalog, eligibility, host.message_subscribers())
+    event_parts, events = _build_events(kernel, host, messages, task_store, eligibility)
 
     # Tables in external databases.
     db = Databases(
@@ -213,6 +213,7 @@ def build_features(
         auth=auth,
         buckets=buckets,
         discovery=discovery,
+        eligibility=eligibility,
         events=event_parts,
         history=history,
         inventory=inventory,
@@ -311,11 +312,17 @@ def _build_worker(
 
 
 def _build_events(
-    kernel: Kernel, host: ServiceHost, messages: MessageBus, task_store: TaskStore
+    kernel: Kernel,
+    host: ServiceHost,
+    messages: MessageBus,
+    task_store: TaskStore,
+    eligibility: Eligibility,
 ) -> tuple[EventParts, Events]:
     """Create the durable events, with a consumer for each of the application's subscribers."""
     origin = kernel.local.service or kernel.name
-    parts = EventParts(kernel, messages, GroupStateMachine(), name=kernel.name, origin=origin)
+    parts = EventParts(
+        kernel, messages, GroupStateMachine(), eligibility, name=kernel.name, origin=origin
+    )
     events = Events(kernel, parts, DelayedEvents(kernel, task_store))
     for declared, subscriber in host.event_subscribers():
         parts.add_consumer(declared, subscriber)

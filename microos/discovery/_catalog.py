@@ -66,6 +66,7 @@ class ServiceCatalog:
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
+        self.node_id = kernel.node_id
         self._clock = kernel.runtime.clock
 
         self.own: dict[str, ServiceRecord] = {}

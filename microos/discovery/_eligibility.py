@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Annotated, Protocol
 
 import msgspec
+import trio
 
 from microos._base import limits
 from microos.discovery._catalog import ServiceCatalog
@@ -36,6 +37,14 @@ class Standing(msgspec.Struct, frozen=True, array_like=True):
     """The fraction of the work that the instances of `group` should get together."""
 
 
+def group_weights(standings: Iterable[Standing]) -> dict[str, int]:
+    """Return a positive weight for each `group` among instances of one rank.
+
+    The weights are integers, because Python versions differ in how they add up floats.
+    """
+    return {each.group: max(1, round(each.share * 1_000_000)) for each in standings}
+
+
 class SplitRules(Protocol):
     """What we need of the router's `TrafficSplit`, which belongs to a higher layer."""
 
@@ -55,10 +64,12 @@ class Eligibility:
         self._catalog = catalog
         self._declared = {record.name: record for record in declared}
         self._splits: Mapping[str, SplitRules] | None = None
+        self.knows_splits = trio.Event()
         self._check_penalties: Mapping[str, int] = {}
         self._standings: dict[str, Standing] = {}
         """The standings that somebody has asked for, by service name."""
         self._callbacks: list[Callable[[], None]] = []
+        self._split_callbacks: list[Callable[[], None]] = []
         catalog.on_change(self._on_instances_changed)
 
     def standing(self, service: str) -> Standing:
@@ -67,6 +78,35 @@ class Eligibility:
             self._standings[service] = self._evaluate(service)
         return self._standings[service]
 
+    def standing_of(self, instance: Instance) -> Standing:
+        """Return the standing of any node's instance, as far as gossip tells."""
+        return self._under_split(instance, CRITICAL if instance.health == "critical" else 0)
+
+    def standing_on(self, node_id: str, service: str, *, is_critical: bool) -> Standing:
+        """Like `standing_of`, for an instance that the catalog may not list yet."""
+        penalty = CRITICAL if is_critical else 0
+        if service not in (self._splits or {}):
+            return Standing(penalty)
+        for instance in self._catalog.instances(service):
+            if instance.node == node_id:
+                return self._under_split(instance, penalty)
+        return Standing(penalty + STARTING)
+
+    def better_nodes(self, service: str) -> list[str]:
+        """Return the names of the other live nodes whose instance of a service outranks ours."""
+        rank = self.standing(service).rank
+        return [
+            each.name
+            for each in self._catalog.instances(service)
+            if each.node != self._catalog.node_id
+            and each.state == "alive"
+            and self.standing_of(each).rank < rank
+        ]
+
+    def on_splits_changed(self, callback: Callable[[], None]) -> None:
+        """Call `callback` whenever the splits change, even if our own standings don't."""
+        self._split_callbacks.append(callback)
+
     def on_change(self, callback: Callable[[], None]) -> None:
         """Call `callback` whenever a result of `standing` becomes outdated."""
         self._callbacks.append(callback)
@@ -74,7 +114,10 @@ class Eligibility:
     def set_splits(self, splits: Mapping[str, SplitRules]) -> None:
         """Replace the splits, by name. Those with conditions match no service's name."""
         self._splits = splits
+        self.knows_splits.set()
         self._update()
+        for callback in self._split_callbacks:
+            callback()
 
     def set_checks(self, *, critical: Iterable[str], unknown: Iterable[str]) -> None:
         """Name the services with a critical check, and those that may turn out to have one."""

@@ -22,6 +22,9 @@ precautions after each crash, at a growing cost in throughput:
 While an event awaits redelivery, later events with the same key are evicted from memory. They are
 reread once the failed event has been handled, so one failing key can't block all other keys.
 
+An event that can't be decoded waits in the same way, but without using up attempts, because a
+deployment may be about to hand its partition to code that understands it.
+
 Most partitions are *in step*: they are read together, and share one read position. A read only
 visits the others, which are new, full or revoked, or have events to reread.
 """
@@ -31,7 +34,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Container, Mapping
 from heapq import heapify, heappop, heappush
-from math import inf
+from math import ceil, inf
 
 import msgspec
 
@@ -86,6 +89,9 @@ Reading on until each partition is full would leave them at different positions,
 read would then return the events of only a few.
 """
 
+UNDECODABLE_WAIT = 300.0
+"""Seconds for which an event waits for code that can decode it, before it is dead-lettered."""
+
 NOT_STARTED_DELAY = 1.0
 """Seconds before an event that never reached its handler is delivered again."""
 
@@ -138,6 +144,8 @@ class _PendingEvent(msgspec.Struct, eq=False, gc=False):
     """The earliest time at which the event may be redelivered, on the node's clock."""
     reason: str = ""
     """Why the last attempt failed."""
+    undecodable_since: int = 0
+    """See `UnackedEvent`."""
 
     @property
     def is_suspect(self) -> bool:
@@ -146,6 +154,7 @@ class _PendingEvent(msgspec.Struct, eq=False, gc=False):
     def inherit(self, unacked: UnackedEvent) -> None:
         """Continue from what the partition's previous owner committed about this event."""
         self.attempts = unacked.attempts
+        self.undecodable_since = unacked.undecodable_since
         # An event that is still listed as in flight was interrupted by a crash.
         self.crashes = unacked.crashes + 1 if unacked.is_running else unacked.crashes
         if self.crashes > SUSPECT_CRASHES:
@@ -271,6 +280,8 @@ class ConsumerCore:
         self._pending_count = 0
         self._pending_bytes = 0
         """The total size of the pending events."""
+        self._futile_since = inf
+        """The Unix time at which the first wait began that no deployment has ended."""
         self.is_leaving = False
         """Whether the node is stopping (see `leave`)."""
 
@@ -422,7 +433,7 @@ class ConsumerCore:
         queue = self._queues.get(key) if self._ordered else None
         if queue is None:
             return limits.EVENTS_PENDING_PER_KEY
-        has_failed = queue[0].attempts > queue[0].is_running
+        has_failed = queue[0].attempts > queue[0].is_running or queue[0].undecodable_since
         return 0 if has_failed else limits.EVENTS_PENDING_PER_KEY - len(queue)
 
     def _needs_more(self, key: int) -> bool:
@@ -668,11 +679,8 @@ class ConsumerCore:
         Args:
             permanent: If true, dead-letter the event immediately instead of retrying it.
         """
-        partition, event = self._mark_finished(stored)
-        event.reason = reason
-        # The process has survived this attempt, which clears the event of any suspicion.
-        event.crashes = 0
-        event.is_doubtful = event.needs_announcing = False
+        partition, event = self._mark_failed(stored, reason)
+        event.undecodable_since = 0
         if permanent:
             self._dead.append(event)
             return
@@ -680,6 +688,42 @@ class ConsumerCore:
             event.due = now + REDELIVERY_BACKOFF.delay(event.attempts - 1)
             self._evict_successors(partition, self._queues[self._queue_of(stored)])
         self._enqueue(event)
+
+    def undecodable(
+        self, stored: StoredEvent, reason: str, now: float, *, unix_time: float, is_counted: bool
+    ) -> None:
+        """Let an event wait for other code, or dead-letter it if it has waited long enough.
+
+        Args:
+            is_counted: Whether the attempt counts toward the limit nevertheless.
+        """
+        partition, event = self._mark_failed(stored, reason)
+        # Once a wait has been futile, the time that events have spent in the log since then counts
+        # too. Otherwise, a hundred bad events would block their key for a hundred waits.
+        published_at = decode_record(stored.record).time / 1e6
+        since = event.undecodable_since or max(published_at, self._futile_since)
+        event.undecodable_since = int(min(since, unix_time))
+
+        remaining = event.undecodable_since + UNDECODABLE_WAIT - unix_time
+        if remaining <= 0:
+            self._futile_since = min(self._futile_since, event.undecodable_since)
+            self._dead.append(event)
+            return
+        if not is_counted:
+            event.attempts -= 1
+        event.due = now + ceil(remaining)  # A tiny remainder might not advance the clock.
+        self._evict_successors(partition, self._queues[self._queue_of(stored)])
+        self._enqueue(event)
+
+    def _mark_failed(
+        self, stored: StoredEvent, reason: str
+    ) -> tuple[_PartitionCursor, _PendingEvent]:
+        partition, event = self._mark_finished(stored)
+        event.reason = reason
+        # The process has survived this attempt, which clears the event of any suspicion.
+        event.crashes = 0
+        event.is_doubtful = event.needs_announcing = False
+        return partition, event
 
     def not_started(self, stored: StoredEvent, now: float) -> None:
         """Redeliver an unstarted or interrupted event without counting the attempt."""
@@ -817,7 +861,11 @@ class ConsumerCore:
                 attempts = event.attempts - 1  # The latest one hasn't reached the handler yet.
             else:
                 attempts = event.attempts
-            unacked.append(UnackedEvent(position, attempts, is_in_flight, event.crashes))
+            unacked.append(
+                UnackedEvent(
+                    position, attempts, is_in_flight, event.crashes, event.undecodable_since
+                )
+            )
         return unacked
 
     def _commit_position(self, partition: _PartitionCursor) -> int:

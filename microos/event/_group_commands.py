@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from microos._base import limits
+from microos.discovery._eligibility import Standing
 from microos.event._record import PARTITIONS
 
 CRASHES_MAX = 2
@@ -33,6 +34,8 @@ class UnackedEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether the event is in flight, meaning that its handler is running or about to start."""
     crashes: _Count = 0
     """How many crashes occurred while this event was in flight. Reset when the handler raises."""
+    undecodable_since: Annotated[int, msgspec.Meta(ge=0, lt=1 << 37)] = 0
+    """The Unix time since which the event has waited for code that can decode it, or 0."""
 
 
 def finished_attempts(event: UnackedEvent) -> int:
@@ -87,6 +90,14 @@ class NewDeadLetter(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The position of the original event."""
 
 
+class ConsumerFitness(msgspec.Struct, frozen=True, array_like=True):
+    """What a consumer reports about itself, which decides how many partitions it gets."""
+
+    standing: Standing = Standing()
+    is_failing: bool = False
+    """See `FailureStreak`."""
+
+
 class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Add a consumer to a group. A new group starts consuming after `position`."""
 
@@ -107,6 +118,7 @@ class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The Unix time at which a new group starts in an `EventBroker`."""
     time: _Time = 0.0
     """The current Unix time according to the consumer, for the audit log."""
+    fitness: ConsumerFitness = ConsumerFitness()
 
 
 class LeaveGroup(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -133,6 +145,8 @@ class CommitOffsets(msgspec.Struct, frozen=True, array_like=True, tag=3):
     dead_letters: Annotated[
         tuple[NewDeadLetter, ...], msgspec.Meta(max_length=2 * PARTITIONS * limits.EVENTS_PENDING)
     ] = ()
+    fitness: ConsumerFitness | None = None
+    """Set if it has changed."""
 
 
 class DeleteGroup(msgspec.Struct, frozen=True, array_like=True, tag=4):

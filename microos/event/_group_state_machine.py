@@ -3,7 +3,7 @@
 Each group divides its events into 64 partitions by key hash. A partition has only one owner at a
 time, so events with the same key are handled in order.
 
-    join, leave, end of a session ─▶ rebalance
+    join, leave, change of fitness, end of a session ─▶ rebalance (`_assignment.py`)
         unowned partition ─▶ assigned to its new owner immediately
         owned partition   ─▶ released by its owner once the running handlers have finished
 
@@ -26,7 +26,6 @@ This state machine never accesses the events themselves, so consumer groups work
 store. Its commands are in `_group_commands.py`, and `_group_failures.py` tracks failed events.
 """
 
-from collections import Counter
 from collections.abc import Callable
 
 import msgspec
@@ -35,12 +34,15 @@ from microos._base import limits
 from microos._base.types import SessionId, pack_position, registered_id
 from microos._security.access import ADMIN_READ, Authorizer, current_client
 from microos._security.audit import AuditRecord, AuditSnapshot, AuditTrail
+from microos.discovery._eligibility import Standing
 from microos.errors import ConflictError, LimitError, UnauthorizedError
+from microos.event._assignment import ConsumerId, assign_partitions
 from microos.event._chunk import ALL_PARTITIONS, EventChunk, EventFilter
 from microos.event._group_commands import (
     CRASHES_MAX,
     Command,
     CommitOffsets,
+    ConsumerFitness,
     DeleteGroup,
     DiscardDeadLetters,
     FailedAttempt,
@@ -71,9 +73,6 @@ NUMBER = 4
 _UNTIL_ACKNOWLEDGED = 1 << 32
 """An `Intervention.attempts` that no event can exceed."""
 
-ConsumerId = tuple[SessionId, int]
-"""A session and the consumer's number within it."""
-
 
 class GroupChanged(msgspec.Struct, frozen=True):
     """A group's consumers, partition assignment or interventions changed."""
@@ -97,6 +96,7 @@ class _ConsumerState(msgspec.Struct, array_like=True):
     last_commit: int = 0
     """The sequence number of the consumer's last offset commit."""
     is_stopping: bool = False
+    fitness: ConsumerFitness = ConsumerFitness()
 
 
 class ConsumerGroup(msgspec.Struct, array_like=True):
@@ -157,8 +157,19 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
         return is_handled
 
     def staying(self) -> list[ConsumerId]:
-        """Return the consumers that aren't stopping, and so can be assigned partitions."""
+        """Return the consumers that aren't stopping."""
         return [consumer for consumer, state in self.consumers if not state.is_stopping]
+
+    def preferred(self) -> dict[ConsumerId, Standing]:
+        """Return the consumers that share the partitions, in the order in which they joined."""
+        staying = {each: state.fitness for each, state in self.consumers if not state.is_stopping}
+        standings = {each: fitness.standing for each, fitness in staying.items()}
+        best_rank = min((standing.rank for standing in standings.values()), default=0)
+        best = [each for each in staying if standings[each].rank == best_rank]
+        working = [each for each in best if not staying[each].is_failing]
+        # If most consumers fail, the cause is elsewhere, and the rest shouldn't get all the load.
+        chosen = working if 2 * len(working) >= len(best) else best
+        return {each: standings[each] for each in chosen}
 
     def consumer(self, consumer_id: ConsumerId) -> _ConsumerState | None:
         """Return a consumer's state, or None if it isn't in the group. Cost: O(consumers)."""
@@ -173,28 +184,6 @@ class _GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
 def _is_named_after(group: str, service: str) -> bool:
     return group == service or group.startswith(f"{service}.")
-
-
-def _choose_keepers(
-    partitions: list[GroupPartition], consumers: list[ConsumerId]
-) -> dict[int, ConsumerId]:
-    """Return the partitions that needn't move in a rebalance, by number, with their consumers."""
-    # Each consumer gets `share` partitions. The remainder are extras, at most one for each.
-    share, extras_left = divmod(PARTITIONS, len(consumers))
-    loads = dict.fromkeys(consumers, 0)
-    keepers = {}
-    for number, partition in enumerate(partitions):
-        # A handover that is under way goes ahead, provided that its recipient is staying.
-        consumer = partition.next if partition.next in loads else partition.owner
-        if consumer is None or consumer not in loads:
-            continue
-        takes_extra = loads[consumer] == share and extras_left > 0
-        if loads[consumer] < share or takes_extra:
-            keepers[number] = consumer
-            loads[consumer] += 1
-        if takes_extra:
-            extras_left -= 1
-    return keepers
 
 
 class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSnapshot]):
@@ -248,8 +237,11 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         if group is None:
             group = self._create(body, machine_id)
         self._check_join(group, body)
-        if group.consumer(consumer) is None:  # A consumer may repeat its command.
-            group.consumers.append((consumer, _ConsumerState(body.node, body.client_id)))
+        state = group.consumer(consumer)
+        if state is None:  # A consumer may repeat its command.
+            state = _ConsumerState(body.node, body.client_id)
+            group.consumers.append((consumer, state))
+        state.fitness = body.fitness
         if group.is_untrusted and machine_id not in group.holders:
             group.holders += (machine_id,)
         group.is_orphan = False
@@ -376,6 +368,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         if body.number <= state.last_commit:
             return  # The commit is a duplicate, or a newer one has overtaken it.
         state.last_commit = body.number
+        if body.fitness is not None:
+            state.fitness = body.fitness
         # This compares the old progress with the new, so it must precede the update below.
         self._record_failures(consumer, body, group)
 
@@ -394,7 +388,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             state.is_stopping = True
             self._release_unclaimed(body.group, consumer, body.still_owned)
             self._rebalance(body.group, events)
-        elif has_released:
+        elif has_released or body.fitness is not None:
             self._rebalance(body.group, events)
 
     def _release_unclaimed(self, name: str, consumer: ConsumerId, claimed: tuple[int, ...]) -> None:
@@ -545,24 +539,20 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         self._rebalance(name, events)
 
     def _rebalance(self, name: str, events: list[object]) -> None:
-        """Distribute the partitions evenly among the consumers, with minimal reassignment."""
+        """Distribute the partitions among the preferred consumers, with minimal reassignment."""
         group = self.groups[name]
-        consumers = group.staying()
+        consumers = group.preferred()
         events.append(GroupChanged(name))
         if not consumers:
             for partition in group.partitions:
                 self._assign(partition, None)
             return
 
-        keepers = _choose_keepers(group.partitions, consumers)
-        loads = Counter(keepers.values())
-        for number, partition in enumerate(group.partitions):
-            if number in keepers:
-                self._assign(partition, keepers[number])
-            else:
-                least_loaded = min(consumers, key=lambda consumer: loads[consumer])
-                self._assign(partition, least_loaded)
-                loads[least_loaded] += 1
+        # A handover that is under way goes ahead, provided that its recipient is still preferred.
+        current = [each.next if each.next in consumers else each.owner for each in group.partitions]
+        assigned = assign_partitions(current, consumers)
+        for partition, consumer in zip(group.partitions, assigned, strict=True):
+            self._assign(partition, consumer)
 
     @staticmethod
     def _assign(partition: GroupPartition, consumer: ConsumerId | None) -> None:
@@ -599,7 +589,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         failing = {}
         for event, error in candidates:
             request = failures.interventions.get(event.position)
-            has_failed = error is not None or finished_attempts(event) > 0
+            is_undecodable = event.undecodable_since > 0
+            has_failed = error is not None or finished_attempts(event) > 0 or is_undecodable
             action = "retry" if request is None else request.action
             is_rejected = action == "dead-letter" and error is not None and error.is_final
             if has_failed and (action == "retry" or is_rejected):
@@ -686,7 +677,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             consumers = [consumer for consumer, _ in group.consumers]
             assert len(set(consumers)) == len(consumers)
             assert len(group.partitions) == PARTITIONS
-            counts = dict.fromkeys(group.staying(), 0)
+            preferred = group.preferred()
+            counts = dict.fromkeys(preferred, 0)
             for number, partition in enumerate(group.partitions):
                 assert partition.progress.partition == number
                 assert partition.owner is not None or not counts
@@ -694,4 +686,6 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 assert partition.next != partition.owner or partition.next is None
                 if counts and partition.owner is not None:
                     counts[partition.next or partition.owner] += 1
-            assert max(counts.values(), default=0) - min(counts.values(), default=0) <= 1
+            for rule in {standing.group for standing in preferred.values()}:
+                loads = [counts[each] for each in preferred if preferred[each].group == rule]
+                assert max(loads) - min(loads) <= 1

@@ -50,6 +50,7 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import health_of
 from microos._security.access import on_behalf_of
 from microos._telemetry.log_record import log_event
+from microos.discovery._eligibility import Eligibility, Standing
 from microos.discovery._record import Subscription
 from microos.errors import LimitError, MicroosError, UnavailableError
 from microos.event._pattern_index import PatternIndex
@@ -150,8 +151,8 @@ class SubscriptionTarget(NamedTuple):
 
     node_id: NodeId
     name: str
-    is_usable: bool
-    """Whether the instance is alive and not critical. Unusable targets are a last resort."""
+    standing: Standing
+    """A suspected node counts as critical."""
 
 
 Receivers = tuple[tuple[SubscriptionTarget, ...], ...]
@@ -316,7 +317,8 @@ class _SubscriptionTable:
 class SubscriptionDirectory:
     """Exchanges subscriptions with this process's peers, and finds the receivers of a topic."""
 
-    def __init__(self, kernel: Kernel) -> None:
+    def __init__(self, kernel: Kernel, eligibility: Eligibility) -> None:
+        self._eligibility = eligibility
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._id = PeerId(kernel.node_id, kernel.local.boot)
@@ -352,6 +354,7 @@ class SubscriptionDirectory:
         self._join_lock = trio.Lock()
         """Held by the one task that polls in `_wait_joined`."""
 
+        eligibility.on_splits_changed(self.cache.clear)
         kernel.members.on_change(self._on_members_changed)
         kernel.calls.serve_inline(ENDPOINT, self._receive)
         if not kernel.local.is_untrusted:
@@ -489,11 +492,13 @@ class SubscriptionDirectory:
 
     def _target(self, id: PeerId, name: str) -> SubscriptionTarget:
         member = self._member(id)
-        if member is None:
-            return SubscriptionTarget(id.node_id, name, is_usable=True)
-        health = health_of(member).for_service(name.rpartition(".")[0])
-        is_usable = member.state is MemberState.ALIVE and health != "critical"
-        return SubscriptionTarget(id.node_id, name, is_usable)
+        service, _, _ = name.rpartition(".")
+        is_critical = False
+        if member is not None:
+            health = health_of(member).for_service(service)
+            is_critical = member.state is not MemberState.ALIVE or health == "critical"
+        standing = self._eligibility.standing_on(id.node_id, service, is_critical=is_critical)
+        return SubscriptionTarget(id.node_id, name, standing)
 
     # Waiting.
 

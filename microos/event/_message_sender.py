@@ -11,9 +11,11 @@ one. A batch whose fate is unknown is never sent again, because delivery is at m
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import accumulate
 from typing import Annotated
 
 import msgspec
@@ -26,6 +28,7 @@ from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.outgoing import Outcome
 from microos._cluster.kernel import Kernel
 from microos._security.access import on_behalf_of
+from microos.discovery._eligibility import group_weights
 from microos.errors import (
     MicroosError,
     RemoteProtocolError,
@@ -237,11 +240,22 @@ class MessageSender:
     def _choose(
         self, targets: Sequence[SubscriptionTarget]
     ) -> tuple[SubscriptionTarget, _Fallbacks]:
-        """Return a random member of a group, and the remaining members."""
+        """Return a random one of a group's best members, and the remaining members."""
         if len(targets) == 1:
             return targets[0], NO_FALLBACKS
-        target = self._random.choice([t for t in targets if t.is_usable] or targets)
+        best_rank = min([t.standing.rank for t in targets])
+        best = [t for t in targets if t.standing.rank == best_rank]
+        if best[0].standing.share < 1.0:  # A traffic split applies.
+            rule = self._choose_rule(best)
+            best = [t for t in best if t.standing.group == rule]
+        target = self._random.choice(best)
         return target, [t for t in targets if t is not target]
+
+    def _choose_rule(self, targets: Sequence[SubscriptionTarget]) -> str:
+        weights = group_weights(target.standing for target in targets)
+        bounds = list(accumulate(weights.values()))
+        point = self._random.random() * bounds[-1]
+        return list(weights)[bisect_left(bounds, point)]
 
     def _enqueue(
         self, node_id: NodeId, envelope: MessageEnvelope, fallbacks: Sequence[_Fallbacks]

@@ -13,6 +13,7 @@ import msgspec
 
 from microos._base.arguments import require_seconds
 from microos._cluster.kernel import Kernel
+from microos.discovery._eligibility import Eligibility
 from microos.errors import UnavailableError
 from microos.event._delegated import DelegatedOperations, GroupInfo
 from microos.event._delivery import DeadLetter
@@ -46,6 +47,7 @@ class EventParts:
         kernel: Kernel,
         messages: MessageBus,
         groups: GroupStateMachine,
+        eligibility: Eligibility,
         *,
         name: str,
         origin: str,
@@ -63,7 +65,7 @@ class EventParts:
 
         # Consumer groups, and what members do on behalf of untrusted clients.
         self.consumer_groups = ConsumerGroups(
-            kernel, groups, self.store, name, self.publish_dead_letter
+            kernel, groups, self.store, name, self.publish_dead_letter, eligibility
         )
         if self.log is not None:
             self.log.on_expired(self.consumer_groups.expired)

@@ -659,6 +659,9 @@ def _by_group(letters: Sequence[StoredEvent]) -> dict[str, list[StoredEvent]]:
 
 
 def _is_stuck(event: UnackedEvent, error: FailedAttempt | None) -> bool:
+    # An undecodable event isn't retried. In a broker, it shows as an error that cost no attempt.
+    if event.undecodable_since or (error is not None and not event.attempts):
+        return True
     if error is None:  # The process crashed, or a great many events are failing.
         return finished_attempts(event) >= 2
     has_persisted = error.is_final or error.time - error.since >= STUCK_DURATION

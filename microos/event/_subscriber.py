@@ -44,6 +44,7 @@ from microos._cluster.consensus.sessions.session import NodeSession
 from microos._cluster.kernel import Kernel
 from microos._telemetry.log_record import log_event
 from microos._telemetry.metric import Counter
+from microos.discovery._eligibility import Eligibility
 from microos.errors import (
     MicroosError,
     RejectedError,
@@ -53,10 +54,12 @@ from microos.errors import (
 from microos.event._attempts import Attempt, AttemptRunner
 from microos.event._chunk import EventChunk, EventFilter
 from microos.event._delivery import ConsumerCore, DeadLetter, EventDelivery
+from microos.event._failure_streak import FailureStreak
 from microos.event._follower import next_page
 from microos.event._group_commands import (
     Command,
     CommitOffsets,
+    ConsumerFitness,
     FailedAttempt,
     GroupCommandApplied,
     JoinGroup,
@@ -124,7 +127,9 @@ class ConsumerGroups:
         store: EventStore,
         name: str,
         publish_dead_letter: Callable[[str, DeadLetter], Awaitable[int]],
+        eligibility: Eligibility,
     ) -> None:
+        self.eligibility = eligibility
         self.kernel = kernel
         self.store = store
         self.name = name
@@ -247,6 +252,7 @@ class ConsumerGroups:
             self.kernel.tasks.on_start(self._watch)
         self.consumers.append(consumer)
         self.kernel.access.on_change(consumer.notify)
+        self.eligibility.on_change(consumer.notify)
         self.kernel.tasks.on_serving(consumer.run)
         self.kernel.shutdown.leases.stopping.on_reached(consumer.stop)
 
@@ -332,6 +338,11 @@ class GroupConsumer:
         self.has_joined = trio.Event()
         """Set once the consumer has joined its group, or has been rejected and logged the error."""
 
+        # What decides this consumer's number of partitions.
+        self._service, _, _ = declared.name.rpartition(".")
+        self._streak = FailureStreak()
+        self._reported_fitness = ConsumerFitness()
+
         # Failing events.
         self._interventions: dict[int, Intervention] = {}
         """Operators' requests to retry or give up on events, by position."""
@@ -344,6 +355,42 @@ class GroupConsumer:
         """Wake the consumer to recheck its assignment and its pending events."""
         self._is_up_to_date = False
         self._changed.set()
+
+    @property
+    def is_passed_over(self) -> bool:
+        """Whether this consumer is in its group, but the partitions go to fitter ones."""
+        group = self._groups.state_machine.groups.get(self.declared.group)
+        if group is None or self.session is None:
+            return False
+        return (self.session.id, self._number) not in group.preferred()
+
+    def _fitness(self) -> ConsumerFitness:
+        standing = self._groups.eligibility.standing(self._service)
+        return ConsumerFitness(standing, self._streak.is_failing)
+
+    def _count_success(self) -> None:
+        if self._streak.is_failing:
+            self.notify()
+        self._streak.succeeded()
+
+    def _count_failure(self, stored: StoredEvent) -> None:
+        was_failing = self._streak.is_failing
+        self._streak.failed(stored.key)
+        if self._streak.is_failing and not was_failing:
+            self.notify()
+
+    def _review_streak(self) -> None:
+        streak = self._streak
+        was_ejected = streak.trial_at < inf
+        streak.update(self._clock.now(), is_passed_over=streak.is_failing and self.is_passed_over)
+        if streak.trial_at < inf and not was_ejected and not self._must_leave:
+            log_event(
+                self._kernel.runtime.observe,
+                "warning",
+                "event.consumer_ejected",
+                group=self.declared.group,
+                reason=f"{self.declared.name} keeps failing here, so other consumers take over",
+            )
 
     def stall(self) -> None:
         """Leave the group once the running handlers finish, and don't rejoin until `resume`."""
@@ -464,6 +511,7 @@ class GroupConsumer:
         """Join the group, creating it if it doesn't exist."""
         end = await self._store.end()
         join = self._join_command(end)
+        self._reported_fitness = join.fitness
         joined = await self._submit(session, join)
         group = self._groups.state_machine.groups.get(self.declared.group)
         consumer = session.id, self._number
@@ -489,7 +537,6 @@ class GroupConsumer:
         elif has_default_start:
             platform_after = end  # Replay the application's events, but not the platform's.
 
-        service, _, _ = declared.name.rpartition(".")
         local = self._kernel.local
         return JoinGroup(
             group=declared.group,
@@ -498,10 +545,11 @@ class GroupConsumer:
             node=self._groups.name,
             patterns=declared.patterns,
             platform_after=platform_after,
-            service=service,
+            service=self._service,
             client_id=local.node_id if local.is_untrusted else "",
             since=since,
             time=self._clock.wall(),
+            fitness=self._fitness(),
         )
 
     async def _log_backlog(self, after: int, end: int) -> None:
@@ -535,8 +583,9 @@ class GroupConsumer:
                 self._leave_if_evicted(session)
                 self._load_interventions()
                 await self._assign(core, session)
+            self._review_streak()
             dispatcher.dispatch(self._interventions if has_changed else None)
-            with self._clock.timeout_at(core.deadline):
+            with self._clock.timeout_at(min(core.deadline, self._streak.trial_at)):
                 await self._changed.wait()
 
     def _wake_tasks(self, core: ConsumerCore) -> None:
@@ -681,7 +730,7 @@ class GroupConsumer:
         sequence_number = 0
         while True:
             # Wait until there is something to commit, and then let more of it accumulate.
-            while not (core.has_progress or self._failures):
+            while not (core.has_progress or self._failures or self._unreported_fitness()):
                 await self._progressed.park()
             with self._clock.timeout_at(self._clock.now() + COMMIT_INTERVAL):
                 while not core.is_urgent:
@@ -705,6 +754,10 @@ class GroupConsumer:
                 # in isolation.
                 each._progressed.unpark_all()
 
+    def _unreported_fitness(self) -> ConsumerFitness | None:
+        fitness = self._fitness()
+        return None if fitness == self._reported_fitness else fitness
+
     def _prepare_commit(
         self, number: int, core: ConsumerCore, dispatcher: Dispatcher
     ) -> CommitOffsets:
@@ -718,7 +771,9 @@ class GroupConsumer:
             still_owned=tuple(sorted(core.partitions)) if core.is_leaving else None,
             failures=tuple(each for part in self._failures.values() for each in part.values()),
             dead_letters=tuple(self._dead_letters),
+            fitness=self._unreported_fitness(),
         )
+        self._reported_fitness = self._fitness()
         self._failures = {}
         self._dead_letters = []
         return commit
@@ -875,7 +930,8 @@ class Dispatcher:
     async def _pass_over(self, _: trio.CancelScope, stored: StoredEvent) -> None:
         """Acknowledge an event that isn't meant for the handler."""
         await trio.lowlevel.checkpoint()  # A backlog of such events mustn't starve the node.
-        self.handled([stored])
+        self._core.handled(stored)
+        self.dispatch()
 
     async def _set_aside(self, _: trio.CancelScope, letter: DeadLetter) -> None:
         """Store a dead letter, and acknowledge its event if that succeeds."""
@@ -891,11 +947,22 @@ class Dispatcher:
     def handled(self, events: list[StoredEvent]) -> None:
         for stored in events:
             self._core.handled(stored)
+        self._consumer._count_success()
         self.dispatch()
 
     def failed(self, stored: StoredEvent, error: MicroosError) -> None:
         reason = shorten_error(str(error))
-        self._core.failed(stored, reason, self._clock.now(), permanent=self._is_permanent(error))
+        now = self._clock.now()
+        if self._is_undecodable(error):
+            # An operator's retry must count, because the request stands until an attempt has.
+            is_requested = stored.position in self._consumer._interventions
+            self._core.undecodable(
+                stored, reason, now, unix_time=self._clock.wall(), is_counted=is_requested
+            )
+        else:
+            self._core.failed(stored, reason, now)
+        if not isinstance(error, RejectedError):  # A rejection is about the event, not about us.
+            self._consumer._count_failure(stored)
         self._consumer._record_failure(stored, reason)
         self._consumer._changed.set()  # The redelivery deadline may have changed.
         self.dispatch()
@@ -905,8 +972,8 @@ class Dispatcher:
         self._consumer._changed.set()
         self.dispatch()
 
-    def _is_permanent(self, error: MicroosError) -> bool:
-        """Return whether retrying is pointless, because the value has the wrong type."""
+    def _is_undecodable(self, error: MicroosError) -> bool:
+        """Return whether the value doesn't fit the handler's type."""
         is_own = error.facts.get("endpoint") == self._consumer.declared.name
         return is_own and isinstance(error, RejectedError)
 

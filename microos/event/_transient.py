@@ -1,7 +1,7 @@
 """Transient pub/sub, which sends messages directly to the nodes that subscribe to their topic.
 
     publish ─▶ matching subscriptions (`_interest.py`) ─▶ per-node outbox ─▶ call ─▶ handlers
-               one per group, chosen at random
+               one per group, chosen at random by standing
 
 A message travels to each node once, in an envelope that names all its subscriptions there. The node
 accepts or rejects it for each of them separately, so that each group can fail over on its own.
@@ -46,6 +46,7 @@ from microos._telemetry.log_record import log_event
 from microos._telemetry.span_recorder import is_in_trace
 from microos._values import InvalidValueError, codec_of
 from microos.discovery._catalog import ServiceCatalog
+from microos.discovery._eligibility import Eligibility
 from microos.discovery._record import Subscription
 from microos.errors import (
     LimitError,
@@ -132,7 +133,11 @@ class MessageBus:
     """
 
     def __init__(
-        self, kernel: Kernel, catalog: ServiceCatalog, subscribers: Mapping[str, MessageSubscriber]
+        self,
+        kernel: Kernel,
+        catalog: ServiceCatalog,
+        eligibility: Eligibility,
+        subscribers: Mapping[str, MessageSubscriber],
     ) -> None:
         self._kernel = kernel
         self.access = kernel.access
@@ -152,7 +157,7 @@ class MessageBus:
         """The number of messages that each subscriber is handling."""
         self._overloaded: dict[str, None] = {}
         """The subscribers that are shedding load, so that each episode is logged only once."""
-        self._directory = SubscriptionDirectory(kernel)
+        self._directory = SubscriptionDirectory(kernel, eligibility)
         self._declared: dict[str, Subscription] = {}
         """The subscriptions of the services that this node announces."""
 

@@ -27,6 +27,8 @@ from microos._cluster.membership.ring_membership import RingAdvert, advert_of, m
 from microos._cluster.statistics import NodeStatistics
 from microos.auth._auth import Auth
 from microos.discovery._discovery import Discovery
+from microos.discovery._eligibility import Eligibility
+from microos.discovery._instance import Instance
 from microos.errors import MicroosError
 from microos.event._delegated import GroupInfo
 from microos.event._parts import EventParts
@@ -69,6 +71,7 @@ class HealthSources(msgspec.Struct, frozen=True, kw_only=True):
     auth: Auth
     buckets: Buckets
     discovery: Discovery
+    eligibility: Eligibility
     events: EventParts
     history: History
     inventory: Inventory
@@ -166,6 +169,8 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """The failing health checks of the nodes that responded."""
     locks: tuple[LockUsage, ...] = ()
     """Empty without a leader, because the leases in the local replica may have expired long ago."""
+    ranks: tuple[tuple[Instance, int], ...] = ()
+    """Each reachable instance, with the rank of its standing."""
     lock_settings: SyncSettings = msgspec.field(default_factory=SyncSettings)
     thresholds: MonitorSettings = MonitorSettings()
     has_secret: bool = False
@@ -341,6 +346,7 @@ class _SnapshotReader:
             time=self._clock.wall(),
             # A stale replica may still show leases that expired long ago.
             locks=() if kernel.log.is_stale else tuple(node.lease_ages.usage()),
+            ranks=self._ranks(),
             lock_settings=kernel.settings.sync,
             thresholds=kernel.settings.monitor,
             services=node.reports.services(),
@@ -354,6 +360,10 @@ class _SnapshotReader:
             outages=outages,
             **self._fields,
         )
+
+    def _ranks(self) -> tuple[tuple[Instance, int], ...]:
+        instances = [each for each in self._node.discovery.all_instances() if each.reachable]
+        return tuple([(each, self._node.eligibility.standing_of(each).rank) for each in instances])
 
     def _ring_status(self) -> _RingStatus:
         ring, _ = self._kernel.ring.current()

@@ -745,7 +745,8 @@ class Service:
         The service's instances elect a leader, which runs the task. Another instance takes over if
         the leader stops, crashes or is cut off by a network partition, or if the function returns
         or raises an exception. Use `node.sync.leader_of("SERVICE.FUNCTION")` to find out which node
-        is running the task.
+        is running the task. An instance with a critical health check or a traffic share of 0 hands
+        the task to a better one, if there is any.
 
         Args:
             function: A function that takes no arguments or just the leadership's `Lease`. An `async

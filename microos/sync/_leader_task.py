@@ -11,7 +11,8 @@ cluster. The backoff resets after a run that lasts at least a minute, and after 
 no fault of the function's.
 
 A stopping node cancels the function, but doesn't resign until the function has exited. This can
-take much longer if the function runs in a thread (`_cluster/shutdown/leases.py`).
+take much longer if the function runs in a thread (`_cluster/shutdown/leases.py`). A node hands
+the task to an instance with a better standing in the same way (`_candidate.py`).
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from traceback import format_exception
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+import trio
 
 from microos._base import limits
 from microos._base.backoff import Backoff
@@ -31,7 +33,9 @@ from microos._base.exceptions import unwrap_group
 from microos._cluster.kernel import Kernel
 from microos._execution.portal.activity import Activity
 from microos._telemetry.log_record import log_event, safe_str
+from microos.discovery._eligibility import Eligibility
 from microos.errors import LeaseLostError, MicroosError, UnauthorizedError, UnavailableError
+from microos.sync._candidate import ElectionCandidate
 
 if TYPE_CHECKING:
     from microos.sync._lock import Lease, Sync
@@ -71,6 +75,8 @@ class _Term(msgspec.Struct):
     started_at: float
     """When this node was elected or, if it wasn't, when it began to campaign."""
     was_elected: bool = False
+    has_yielded: bool = False
+    """Whether it ended because of this node's standing, so that it should queue again."""
     was_cut_off: bool = False
     """Whether it ended because of an outage, rather than because of the function."""
     reason: str = "the function returned"
@@ -86,7 +92,8 @@ class _Term(msgspec.Struct):
 class LeaderTasks:
     """Runs the elections for this node's leader tasks, and starts each task when elected."""
 
-    def __init__(self, kernel: Kernel, sync: Sync) -> None:
+    def __init__(self, kernel: Kernel, sync: Sync, eligibility: Eligibility) -> None:
+        self._eligibility = eligibility
         self._tasks = kernel.tasks
         self._sync = sync
         self._access = kernel.access
@@ -112,16 +119,25 @@ class LeaderTasks:
         if self._access.is_token_pending:
             await self._access.authority.wait_for_token(math.inf)
 
+        await self._eligibility.knows_splits.wait()
+        candidate = ElectionCandidate(
+            self._clock, self._sync._state_machine, self._eligibility, task.service, task.election
+        )
+        self._sync._leader_callbacks.append(candidate.note_rivals)
+
         restarts = 0
         while True:
             if task.wait_until_able is not None:
                 await task.wait_until_able()
             activity = Activity()
-            term = await self._serve_term(task, run, activity)
+            term = await self._serve_term(task, run, activity, candidate)
             # Shutdown is a normal end, but a crash must still reach the log below. The function
             # won't run again in that case either, because a stopping node can't be elected.
             if self._stopping.is_reached and not term.has_crashed:
                 return
+            if term.has_yielded and not term.has_crashed:
+                await activity.wait_ended()
+                continue
 
             # The backoff only grows for a function that keeps ending early by itself.
             has_run_long = self._clock.now() - term.started_at >= RESTART_BACKOFF.maximum
@@ -146,18 +162,41 @@ class LeaderTasks:
         )
 
     async def _serve_term(
-        self, task: LeaderTask, run: Callable[..., Awaitable[Any]], activity: Activity
+        self,
+        task: LeaderTask,
+        run: Callable[..., Awaitable[Any]],
+        activity: Activity,
+        candidate: ElectionCandidate,
     ) -> _Term:
         """Wait to be elected, run the function once, and resign."""
         term = _Term(started_at=self._clock.now())
+        election = self._sync.leader(task.election)
+        election._rank = candidate.rank
+        queueing = trio.CancelScope()
+        running = trio.CancelScope()
+        lease: Lease | None = None
+
+        def review() -> None:
+            if lease is None and candidate.rank != election._rank:
+                term.has_yielded = True
+                queueing.cancel()  # The leader must see our new rank.
+            elif lease is not None and candidate.is_outranked():
+                term.has_yielded = True
+                lease._must_stop = True
+                running.cancel()
+
         try:
             # The activity encloses the election, so that even a lost lease isn't released before
             # the function has exited.
-            with activity:
-                async with self._sync.leader(task.election) as lease:
-                    term.started_at = self._clock.now()
+            with activity, queueing, candidate.reviewing(review):
+                async with election as lease:
                     term.was_elected = True
-                    await self._lead(task, run, lease, activity)
+                    with self._stopping.cancels():
+                        await candidate.wait_for_rivals()
+                    review()
+                    if not (term.has_yielded or self._stopping.is_reached):
+                        term.started_at = self._clock.now()
+                        await self._lead(task, run, lease, activity, running)
         except Exception as error:
             self._record_failure(task, term, error)
         return term
@@ -181,18 +220,25 @@ class LeaderTasks:
             )
 
     async def _lead(
-        self, task: LeaderTask, run: Callable[..., Awaitable[Any]], lease: Lease, activity: Activity
+        self,
+        task: LeaderTask,
+        run: Callable[..., Awaitable[Any]],
+        lease: Lease,
+        activity: Activity,
+        handover: trio.CancelScope,
     ) -> None:
         log_event(
             self._observe, "info", "sync.leader_task_started", task=task.election, token=lease.token
         )
         self._leases[lease] = None
         try:
-            with self._stopping.cancels():
+            with self._stopping.cancels(), handover:
                 if task.takes_lease:
                     await run(lease)
                 else:
                     await run()
+            if handover.cancel_called:
+                log_event(self._observe, "info", "sync.leader_task_yielded", task=task.election)
             # Cancellation doesn't stop a thread, and resigning now would let two nodes run at once.
             await activity.wait_ended()
         finally:

@@ -117,14 +117,15 @@ class Lease(Handle):
         """Whether a committed Raft log entry has revoked the lease."""
         self._released = False
         self._must_stop = False
-        """Whether the leader task holding this lease must return because its node is stopping."""
+        """Whether the leader task holding this lease must return, to hand it over."""
 
     @property
     def lost(self) -> str:
         """Why the owner must stop using the lock, or an empty string while the lease is valid.
 
         The reason is `expired`, `revoked` or `released`. For a leader task, the reason is
-        `stopping` during shutdown, although the node remains the leader until the task returns.
+        `stopping` during shutdown or a handover to a better instance, although the node remains the
+        leader until the task returns.
         """
         if self._released:
             return "released"
@@ -149,13 +150,13 @@ class Lease(Handle):
         held. The check does no I/O and is thread-safe.
 
         Raises:
-            LeaseLostError: If the lease has ended, or if it belongs to a leader task whose node is
-                stopping.
+            LeaseLostError: If the lease has ended, or if it belongs to a leader task that is
+                being handed over.
         """
         if self.lost == "stopping":
             raise LeaseLostError(
-                f"{self._label} is being handed over because this node is shutting down; return "
-                "from the leader task to release it",
+                f"{self._label} is being handed over because this node is shutting down or a "
+                "better instance is waiting; return from the leader task to release it",
                 reason="stopping",
             )
         if self.lost:
@@ -216,6 +217,8 @@ class Sync(Handle):
         """The locks that this node holds or awaits, by session and owner number."""
         self._watches = WatchRegistry()
         """The open `watch_leader` iterators, by election name."""
+        self._leader_callbacks: list[Callable[[], None]] = []
+        """Called when any election may have a new leader. Unlike watches, they skip none."""
         self._previous_leaders = state_machine.leaders() if kernel.local.is_untrusted else {}
         """On an untrusted client, the token of each election's leader in the last projection."""
 
@@ -464,6 +467,8 @@ class Sync(Handle):
             # An event without a token is about a mere candidate, so the leader is the same.
             if event.namespace == LEADERS and event.token:
                 self._watches.notify(event.name)
+                for callback in self._leader_callbacks:
+                    callback()
             lock = self._locks.get((event.session, event.owner))
             if lock is None:
                 return  # The owner is on another node, or has left its block.
@@ -476,6 +481,8 @@ class Sync(Handle):
                 lock._refresh(self._state_machine)
             for name in self._restored_elections():
                 self._watches.notify(name)
+            for callback in self._leader_callbacks:
+                callback()
 
     def _restored_elections(self) -> list[str]:
         """Return the watched elections whose leader may have changed with the restored state."""
@@ -542,6 +549,8 @@ class Lock(Handle):
         self._warn_after = warn_after
         self._holder = (sync._kernel.runtime.host_name, sync._kernel.runtime.pid)
         """The host and the process that operators see. `microos lock` substitutes its own."""
+        self._rank = 0
+        """See `AcquireLock`. Only leader tasks set it."""
         self._is_detached = False
         """Whether the holder is another process, of whose code this node knows nothing."""
 
@@ -765,6 +774,7 @@ class Lock(Handle):
             host=host[: limits.LABEL_LENGTH],
             pid=pid,
             warn_after=self._warn_after,
+            rank=self._rank,
         )
 
     async def _submit_acquire(self, session: NodeSession, deadline: float) -> None:

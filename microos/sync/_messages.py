@@ -49,6 +49,8 @@ class AcquireLock(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The owner's process ID."""
     warn_after: Annotated[float, Meta(ge=0.0)] = 0.0
     """Seconds for which the owner may hold the lock without being reported as stuck."""
+    rank: Annotated[int, Meta(ge=0)] = 0
+    """The standing of a leader task's candidate (`_candidate.py`). It doesn't affect the queue."""
 
 
 class ReleaseLock(msgspec.Struct, frozen=True, array_like=True, tag=2):

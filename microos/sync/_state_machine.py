@@ -102,6 +102,7 @@ class _LockClaim(msgspec.Struct, frozen=True, array_like=True):
     host: str = ""
     pid: int = 0
     warn_after: float = 0.0
+    rank: int = 0
 
     @property
     def token(self) -> FencingToken:
@@ -423,6 +424,12 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         claims = islice(lock.waiters.values(), limit) if lock else ()
         return tuple(LockWaiter(each.node, each.host, each.pid, each.since) for each in claims)
 
+    def best_candidate(self, election: str) -> _LockClaim | None:
+        """Return an election's first waiter with the lowest rank. Cost: O(waiters)."""
+        lock = self._locks.get((LEADERS, election))
+        waiters = lock.waiters.values() if lock else ()
+        return min(waiters, key=lambda waiter: waiter.rank, default=None)
+
     def usage(self, log_time: float | None, unix_time: float) -> list[LockUsage]:
         """Return the age of every lease, in no particular order. Cost: O(owners).
 
@@ -489,8 +496,17 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
                 continue
             leases = tuple(owner for owner in lock.owners.values() if owner.client_id == client_id)
             if leases:
-                locks.append(_LockSnapshot(*key, leases, waiters=()))
+                locks.append(_LockSnapshot(*key, leases, self._anonymous_rival(*key)))
         return locks
+
+    def _anonymous_rival(self, namespace: str, name: str) -> tuple[_LockClaim, ...]:
+        """Return a waiter that reveals only the best rank, which tells a leader when to resign."""
+        best = self.best_candidate(name) if namespace == LEADERS else None
+        if best is None:
+            return ()
+        return (
+            _LockClaim(SessionId(0), owner=0, number=0, limit=1, node="", clock=0, rank=best.rank),
+        )
 
     def is_urgent_for(self, client_id: str) -> bool:
         """Only waiters are in a hurry, and a projection per client and handover is expensive."""
@@ -557,6 +573,7 @@ def _new_claim(session: SessionId, body: AcquireLock, stamp: CommandStamp) -> _L
         host=body.host,
         pid=body.pid,
         warn_after=body.warn_after,
+        rank=body.rank,
     )
 
 

@@ -107,6 +107,8 @@ class TaskReading(msgspec.Struct, frozen=True, array_like=True):
     # The summary.
     counts: list[TaskCounts] = []
     schedules: list[ScheduleStatus] = []
+    workers: dict[str, tuple[str, ...]] = {}
+    """Node names by function. One function stands for all of its service's with those workers."""
     quota: int = 0
     size: int = 0
     backlog_size: int = 0
@@ -187,8 +189,14 @@ class TaskInspector:
         schedules = [each for each in reading.schedules if may_see(each.name)]
         largest = reading.largest if may_see(reading.largest) else ""
         postponed = [name for name in reading.postponed if may_see(name)]
+        workers = {name: nodes for name, nodes in reading.workers.items() if may_see(name)}
         return replace(
-            reading, counts=counts, schedules=schedules, largest=largest, postponed=postponed
+            reading,
+            counts=counts,
+            workers=workers,
+            schedules=schedules,
+            largest=largest,
+            postponed=postponed,
         )
 
     async def _collect_metrics(self, timeout: float) -> list[MetricFamily]:
@@ -232,6 +240,7 @@ class TaskInspector:
             now,
             counts=self._count(),
             schedules=schedules,
+            workers=self._workers_by_function(),
             quota=table.state.limits.quota,
             size=table.size,
             backlog_size=table.backlog_size,
@@ -242,6 +251,14 @@ class TaskInspector:
             forgot_ago=self._seconds_since_id_forgotten(),
             forgotten_age=table.state.forgotten_age,
         )
+
+    def _workers_by_function(self) -> dict[str, tuple[str, ...]]:
+        table = self._state_machine.workers
+        examples: dict[tuple[str, tuple[str, ...]], str] = {}
+        for name, sessions in sorted(table.offers.items()):
+            nodes = tuple([table.state.workers[each].registration.node_name for each in sessions])
+            examples.setdefault((service_of(name), nodes), name)
+        return {name: nodes for (_, nodes), name in examples.items()}
 
     def _seconds_since_id_forgotten(self) -> float:
         """Return how long ago an ID was last forgotten before `result_ttl`, or infinity."""

@@ -657,3 +657,36 @@ def test_progress_that_does_not_fit_in_a_commit_is_truncated_safely() -> None:
 
     assert (offset, len(metadata) <= METADATA_MAX) == (100, True)
     assert restored.pending == tuple(e for e in pending if e.position <= restored.position) != ()
+
+
+async def test_a_version_without_a_share_hands_over_what_it_cannot_decode(
+    kafka: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("microos.event._delivery.UNDECODABLE_WAIT", 300.0)
+    old, new = Service("shop", version="1"), Service("shop", version="2")
+    by_old, attempts_by_new = list[int](), list[int]()
+
+    @old.on("placed", group="shop", durable=True, attempts=1)
+    async def take_number(value: int) -> None:
+        by_old.append(value)
+
+    @new.on("placed", group="shop", durable=True, attempts=1)
+    async def take_anything(value: int | str, event: Event[Any]) -> None:
+        attempts_by_new.append(event.attempt)
+
+    keys = [str(number) for number in range(12)]
+    async with opened(kafka, old) as (member, _):
+        topic = member.events.topic("placed")
+        await member.routes.split("shop", {"2": 1.0})
+        await topic.publish_many(keys, keys=keys)
+        await until(member.events.failing, "shop", length=12)
+        async with client_of(member, new):
+            await until(lambda: attempts_by_new == [1] * 12)
+        await topic.publish(7)
+        await until(lambda: by_old == [7])
+
+
+def test_a_commit_keeps_the_time_since_which_an_event_is_undecodable() -> None:
+    progress = PartitionProgress(0, 9, (UnackedEvent(5), UnackedEvent(7, undecodable_since=1234)))
+
+    assert from_commit(*to_commit(progress, 0), 0) == progress

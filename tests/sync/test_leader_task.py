@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
-from unittest.mock import MagicMock
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 import trio
 from trio.testing import MockClock
 
 from microos._base.clock import SystemClock
+from microos.discovery._eligibility import Standing
 from microos.errors import LeaseLostError
 from microos.sync._leader_task import LeaderTask, LeaderTasks
+from microos.sync._state_machine import LockStateMachine
 
 
 @pytest.mark.parametrize(
@@ -45,7 +47,9 @@ async def test_the_backoff_grows_only_in_a_crash_loop(
     kernel.runtime.clock = SystemClock()
     kernel.access.is_token_pending = False
     kernel.shutdown.leases.stopping = MagicMock(is_reached=False, cancels=nullcontext)
-    tasks = LeaderTasks(kernel, MagicMock(leader=win_election))
+    eligibility = MagicMock(knows_splits=AsyncMock(), standing=lambda _: Standing())
+    sync = MagicMock(leader=win_election, _state_machine=LockStateMachine())
+    tasks = LeaderTasks(kernel, sync, eligibility)
 
     with trio.CancelScope() as scope:
         await tasks._campaign(LeaderTask("ledger", "audit", run), run)

@@ -17,6 +17,9 @@ The handler also has an ordinary `GroupConsumer`, its *twin*. That one registers
 cluster, and delivers whatever is in the cluster's own log: platform events, dead letters, and
 events from before the move to Kafka. Failing events are reported to the same state machine, so that
 operators list, retry and skip them in the usual way.
+
+Kafka divides partitions evenly among a group's members, so a consumer stays out of Kafka's group
+for as long as the cluster passes over its twin.
 """
 
 from __future__ import annotations
@@ -128,6 +131,12 @@ class KafkaConsumer(GroupConsumer):
     def stall(self) -> None:
         """Do nothing, because Kafka's events don't depend on this node's disk."""
 
+    def _count_success(self) -> None:
+        self._twin._count_success()
+
+    def _count_failure(self, stored: StoredEvent) -> None:
+        self._twin._count_failure(stored)
+
     def node_cores(self) -> list[PushedConsumerCore]:
         """Return the cores of all of this node's Kafka consumers, which share its memory."""
         cores = (each.core for each in self._groups.consumers)
@@ -135,8 +144,9 @@ class KafkaConsumer(GroupConsumer):
 
     async def _open_session(self) -> NodeSession:
         await self._twin.has_joined.wait()
-        while self._twin.session is None:  # The cluster decides who may use the group's name.
-            self.has_joined.set()  # The twin has reported its rejection.
+        # The cluster decides who may use the group's name, and who is fit to consume.
+        while self._twin.session is None or self._twin.is_passed_over:
+            self.has_joined.set()  # The twin has either joined, or reported its rejection.
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
         try:
             for topic in self._patterns:
@@ -157,6 +167,7 @@ class KafkaConsumer(GroupConsumer):
         declared = self.declared
         require_read(self._kernel.access, declared.patterns)
         self._errors = {}
+        self._must_rejoin = self._twin.is_passed_over
         group = self._groups.state_machine.groups.get(declared.group)
         if group is None or self._twin.session is None:
             raise UnavailableError("the consumer has left its group")
@@ -221,6 +232,8 @@ class KafkaConsumer(GroupConsumer):
             has_changed = not self._is_up_to_date
             if has_changed:
                 self._is_up_to_date = True
+                if self._twin.is_passed_over:
+                    self._must_rejoin = True
                 failures = self._groups.state_machine.failures.get(self.declared.group)
                 if failures is not None:
                     self._interventions = failures.interventions
@@ -269,7 +282,9 @@ class KafkaConsumer(GroupConsumer):
             if position not in pending:
                 self._unreported[position] = None
             elif error is not None:
-                attempts = max(1, finished_attempts(pending[position]))
+                event = pending[position]
+                minimum = 0 if event.undecodable_since else 1
+                attempts = max(minimum, finished_attempts(event))
                 self._unreported[position] = BrokerFailure(error, attempts)
         if self._unreported:
             self._has_updates.set()

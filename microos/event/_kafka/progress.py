@@ -46,7 +46,9 @@ class _OffsetMetadata(msgspec.Struct, frozen=True, array_like=True):
     gaps: list[int]
     """The distance of each pending event from the previous one, which compresses well."""
     attempted: dict[int, tuple[int, bool, int]]
-    """The other fields of `UnackedEvent`, by position, where they aren't all zero."""
+    """Events' `attempts`, `is_running` and `crashes`, by position, where they aren't all zero."""
+    undecodable_since: dict[int, int] = {}
+    """By position. It is separate from `attempted`, which earlier releases have committed too."""
 
 
 def to_commit(progress: PartitionProgress, base: int) -> tuple[int, str]:
@@ -81,6 +83,11 @@ def _encode_metadata(
             for each in pending
             if each.attempts or each.is_running or each.crashes
         },
+        undecodable_since={
+            each.position - first_unhandled: each.undecodable_since
+            for each in pending
+            if each.undecodable_since
+        },
     )
     compressed = zlib.compress(msgspec.msgpack.encode(metadata), level=1)
     return MARK + b64encode(compressed).decode()
@@ -97,7 +104,11 @@ def from_commit(offset: int, text: str | None, base: int) -> PartitionProgress:
             data = zlib.decompress(b64decode(text.removeprefix(MARK)))
             metadata = msgspec.msgpack.decode(data, type=_OffsetMetadata)
             pending = tuple(
-                UnackedEvent(first + distance, *metadata.attempted.get(distance, ()))
+                UnackedEvent(
+                    first + distance,
+                    *metadata.attempted.get(distance, (0, False, 0)),
+                    metadata.undecodable_since.get(distance, 0),
+                )
                 for distance in accumulate(metadata.gaps)
             )
             position = first + metadata.position

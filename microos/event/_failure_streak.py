@@ -1,0 +1,46 @@
+"""Notices that a consumer fails whatever it is given, as opposed to a few poisonous keys.
+
+The consumer only reports that. Its group compares it with the others (`ConsumerGroup.preferred`).
+"""
+
+from math import inf
+
+from microos._base.backoff import Backoff
+
+FAILING_KEYS = 5
+"""A consumer is failing once this many different keys have failed, with no success in between."""
+
+TRIAL_BACKOFF = Backoff(30.0, 300.0)
+"""How long a failing consumer goes without partitions before it is tried again."""
+
+
+class FailureStreak:
+    """One handler's failures since its last success."""
+
+    def __init__(self) -> None:
+        self.is_failing = False
+        self.trial_at = inf
+        """When to ask for partitions again, on the node's clock."""
+        self._keys: set[int] = set()
+        self._trials = 0
+
+    def succeeded(self) -> None:
+        self.is_failing = False
+        self._keys.clear()
+        self._trials = 0
+
+    def failed(self, key: int) -> None:
+        if len(self._keys) < FAILING_KEYS:
+            self._keys.add(key)
+        self.is_failing = len(self._keys) == FAILING_KEYS
+
+    def update(self, now: float, *, is_passed_over: bool) -> None:
+        """Schedule or begin a trial, because a consumer without events can't show that it works."""
+        if not (self.is_failing and is_passed_over):
+            self.trial_at = inf
+        elif self.trial_at == inf:
+            self.trial_at = now + TRIAL_BACKOFF.delay(self._trials)
+        elif now >= self.trial_at:
+            self.is_failing = False  # The keys remain, so that one more failure ends the trial.
+            self.trial_at = inf
+            self._trials += 1

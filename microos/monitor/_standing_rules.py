@@ -1,0 +1,67 @@
+"""The health rule for work that runs on unfit instances, because no better one declares it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from microos.discovery._eligibility import CRITICAL, NO_SHARE
+from microos.monitor._findings import Finding, format_names
+from microos.monitor._snapshot import ClusterSnapshot
+from microos.sync._messages import LEADERS
+from microos.task._record import service_of
+
+_CAUSES = {NO_SHARE: "a traffic share of 0", CRITICAL: "a critical health check"}
+
+
+def check_last_resort(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    unfit: dict[str, dict[str, int]] = {}  # The ranks above 0, by service and node name.
+    for instance, rank in snapshot.ranks:
+        if rank:
+            unfit.setdefault(instance.service, {})[instance.name] = rank
+
+    for service, ranks in sorted(unfit.items()):
+        stranded = {
+            work: nodes
+            for work, nodes in _work_of(service, snapshot)
+            if nodes and ranks.keys() >= set(nodes)
+        }
+        if not stranded:
+            continue
+        names = sorted({node for nodes in stranded.values() for node in nodes})
+        causes = [text for bit, text in _CAUSES.items() if any(ranks[n] & bit for n in names)]
+        yield Finding(
+            "no_better_instance",
+            "warning",
+            kind="service",
+            subject=service,
+            problem=(
+                f"service {service} still gets work on {format_names(names)} despite "
+                f"{' or '.join(causes)}, because no better instance can take over "
+                f"{format_names(stranded)}"
+            ),
+            advice=(
+                "start a healthy instance that has a share of the traffic and declares this work, "
+                "or stop these instances to stop the work"
+            ),
+        )
+
+
+def _work_of(service: str, snapshot: ClusterSnapshot) -> Iterator[tuple[str, Collection[str]]]:
+    """Yield each piece of a service's work, with the names of the nodes that it may go to."""
+    for function, workers in snapshot.tasks.workers.items():
+        if service_of(function) == service:
+            yield f"tasks such as {function}", workers
+    for group in snapshot.groups:
+        if group.service == service:
+            yield f"consumer group {group.name}", group.consumers
+    for lock in snapshot.locks:
+        if lock.owner.namespace == LEADERS and service_of(lock.owner.name) == service:
+            yield f"the leadership of {lock.owner.name}", [lock.owner.node]
+
+    subscribers: dict[str, list[str]] = {}
+    for instance, _ in snapshot.ranks:
+        for subscription in instance.subscriptions:
+            if instance.service == service and subscription.group:
+                subscribers.setdefault(subscription.group, []).append(instance.name)
+    for name, nodes in subscribers.items():
+        yield f"the messages of group {name}", nodes
