@@ -686,6 +686,6 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 assert partition.next != partition.owner or partition.next is None
                 if counts and partition.owner is not None:
                     counts[partition.next or partition.owner] += 1
-            for rule in {standing.group for standing in preferred.values()}:
+            for rule in sorted({standing.group for standing in preferred.values()}):
                 loads = [counts[each] for each in preferred if preferred[each].group == rule]
                 assert max(loads) - min(loads) <= 1

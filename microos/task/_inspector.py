@@ -107,8 +107,6 @@ class TaskReading(msgspec.Struct, frozen=True, array_like=True):
     # The summary.
     counts: list[TaskCounts] = []
     schedules: list[ScheduleStatus] = []
-    workers: dict[str, tuple[str, ...]] = {}
-    """Node names by function. One function stands for all of its service's with those workers."""
     quota: int = 0
     size: int = 0
     backlog_size: int = 0
@@ -123,6 +121,8 @@ class TaskReading(msgspec.Struct, frozen=True, array_like=True):
     """Seconds since an ID was last forgotten early."""
     forgotten_age: float = 0.0
     """How many seconds earlier that ID's task had finished."""
+    workers: dict[str, tuple[str, ...]] = {}
+    """Node names by function. One function stands for all of its service's with those workers."""
 
 
 _decode_question: Decoder[TaskQuestion] = Decoder(TaskQuestion)

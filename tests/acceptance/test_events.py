@@ -377,7 +377,10 @@ def test_suspended_consumer_does_not_start_events_that_were_reassigned() -> None
 
 
 @pytest.mark.guarantee("durable-events", "Retries and dead letters")
-def test_failing_event_is_retried_with_backoff_and_then_dead_lettered() -> None:
+def test_failing_event_is_retried_with_backoff_and_then_dead_lettered(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("microos.event._delivery.UNDECODABLE_WAIT", 0.0)
     group = Group("mailer", 0, 1, type=Order, attempts=5)
 
     async def fail(run: Run) -> None:

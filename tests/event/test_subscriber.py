@@ -109,7 +109,10 @@ def test_event_that_fails_after_each_retry_keeps_its_id_and_metadata() -> None:
 
 
 @pytest.mark.sim
-def test_json_that_handlers_cannot_decode_becomes_a_dead_letter() -> None:
+def test_json_that_handlers_cannot_decode_becomes_a_dead_letter(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("microos.event._delivery.UNDECODABLE_WAIT", 0.0)
     found: list[int] = []
     mailer = Service("mailer")
 

@@ -25,9 +25,10 @@ import msgspec
 from microos._base.codec import Decoder
 from microos.event import _group_state_machine as group_state_machine
 from microos.event import _state_machine as event_state_machine
+from microos.event._assignment import ConsumerId
 from microos.event._group_commands import Command as GroupCommand
 from microos.event._group_commands import CommitOffsets, JoinGroup, ResolveFailing
-from microos.event._group_state_machine import ConsumerId, GroupChanged, GroupStateMachine
+from microos.event._group_state_machine import GroupChanged, GroupStateMachine
 from microos.event._record import FAILED_GROUP, PARTITIONS, EventRecord, decode_record, key_hash
 from microos.event._state_machine import ChunkRemoved, PublishEvents, PublishResult
 from microos.event._topic import DEAD_LETTER_SUFFIX, topic_matches

@@ -14,6 +14,7 @@ from microos._cluster.consensus.sessions.session import NodeSession
 from microos.errors import UncertainError
 from microos.event import _group_state_machine as group_state_machine
 from microos.event import _state_machine as event_state_machine
+from microos.event._assignment import ConsumerId
 from microos.event._chunk import EventChunk, EventFilter
 from microos.event._delivery import ConsumerCore, DeadLetter, EventDelivery
 from microos.event._group_commands import (
@@ -197,7 +198,7 @@ class Consumer:
                 core.revoke(number)
 
     @property
-    def _member(self) -> group_state_machine.ConsumerId:
+    def _member(self) -> ConsumerId:
         return self._session.id, self._number
 
     def _read(self) -> None:
