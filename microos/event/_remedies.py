@@ -643,7 +643,8 @@ def _describe_failing(event: UnackedEvent, error: FailedAttempt | None) -> _Foun
         text = error.error
     else:
         text = "too many events are failing to record every error; see `microos logs`"
-    attempts = max(1, finished_attempts(event))
+    minimum = 0 if _is_undecodable(event, error) else 1
+    attempts = max(minimum, finished_attempts(event))
     if error is None:
         return _FoundFailure(event.position, topic="", attempts=attempts, error=text)
     return _FoundFailure(event.position, error.topic, attempts, text, error.time)
@@ -658,10 +659,14 @@ def _by_group(letters: Sequence[StoredEvent]) -> dict[str, list[StoredEvent]]:
     return groups
 
 
+def _is_undecodable(event: UnackedEvent, error: FailedAttempt | None) -> bool:
+    # In a broker, such an event only shows as an error that has cost no attempt.
+    return event.undecodable_since > 0 or (error is not None and not event.attempts)
+
+
 def _is_stuck(event: UnackedEvent, error: FailedAttempt | None) -> bool:
-    # An undecodable event isn't retried. In a broker, it shows as an error that cost no attempt.
-    if event.undecodable_since or (error is not None and not event.attempts):
-        return True
+    if _is_undecodable(event, error):
+        return True  # It won't fail again while it waits.
     if error is None:  # The process crashed, or a great many events are failing.
         return finished_attempts(event) >= 2
     has_persisted = error.is_final or error.time - error.since >= STUCK_DURATION

@@ -258,20 +258,17 @@ def test_an_undecodable_event_blocks_only_its_key_until_new_code_takes_over() ->
     run_pair(scenario, mailer)
 
 
-def test_undecodable_events_share_one_bounded_wait_across_recycled_workers(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("microos.event._delivery.UNDECODABLE_WAIT", 30.0)
+def test_undecodable_events_share_one_bounded_wait_across_recycled_workers() -> None:
     mailer = Mailer()
 
     async def scenario(cluster: Cluster) -> None:
         events = cluster[0].events
         await events.topic("placed").publish_many(["x", "y", "z", 1], keys=["a"] * 4)
         for _ in range(3):
-            await cluster.sleep(6.0)
+            await cluster.sleep(90.0)
             await recycle(cluster)
         assert not await events.dead_letters("mailer")
-        await cluster.sleep(8.0)
+        await cluster.sleep(30.0)
         assert len(await events.dead_letters("mailer")) == 3
         assert mailer.handled == [(1, 1)]
 
@@ -286,6 +283,7 @@ def test_an_operator_can_retry_or_give_up_on_an_undecodable_event() -> None:
         await events.topic("placed").publish_many(["x", 1], keys=["a", "a"])
         await cluster.sleep(1.0)
         (waiting,) = await events.failing("mailer")
+        assert waiting.attempts == 0
         assert await events.retry_one("mailer", waiting.id)
         await cluster.sleep(2.0)
         assert [each.attempts for each in await events.failing("mailer")] == [1]

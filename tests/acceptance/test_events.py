@@ -377,10 +377,7 @@ def test_suspended_consumer_does_not_start_events_that_were_reassigned() -> None
 
 
 @pytest.mark.guarantee("durable-events", "Retries and dead letters")
-def test_failing_event_is_retried_with_backoff_and_then_dead_lettered(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("microos.event._delivery.UNDECODABLE_WAIT", 0.0)
+def test_failing_event_is_retried_with_backoff_and_then_dead_lettered() -> None:
     group = Group("mailer", 0, 1, type=Order, attempts=5)
 
     async def fail(run: Run) -> None:
@@ -393,10 +390,17 @@ def test_failing_event_is_retried_with_backoff_and_then_dead_lettered(
         await joined(cluster, group)
         events = cluster[2].events
         topic = events.topic("order.placed")
+
+        async def give_up_on_the_undecodable_event() -> None:
+            await cluster.sleep(0.5)
+            (waiting,) = [each for each in await events.failing("mailer") if not each.attempts]
+            await events.skip("mailer", waiting.id, dead_letter=True)
+
         await topic.publish(Order(7), key="ann", id="seven", metadata={"shop": "paris"})
         await topic.publish(Order(8), key="ann")
         await topic.publish({"id": "nine"}, key="bob")
         await topic.publish(Order(10), key="bob")
+        await give_up_on_the_undecodable_event()
         await cluster.wait_until(lambda: {7, 10} <= {order.id for order in group.values}, 1.0)
         await cluster.wait_until(lambda: group.values[-1].id == 8, 20.0)
         await cluster.sleep(1.0)
@@ -412,7 +416,7 @@ def test_failing_event_is_retried_with_backoff_and_then_dead_lettered(
         assert failed.time in failed_at, "a dead letter is timestamped when it fails"
         assert (wrong.value, failed.value) == ({"id": "nine"}, {"id": 7, "item": "book"})
         assert (wrong.metadata["microos.attempts"], failed.metadata["microos.attempts"]) == (
-            "1",
+            "0",
             "5",
         )
         assert "the customer has no address" in failed.metadata["microos.reason"]
@@ -423,6 +427,7 @@ def test_failing_event_is_retried_with_backoff_and_then_dead_lettered(
         await cluster.wait_until(lambda: group.values[-1].id == 7, 1.0)
         again = group.runs[-1].event
         assert (again.attempt, again.id, again.metadata["shop"]) == (1, "seven", "paris")
+        await give_up_on_the_undecodable_event()
         await cluster.sleep(1.0)
         assert await events.retry("order.placed") == 1, "only the event that failed again"
 
