@@ -16,12 +16,14 @@ nodes in turn, retrying each until it is acknowledged, while it kills nodes with
                 killed      shop node
                             restarts
 
-Finally, it checks that:
+Afterward, it checks that:
 
 - every order exists and no item was sold twice,
 - every order's mails were sent, including the delayed tasks that waited while nodes died,
 - every node has every acknowledged write, exactly once,
 - no call failed on a running node.
+
+Finally, it deploys `demo/broken_stock.py` as a canary, which the cluster has to roll back.
 
 The exit status is 0 if all checks pass. Otherwise it is 1, and the output ends with a node's log.
 With `--keep` the cluster keeps running, with an occasional order, until Ctrl-C.

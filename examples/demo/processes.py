@@ -47,9 +47,10 @@ class CheckFailedError(Exception):
 class Node(Process):
     """A node in the demo: either a `microos-node` daemon or a shop process."""
 
-    def __init__(self, name: str, port: int, folder: Path, *command: str) -> None:
+    def __init__(self, name: str, port: int, folder: Path, *command: str, cwd: Path = SHOP) -> None:
         super().__init__(name, port, folder, (), {}, CLUSTER)
         self.command = command
+        self.cwd = cwd
         self.starts = 0
         self.should_run = False
         """True between `start` and `kill`."""
@@ -75,7 +76,7 @@ class Node(Process):
         }
         return subprocess.Popen(
             self.command,
-            cwd=SHOP,
+            cwd=self.cwd,
             env={**os.environ, **own},
             stdin=subprocess.DEVNULL,
             stdout=log,
@@ -121,6 +122,8 @@ class Cluster:
             )
             for i, names in enumerate([*SHOPS, ("orders", "mail", "stock")], 1)
         )
+        command = (MICROOS, "run", "--join", seeds, "demo.broken_stock:service")
+        self.canary = Node("canary", free_port(), folder, *command, cwd=SHOP.parent)
 
     def __enter__(self) -> Self:
         return self
@@ -133,7 +136,7 @@ class Cluster:
 
     @property
     def all(self) -> list[Node]:
-        return [*self.nodes, *self.shops, self.late_shop]
+        return [*self.nodes, *self.shops, self.late_shop, self.canary]
 
     @property
     def running(self) -> list[Node]:

@@ -13,13 +13,15 @@ from demo.packages import PACKAGES, place_order
 from demo.processes import CLUSTER, CheckFailedError, Cluster, Node
 from demo.screen import Screen
 from demo.traffic import INITIAL_STOCK, ITEMS, Traffic, cart, check_order
-from microos.errors import MicroosError
+from microos.errors import MicroosError, RemoteError
 
 PROGRESS = 10
 """How many operations of each kind must succeed before and after each failure."""
 
 VOTERS = 5
 """A cluster of five or more nodes has five voters, and the demo has at least six with the shop."""
+
+CALLS_AFTER_ROLLBACK = 50
 
 ORDER_INTERVAL = 0.2
 """Seconds between orders once all steps are done."""
@@ -260,6 +262,42 @@ def _check_orders(cluster: Cluster, count: int) -> None:
             )
 
 
+def roll_back_canary(cluster: Cluster, screen: Screen) -> None:
+    """Give a broken version a share of the calls, and wait until the cluster takes it away."""
+    node = cluster.nodes[0]
+    with screen.step("a broken version is deployed as a canary") as row:
+        node.ask("route", service="stock", shares={"2.0": 0.2})
+        cluster.canary.start()
+        cluster.wait(_sees_canary, "it has discovered stock 2.0", [node])
+        row.detail = "stock 2.0 gets 20% of the calls, and has the wrong database password"
+    with screen.step("the canary is rolled back automatically") as row:
+        failed: list[bool] = []
+
+        def is_rolled_back() -> bool:
+            failed.append(_stock_fails(node))
+            return [each["share"] for each in node.ask("routes", service="stock")] == ["0%"]
+
+        cluster.wait_until(is_rolled_back, "the share of stock 2.0 is 0%", node)
+        if any(_stock_fails(node) for _ in range(CALLS_AFTER_ROLLBACK)):
+            raise CheckFailedError("stock 2.0 still gets calls after its rollback", node)
+        row.detail = (
+            f"its share fell to 0% after {sum(failed)} of {len(failed)} calls had failed; "
+            f"the next {CALLS_AFTER_ROLLBACK} succeeded"
+        )
+
+
+def _sees_canary(node: Node) -> bool:
+    return any(each["version"] == "2.0" for each in node.ask("explain", endpoint="stock.left"))
+
+
+def _stock_fails(node: Node) -> bool:
+    try:
+        node.call("stock.left", ITEMS[0])
+    except RemoteError:
+        return True
+    return False
+
+
 def keep_running(cluster: Cluster) -> None:
     """Keep the cluster running with a trickle of orders until Ctrl-C."""
     console = _console(cluster.nodes[0])
@@ -275,4 +313,4 @@ def keep_running(cluster: Cluster) -> None:
         time.sleep(ORDER_INTERVAL)
 
 
-SCENES = (form, use_packages, survive_failures)
+SCENES = (form, use_packages, survive_failures, roll_back_canary)

@@ -44,6 +44,8 @@ STEPS = (
     "no acknowledged write was lost",
     "no order was lost, no item was sold twice",
     "no event or delayed task was lost",
+    "a broken version is deployed as a canary",
+    "the canary is rolled back automatically",
 )
 
 
