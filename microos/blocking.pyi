@@ -20,6 +20,7 @@ from microos._security.access import Identity
 from microos._security.audit import AuditRecord
 from microos._security.policy import Decision, EnforcementMode, Rule
 from microos._telemetry.metric_registry import MetricFamily
+from microos._telemetry.span_recorder import OpenSpan
 from microos._values.times import Duration, Instant
 from microos.auth._accounts import Account
 from microos.auth._cluster import AdmittedMachine
@@ -807,6 +808,7 @@ class Router:
 
 class Routes:
     def all(self) -> TrafficSplits: ...
+    def matching(self, metadata: Mapping[str, str]) -> OpenSpan: ...
     def split(self, service: str, shares: Mapping[str, float], *, timeout: float = ...) -> None: ...
 
 class Lease:

@@ -49,7 +49,9 @@ from microos._telemetry.trace_context import (
     format_traceparent,
     pack_headers,
     propagated_headers,
+    replace_split_entry,
     select_trace_headers,
+    split_entry_of,
     unpack_headers,
 )
 from microos._telemetry.tracebacks import capture_traceback, stacks_of
@@ -187,6 +189,11 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
 
     def keep(self) -> None:
         self.trace.is_retained = True
+
+    def branch(self, propagated: Mapping[str, str]) -> None:
+        """Make this new span and its descendants propagate other headers than its siblings do."""
+        # The span becomes the root of the copy, so that its end retains the trace if necessary.
+        self.trace = msgspec.structs.replace(self.trace, parent=self.parent, propagated=propagated)
 
     def encode_context(self, attempt: int) -> bytes:
         """Return the encoded trace context for a request to another node."""
@@ -888,6 +895,15 @@ def headers() -> dict[str, str]:
     trace = current.trace
     text = format_traceparent(trace.id, current.id, trace.is_sampled | trace.random_flag)
     return {"traceparent": text, **trace.propagated}
+
+
+def request_headers(own_baggage: str) -> dict[str, str]:
+    """Like `headers`, but don't let a split entry displace the baggage that a request has."""
+    sent = headers()
+    entry = split_entry_of(sent.get("baggage", ""))
+    if entry == sent.get("baggage"):
+        sent["baggage"] = replace_split_entry(own_baggage, entry)
+    return sent
 
 
 def to_field_value(value: Any) -> Any:

@@ -7,6 +7,8 @@ the sampled and random flags, whereas unknown flags must be cleared. If there is
 header, Zipkin's B3 headers are used instead. Invalid headers are ignored, in which case the request
 starts a new trace.
 
+One entry of the baggage is ours: the *split entry*, by which calls are routed (`router/_tags.py`).
+
 Source: W3C Trace Context Level 2, W3C Baggage, openzipkin/b3-propagation.
 """
 
@@ -30,6 +32,8 @@ TRACE_HEADERS = (
     *("x-b3-traceid", "x-b3-spanid", "x-b3-sampled", "x-b3-flags"),
 )
 """The names of the headers that carry trace context."""
+
+SPLIT_PREFIX = "microos.split="
 
 STATE_ENTRIES_MAX = 32
 
@@ -113,23 +117,57 @@ def propagated_headers(
     headers: Mapping[str, str], room: int = limits.TRACE_HEADERS_MAX
 ) -> Mapping[str, str]:
     """Return the valid `tracestate` and `baggage` headers, in at most `room` bytes."""
+    baggage = headers.get("baggage", "")
+    if not baggage.isprintable():
+        baggage = ""
+    # The split entry gets its room first, or a client could evade a split by sending long headers.
+    entry = split_entry_of(baggage)
+    if len(entry) > room or not entry.isascii():
+        entry = ""
+
     propagated = {}
     state = headers.get("tracestate", "")
     if state:
-        state = _valid_state(state, room)
+        state = _valid_state(state, room - len(entry))
     if state:
         propagated["tracestate"] = state
-    # The baggage gets the room that is left, and is dropped rather than truncated.
-    baggage = headers.get("baggage", "")
-    if baggage and baggage.isprintable() and len(state) + len(baggage.encode()) <= room:
+    # The other baggage gets the room that is left, and is dropped rather than truncated.
+    if len(state) + len(baggage.encode()) > room:
+        baggage = entry
+    if baggage:
         propagated["baggage"] = baggage
     return propagated or EMPTY
 
 
+def split_entry_of(baggage: str) -> str:
+    """Return the split entry of a `baggage` header, or an empty string."""
+    if SPLIT_PREFIX not in baggage:
+        return ""
+    return next((each for each in _entries(baggage) if each.startswith(SPLIT_PREFIX)), "")
+
+
+def replace_split_entry(baggage: str, entry: str) -> str:
+    """Return a `baggage` header with another split entry, or without one if `entry` is empty."""
+    if not entry and SPLIT_PREFIX not in baggage:
+        return baggage
+    others = [each for each in _entries(baggage) if not each.startswith(SPLIT_PREFIX)]
+    return ",".join([entry, *others] if entry else others)
+
+
+def with_split_entry(headers: Mapping[str, str], entry: str) -> Mapping[str, str]:
+    """Like `propagated_headers`, but replace the split entry first."""
+    baggage = replace_split_entry(headers.get("baggage", ""), entry)
+    return propagated_headers({**headers, "baggage": baggage})
+
+
+def _entries(header: str) -> list[str]:
+    stripped = [part.strip(" \t") for part in header.split(",")]
+    return [entry for entry in stripped if entry]
+
+
 def _valid_state(text: str, room: int) -> str:
     """Normalize and truncate a `tracestate` header. It is dropped if any entry is invalid."""
-    stripped = [part.strip(" \t") for part in text.split(",")]
-    entries = [entry for entry in stripped if entry]
+    entries = _entries(text)
     if len(entries) > STATE_ENTRIES_MAX or not all(re.fullmatch(ENTRY, each) for each in entries):
         return ""
     while len(",".join(entries)) > room:

@@ -10,9 +10,9 @@ from typing import Any
 
 import httpx
 
+from microos._telemetry.span_recorder import request_headers
 from microos.discovery._instance import Instance
 from microos.http._attempts import IDEMPOTENT, attempts, is_service
-from microos.trace import headers
 
 
 class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
@@ -111,7 +111,8 @@ def _address_request(request: Any, instance: Instance) -> Any:
     base = type(request.url)(instance.url)
     path = base.raw_path.rstrip(b"/") + request.url.raw_path
     url = base.copy_with(raw_path=path)
-    sent = {**request.headers, "host": url.netloc.decode(), **headers()}
+    context = request_headers(request.headers.get("baggage", ""))
+    sent = {**request.headers, "host": url.netloc.decode(), **context}
     return type(request)(
         request.method, url, headers=sent, stream=request.stream, extensions=request.extensions
     )

@@ -10,8 +10,8 @@ from urllib.parse import urlsplit
 
 from requests.adapters import BaseAdapter, HTTPAdapter
 
+from microos._telemetry.span_recorder import request_headers
 from microos.http._attempts import IDEMPOTENT, attempts, is_service
-from microos.trace import headers
 
 
 class RequestsAdapter(BaseAdapter):
@@ -65,7 +65,7 @@ class RequestsAdapter(BaseAdapter):
             with attempt as instance:  # This swallows an exception only if a retry will follow.
                 sent = request.copy()
                 sent.url = instance.url.rstrip("/") + path
-                sent.headers.update(headers())
+                sent.headers.update(request_headers(sent.headers.get("baggage", "")))
                 response = self._inner.send(sent, **options)
                 attempt.record_status(response.status_code)
 

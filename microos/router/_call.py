@@ -48,6 +48,7 @@ from microos.router._middleware import (
 from microos.router._retry import lacks_endpoint, never_started
 from microos.router._selection import InstanceSelector
 from microos.router._state import RoutedAttempt, RoutedEndpoint
+from microos.router._tags import SplitTags
 from microos.rpc.failure import load_of
 from microos.rpc.messages import ResponseFrame
 from microos.rpc.metadata import Metadata
@@ -75,6 +76,7 @@ class DispatchContext(msgspec.Struct, frozen=True):
     access: Authorizer
     recorder: SpanRecorder
     durations: SpanDurations
+    tags: SplitTags
 
 
 class CallDispatcher:
@@ -102,6 +104,7 @@ class CallDispatcher:
         self._scheduler = calls.scheduler
         self._access = shared.access
         self._random = shared.random
+        self._tags = shared.tags
         self._executor = executor
 
         # The call middleware is composed once. The attempt middleware wraps a particular attempt,
@@ -254,8 +257,13 @@ class CallDispatcher:
     ) -> EncodedCall:
         """Choose the instance for a call's first attempt."""
         service = endpoint.service
+        tags = call.metadata
+        if self._tags.conditions:
+            # The entry belongs to this call, because its siblings share the trace.
+            tags = self._tags.of(call._span.trace, call.metadata)
+            call._split_entry = self._tags.encode(call._span.trace, tags)
         if service.splits:
-            call._selector = service.select(call._selector, call.key, call.metadata, self._random)
+            call._selector = service.select(call._selector, call.key, tags, self._random)
         if now >= call.deadline:
             raise UnavailableError(
                 f"call to {call.endpoint!r} was not sent: deadline exceeded; increase the timeout",

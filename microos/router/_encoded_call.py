@@ -47,9 +47,10 @@ class EncodedCall(msgspec.Struct, eq=False):
         call = self.call
         span = call._span
 
-        # `_sent_metadata` adds third-party trace headers, and `_token_for` chooses the token that
+        # `_sent_metadata` adds propagated trace headers, and `_token_for` chooses the token that
         # suits the instance. Most calls have neither, so we spare them those function calls.
-        metadata = call._sent_metadata if span.trace.propagated else call.metadata
+        has_headers = span.trace.propagated or call._split_entry
+        metadata = call._sent_metadata if has_headers else call.metadata
         token = call._token_for(attempt.node_id) if call._token else ""
 
         return calls.post(

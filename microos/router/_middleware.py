@@ -36,6 +36,7 @@ from microos._base.types import NodeId, is_untrusted
 from microos._cluster.calls.incoming import NO_METADATA
 from microos._cluster.calls.outgoing import CallerStreams
 from microos._telemetry.span_recorder import OpenSpan, RecordedSpan
+from microos._telemetry.trace_context import replace_split_entry, with_split_entry
 from microos.discovery._instance import Instance
 from microos.router._selection import InstanceSelector
 
@@ -138,6 +139,8 @@ class OutgoingCall(msgspec.Struct, eq=False):
     """The latest `RoutedAttempt`."""
     _bound_token: str = ""
     """What an untrusted callee receives instead of `_token`, if that grants admin operations."""
+    _split_entry: str | None = None
+    """The call's encoded tags (`_tags.py`), or None to pass on the trace's baggage unchanged."""
 
     @property
     def span(self) -> OpenSpan:
@@ -162,9 +165,14 @@ class OutgoingCall(msgspec.Struct, eq=False):
 
     @property
     def _sent_metadata(self) -> Mapping[str, str] | None:
-        """The metadata to send, including any propagated third-party trace headers."""
+        """The metadata to send, including any propagated trace headers."""
         metadata = self.metadata
         propagated = self._span.trace.propagated
+        if self._split_entry is not None:
+            propagated = with_split_entry(propagated, self._split_entry)
+            if "baggage" in metadata:  # Middleware has set its own, which replaces the trace's.
+                baggage = replace_split_entry(metadata["baggage"], self._split_entry)
+                metadata = {**metadata, "baggage": baggage}
         if propagated:
             # Exceeding a limit would fail the call, so leave the headers out unless they fit.
             size_max = limits.RPC_METADATA_MAX - limits.TRACE_HEADERS_MAX - limits.KIB

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from microos._base import shared_state
 from microos._execution.handle import Handle
+from microos._telemetry.span_recorder import current_span
 from microos.errors import UnavailableError
 from microos.router._choice import SelectedInstance
 from microos.router._explain import RankedInstance, rank
@@ -81,7 +82,8 @@ class Router(Handle):
 
         Use the result as a context manager around the request. As with an RPC call, the router uses
         the block's duration and any exception for load balancing and circuit breaking. The routing
-        policy for `SERVICE.*` applies.
+        policy for `SERVICE.*` applies, and so do traffic splits, including those that match the
+        metadata of an earlier call in the chain. Send `microos.trace.headers()` to continue it.
 
         Args:
             service: The service name.
@@ -107,6 +109,8 @@ class Router(Handle):
             http://127.0.0.1:8080/invoices
         """
         endpoint = self._routing.endpoint(f"{service}.*")
+        span = current_span()
+        tags = {} if span is None else self._routing.tags.of(span.trace, metadata={})
         now = self._clock.now()
         with shared_state.lock:
             # A first attempt adds to the retry budget, and a retry draws on it.
@@ -121,7 +125,7 @@ class Router(Handle):
             # The request has no selector or metadata of its own, but a traffic split may still
             # restrict it to some of the instances.
             split_selector = endpoint.service.select(
-                selector=None, key=key, metadata={}, random=self._routing.random
+                selector=None, key=key, metadata=tags, random=self._routing.random
             )
             # Steer a retry away from the earlier instances, as if none of them had responded.
             tried = {choice.instance.node: False for choice in earlier}

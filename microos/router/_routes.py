@@ -21,6 +21,7 @@ takes over automatically.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from math import inf, sqrt
 from typing import Any
 
@@ -28,11 +29,14 @@ import msgspec
 
 from microos._base.arguments import require_str
 from microos._base.codec import encode
+from microos._base.limits import KEY_SIZE
 from microos._cluster.calls.broadcast import call_all
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
-from microos._execution.handle import Handle
+from microos._execution.handle import Handle, any_thread
 from microos._telemetry.log_record import log_event
+from microos._telemetry.span_recorder import OpenSpan
+from microos._telemetry.trace_context import with_split_entry
 from microos.config._config import Config
 from microos.config._value import update_unchecked
 from microos.errors import MicroosError
@@ -42,6 +46,9 @@ from microos.router._split import SplitOutcomes
 
 DOCUMENT = "routes"
 NAMESPACE = "microos"
+
+SECRET_DOCUMENT = "route-secret"
+"""Holds the secret that signs tags (`_tags.py`), once a split with conditions has needed it."""
 
 OUTCOMES_ENDPOINT = "microos.outcomes"
 """The internal endpoint on which every node serves `Routing.split_outcomes()`."""
@@ -81,12 +88,39 @@ class Routes(Handle):
         self._routing = routing
         self._config = config
         self._value = config.value(DOCUMENT, TrafficSplits, namespace=NAMESPACE)
+        routing.tags.sign_with(self._read_secret)
         kernel.calls.serve(OUTCOMES_ENDPOINT, self._serve_outcomes)
         kernel.tasks.on_start(self._run)
 
     def all(self) -> TrafficSplits:
         """Return this node's copy of all splits, as `{service: {version or label: share}}`."""
         return _parse_splits(self._config.get(DOCUMENT, namespace=NAMESPACE))
+
+    @any_thread
+    def matching(self, metadata: Mapping[str, str]) -> OpenSpan:
+        """Return a span in which calls and HTTP requests are split as if they had this metadata.
+
+        Use it where a chain starts with an HTTP request, which has no metadata of its own. It only
+        affects routing, so handlers don't receive the metadata.
+
+        Args:
+            metadata: The keys and values to compare with the conditions of splits.
+
+        Raises:
+            TypeError: If a value is not a string.
+
+        Example:
+            >>> node.discovery.announce("billing", port=8080)
+            >>> with node.routes.matching({"tenant": "acme"}):
+            ...     choice = node.router.select("billing")
+        """
+        for key, value in metadata.items():
+            require_str(f"metadata {key!r}", value)
+        span = self._kernel.telemetry.recorder.span("span", "routes.matching")
+        tags = self._routing.tags
+        entry = tags.encode(span.trace, tags.of(span.trace, metadata))
+        span.branch(with_split_entry(span.trace.propagated, entry))
+        return OpenSpan(span)
 
     async def split(
         self, service: str, shares: Mapping[str, float], *, timeout: float = 5.0
@@ -102,8 +136,9 @@ class Routes(Handle):
 
         Args:
             service: The service name. Use `"orders@tenant=acme"` to split only the calls with that
-                metadata, and commas to separate several conditions. If several splits match a call,
-                the one with the most conditions applies.
+                metadata, and the calls and HTTP requests that they lead to. Commas separate several
+                conditions. If several splits match a call, the one with the most conditions
+                applies.
             shares: Maps versions or labels to fractions that add up to at most 1, such as `{"1.9":
                 0.1}` or `{"region=eu": 0.0}`. An instance with a share of 0 receives no calls while
                 others are usable, and if several shares match an instance, the lowest applies. An
@@ -128,6 +163,8 @@ class Routes(Handle):
             others = {name: split for name, split in splits.items() if name != service}
             return {**others, service: new_shares} if new_shares else others
 
+        if new_shares and "@" in service:
+            await self._ensure_secret(timeout)  # It comes first, so that no node lacks it.
         await self._value.update(change, timeout=timeout)
         # Apply the change on this node now. The background task would do so too, but possibly too
         # late for a call that is made right after we return.
@@ -144,7 +181,24 @@ class Routes(Handle):
                     continue
                 # The splits haven't changed for a whole interval.
                 if self._runs_canary_analysis():
+                    await self._restore_secret()
                     await self._compare()
+
+    def _read_secret(self) -> str:
+        return str(self._config.get(f"{SECRET_DOCUMENT}.secret", namespace=NAMESPACE) or "")
+
+    async def _ensure_secret(self, timeout: float) -> None:
+        if self._read_secret():
+            return
+        secret = self._kernel.runtime.entropy(KEY_SIZE).hex()
+        document = self._config.value(SECRET_DOCUMENT, dict[str, str], namespace=NAMESPACE)
+        await update_unchecked(document, lambda old: {"secret": secret, **old}, timeout)
+
+    async def _restore_secret(self) -> None:
+        """Create the secret if it was deleted, or if the splits weren't written by `split`."""
+        if self._routing.tags.conditions:
+            with suppress(MicroosError):  # The next interval will try again.
+                await self._ensure_secret(ANALYSIS_INTERVAL)
 
     def _runs_canary_analysis(self) -> bool:
         """Return whether this node is responsible for canary analysis."""

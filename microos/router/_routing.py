@@ -29,6 +29,7 @@ from microos.router._selection import InstanceSelector
 from microos.router._split import SplitOutcomes, TrafficSplit
 from microos.router._state import RoutedEndpoint, RoutedService
 from microos.router._statistics import EndpointStatistics, InstanceStatistics, RouterStatistics
+from microos.router._tags import SplitTags
 
 LOCK_TIMEOUT = 0.1
 """Seconds that a membership change waits for another thread to release the routing state."""
@@ -65,6 +66,7 @@ class Routing:
         """The names of the services that have been in the catalog, oldest first."""
         self._splits: dict[str, TrafficSplit] = {}
         """The traffic splits of all services, by split name."""
+        self.tags = SplitTags()
         self._zone = zone
         self._always_spread = always_spread
         self._reports = FailureReports(kernel)
@@ -99,6 +101,7 @@ class Routing:
             access=kernel.access,
             recorder=kernel.telemetry.recorder,
             durations=call_durations,
+            tags=self.tags,
         )
 
         # Middleware is application code. The application's loop can run it directly, whereas the
@@ -219,6 +222,7 @@ class Routing:
             if split is None or split.shares != shares:
                 split = TrafficSplit(name, shares)
             self._splits[name] = split
+        self.tags.conditions = frozenset(tag for each in self._splits.values() for tag in each.tags)
         for service in self._services.values():
             service.splits = self._splits_for(service.name)
 

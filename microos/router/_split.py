@@ -55,6 +55,8 @@ class TrafficSplit:
     def __init__(self, name: str, shares: Mapping[str, float]) -> None:
         self.service, _, conditions = name.partition("@")
         self._conditions = [_parse_pair(each) for each in conditions.split(",") if each]
+        self.tags = {(key.lower(), value) for key, value in self._conditions}
+        """The pairs of metadata that must travel along a chain of calls (`_tags.py`)."""
         self.priority = (-len(self._conditions), name)
         """Sorts overlapping splits by precedence: most conditions first, and then by name."""
 

@@ -331,3 +331,22 @@ def test_routing_rules_apply_on_all_nodes_and_can_be_rolled_back() -> None:
         assert await machines(cluster) == {1, 2}
 
     run_cluster(scenario, 5, seed=3, services=services, middleware=(identify,))
+
+
+def test_deleting_the_secret_invalidates_signed_tags_and_creates_another_one() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        splits = {"shop": {"2": 0.0}, "shop@tenant=a": {"2": 1.0}}
+        await cluster[0].config.set("routes", splits, namespace="microos")
+        await cluster.sleep(3.0)
+        with cluster[1].routes.matching({"tenant": "a"}):
+            assert await cluster[0].call(BUY) == "2"
+
+            await cluster[0].config.delete("route-secret", namespace="microos")
+            await cluster.sleep(3.0)
+
+            assert await cluster[0].call(BUY) == "1"
+        with cluster[1].routes.matching({"tenant": "a"}):
+            assert await cluster[0].call(BUY) == "2"
+
+    run_cluster(scenario, 3, services=Shop({1: "1", 2: "2"}))
