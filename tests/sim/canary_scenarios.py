@@ -67,7 +67,7 @@ class Outcome(msgspec.Struct, frozen=True):
 def draw(seed: int, nodes: int, seconds: int, layer: str) -> tuple[Config, list[Fault]]:
     """Draw a run with no regions, events, logins, features, slow code or faulty members."""
     config, plan = swarms.draw(
-        seed, nodes, seconds, layer, regional=0.0, client_faults=False, sharing=0.0
+        seed, nodes, seconds, layer, regional=0.0, client_faults=False, sharing=0.0, releasing=0.0
     )
     config.interventions_ns = 0  # Skips and forced releases could hide a planted bug.
     config.events, config.logins_ns, config.has_features = None, 0, False
@@ -125,6 +125,20 @@ def event_rollout(number: int) -> Outcome:
         keys=4, think_ns=SECOND, attempts=2, keep_seconds=48, keep_bytes=1 << 30
     )
     return _nodes(swarms.with_rollout(config, 1), [Fault(SECOND, "rollout", {"number": number})])
+
+
+def release(number: int) -> Outcome:
+    """Run a new version on one of three nodes. The seed selects one of the `RELEASES` in turn."""
+    config, _ = draw(number, 3, 12, "node")
+    config = _without_random_faults(config, timeout=1.0)
+    config.gossip = GossipSettings()
+    config.think_ns = SECOND
+    config.ttl = 8.0
+    kind = swarms.RELEASES[number % len(swarms.RELEASES)]
+    what: dict[str, int | list[int]] = {"nodes": [2]}
+    if kind in ("zero_share", "bad_canary", "good_canary"):
+        what["percent"] = 0 if kind == "zero_share" else 25
+    return _nodes(config, [Fault(0, kind, what)])
 
 
 def shared_locks(number: int) -> Outcome:

@@ -18,7 +18,7 @@ from tests.sim.checkers.kv import KvChecker
 from tests.sim.columns import Columns
 from tests.sim.disk_faults import set_disk_fault
 from tests.sim.faulty_member import FaultyMember
-from tests.sim.swarm import LEADER, Config, Fault, tail_fault_profile, with_quiet_tail
+from tests.sim.swarm import LEADER, RELEASES, Config, Fault, tail_fault_profile, with_quiet_tail
 from tests.sim.workloads.store_history import keys_of
 
 CRASH_WITHIN = 5
@@ -311,6 +311,8 @@ class Layer:
                 self.roll_out(fault.number("number"))
             case "change":
                 self.change(node, fault.number("number"))
+            case kind if kind in RELEASES:
+                pass  # The processes have started with it.
             case _:
                 raise ValueError(f"expected a known kind of fault, got {fault.kind!r}")
         return None

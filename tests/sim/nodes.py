@@ -40,13 +40,14 @@ from tests.sim.application import ApplicationProcess
 from tests.sim.checkers.near_cache import STALENESS
 from tests.sim.checkers.nodes import NodesChecker, core_of, raft_of
 from tests.sim.checkers.platform_events import PlatformEventChecker
+from tests.sim.checkers.releases import Release
 from tests.sim.checkers.tasks import FINISH_WITHIN
 from tests.sim.checkers.workers import WorkerChecker
 from tests.sim.disk_faults import crash_disk
 from tests.sim.faulty_member import FaultyMember
 from tests.sim.layer import RESTART_AFTER, Layer
 from tests.sim.operator import Operator, Rollout
-from tests.sim.swarm import FOLLOWED, Config, Fault
+from tests.sim.swarm import FOLLOWED, RELEASES, Config, Fault
 from tests.sim.workloads.impatience import Impatience
 from tests.sim.workloads.node_auth import AuthUsers
 from tests.sim.workloads.node_config import HeldLock, Users
@@ -57,6 +58,7 @@ from tests.sim.workloads.node_intervention import intervene
 from tests.sim.workloads.node_link import LinkChecker, LinkUsers
 from tests.sim.workloads.node_near_cache import SINGLE_WRITER_KEYS, NearCacheUsers
 from tests.sim.workloads.node_platform_event import subscribe_to_platform_events
+from tests.sim.workloads.node_release import ReleaseUsers
 from tests.sim.workloads.node_store import StoreWorkload, service_of
 from tests.sim.workloads.node_task import TaskUsers
 from tests.sim.workloads.node_update import UpdateChecker, UpdateUsers
@@ -150,6 +152,8 @@ class NodesSimulation(Layer):
         """Locks that had an owner but no running `async with` block when `_settle` ran."""
         self._access_tokens: list[str] = []
         """The access tokens of the most recent logins."""
+        release = next((fault for fault in plan if fault.kind in RELEASES), None)
+        self._release = None if release is None else Release(self.sim, release, self._checker)
         self._nursery: trio.Nursery
 
     # The run.
@@ -181,7 +185,13 @@ class NodesSimulation(Layer):
             self._final()
             if self.config.tasks_ns:
                 await self._finish_tasks()
+            serving = [each for each in self.machines if self._can_serve(each)]
+            if self._release is not None and self.sim.failure is None:
+                await self._release.judge(serving)
             nursery.cancel_scope.cancel()
+
+    def _can_serve(self, machine: Member) -> bool:
+        return not machine.has_left and machine.name not in self._hub.inbound_denied
 
     async def _finish_tasks(self) -> None:
         """Extend the run until everything that is due on every clock has finished."""
@@ -308,10 +318,19 @@ class NodesSimulation(Layer):
             return  # It crashed at the very instant it started.
         machine.has_data_path = machine.number in self.config.data_paths
         service, workload = self._workload(machine, process)
+        services = [service]
+        workloads = [workload]
+        if self._release is not None:
+            users = ReleaseUsers(self._release, machine.number, process, self._checker.events)
+            # The other workloads have ended by the time that the release restarts a process.
+            workloads = [] if self._release.is_over else [workload, users.run]
+            if self._can_serve(machine):
+                services.append(users.service())
         try:
-            async with self._open(machine, process, service) as node, trio.open_nursery() as n:
+            async with self._open(machine, process, services) as node, trio.open_nursery() as n:
                 machine.node = node
-                n.start_soon(workload, node)
+                for each in workloads:
+                    n.start_soon(each, node)
                 n.start_soon(Users(self, node, process, self._holdings).run)
                 n.start_soon(self._depart, machine, process, node)
                 why = await node.wait_failed()
@@ -328,7 +347,7 @@ class NodesSimulation(Layer):
         self._end(machine, process)
 
     def _open(
-        self, machine: Member, process: ApplicationProcess, service: Service
+        self, machine: Member, process: ApplicationProcess, services: Sequence[Service]
     ) -> AbstractAsyncContextManager[Node]:
         def observe(node: Node | None, source: str, note: object) -> None:
             self.note(machine, source, note)
@@ -339,9 +358,9 @@ class NodesSimulation(Layer):
         attach = process.application.attach
         if machine.directory is not None:
             machine.worker = SimulatedWorker(machine.directory, machine, observe)
-            return machine.worker.open(settings, (service,), attach)
+            return machine.worker.open(settings, services, attach)
         runtime = machine.runtime(process, lambda source, note: observe(machine.node, source, note))
-        return open_in_runtime(runtime, settings, (service,), make_adapter=attach)
+        return open_in_runtime(runtime, settings, services, make_adapter=attach)
 
     def _workload(
         self, machine: Member, process: ApplicationProcess

@@ -29,9 +29,28 @@ KINDS = (
     *("stall", "full", "sync_error"),
     *("transfer", "change"),
 )
-"""All fault kinds except `stop`, `leave`, `link`, `forget`, `hang`, `fuzz`, `reboot`, `operator`
-and `rollout`, which are drawn separately.
+"""All fault kinds except `stop`, `leave`, `link`, `forget`, `hang`, `fuzz`, `reboot`, `operator`,
+`rollout` and the `RELEASES`, which are drawn separately.
 """
+
+RELEASES = ("raising", "contract", "critical", "zero_share", "bad_canary", "good_canary", "mixed")
+"""The kinds of fault in which some nodes run a new version of a service.
+
+| kind | the new version |
+|---|---|
+| raising | raises immediately, in calls and tasks |
+| contract | returns results of the wrong type |
+| critical | fails a critical health check |
+| zero_share | has a share of 0 in a traffic split |
+| bad_canary | has a share, and raises or returns the wrong type |
+| good_canary | has a share, and fails as often as the old version |
+| mixed | adds a parameter to a task, and publishes events that the old version can't decode |
+
+A run has at most one. Unlike other faults, it lasts through the quiet tail.
+"""
+
+RELEASING = 0.25
+"""Fraction of `node` runs, other than rollouts, with one of the `RELEASES`."""
 
 SYNC_RARE_FACTOR = 50
 
@@ -241,6 +260,7 @@ def draw(
     regional: float = REGIONAL,
     client_faults: bool = True,
     sharing: float = SHARING,
+    releasing: float = RELEASING,
 ) -> tuple[Config, list[Fault]]:
     """Deterministically derive a configuration and a fault plan from a seed.
 
@@ -248,6 +268,7 @@ def draw(
         regional: Fraction of runs with two regions.
         client_faults: Whether `node` runs get extra clients, and faults that target them.
         sharing: See `SHARING`.
+        releasing: See `RELEASING`.
     """
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/swarm")
     config = _config(chance, seed, nodes, seconds, layer)
@@ -292,13 +313,14 @@ def draw(
     config.has_platform_events = layer == "node" and chance.random() < PLATFORM_EVENTS
     if config.has_platform_events:  # Each config write also costs an event and its delivery.
         config.think_ns = max(config.think_ns, SECOND // 4)
+    release = _release(Random(f"{seed}/{nodes}/{seconds}/{layer}/release"), config, releasing)
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/operator")
     if layer == "node" and chance.random() < OPERATED:
         fault = Fault(SECOND, "operator", {"number": chance.randrange(1 << 30)})
         if chance.random() < ROLLOUTS:
             move_ns = _log_uniform(chance, 3 * SECOND, 190 * SECOND)
             return with_rollout(config, move_ns // SECOND), [Fault(SECOND, "rollout", fault.what)]
-        return _operated(config), [fault]
+        return _operated(config), [fault, *release]
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/client faults")
     if layer == "node" and client_faults and nodes > 3 and config.tail_ns > 4 * SECOND:
         config.client_nodes = min(nodes - 3, max(config.client_nodes, chance.choice((0, 1, 1, 2))))
@@ -306,7 +328,7 @@ def draw(
             config = msgspec.structs.replace(_operated(config), has_one_broken_link=True)
             at = chance.randrange(2 * SECOND, 4 * SECOND)
             link = _broken_link(chance, config, at, config.tail_ns - at)
-            return config, [link, *_client_restarts(chance, config)]
+            return config, [link, *_client_restarts(chance, config), *release]
         for _ in range(chance.randrange(3) if config.client_nodes else 0):
             at = chance.randrange(config.tail_ns)
             plan.append(_broken_link(chance, config, at, 1 + chance.randrange(config.tail_ns - at)))
@@ -318,7 +340,25 @@ def draw(
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/workers")
     if layer == "node" and config.tail_ns and chance.random() < sharing:
         plan = _share_directories(chance, config, plan)
-    return config, plan
+    return config, plan + release
+
+
+def _release(chance: Random, config: Config, fraction: float) -> list[Fault]:
+    """In a fraction of the runs, return a fault that puts a new version on some or all nodes."""
+    if config.layer != "node" or not config.tail_ns or chance.random() >= fraction:
+        return []
+    kind = chance.choice(RELEASES)
+    count = chance.choice((1, chance.randint(1, config.nodes)))
+    what: dict[str, int | list[int]] = {
+        "nodes": sorted(chance.sample(range(config.nodes), count)),
+        "from_ns": chance.choice((0, chance.randrange(config.tail_ns))),
+    }
+    if kind == "zero_share":
+        what["percent"] = 0
+    elif kind.endswith("_canary"):
+        what["percent"] = chance.choice((10, 25, 50))
+        what["raises"] = chance.randrange(2)
+    return [Fault(0, kind, what)]
 
 
 def _share_directories(chance: Random, config: Config, plan: list[Fault]) -> list[Fault]:

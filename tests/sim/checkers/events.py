@@ -263,6 +263,14 @@ class EventChecker:
 
     # Final checks.
 
+    def has_topic(self, topic: str) -> bool:
+        """Return whether an event has ever been published to a topic."""
+        return any(name == topic for name, _ in self._positions)
+
+    def has_pending(self, group: str) -> bool:
+        """Return whether a consumer group has yet to process a retained event."""
+        return any(self._groups[group].open)
+
     def kept(self, pattern: str) -> set[int]:
         """Return the positions of the retained events that match `pattern`."""
         return {

@@ -191,6 +191,8 @@ class NodesChecker(LogChecker):
         if event.name == PLAN:
             self.features.changed(event)
             return
+        if event.name == "routes":
+            return  # `Release` covers it.
         if event.name == UPDATED:
             return  # `UpdateChecker` covers it.
         value = "" if event.document is None else str(msgspec.msgpack.decode(event.document))

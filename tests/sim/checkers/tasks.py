@@ -103,8 +103,12 @@ class TaskChecker:
     def _fail(self, invariant: str, detail: str) -> None:
         self._sim.fail("safety", f"task.{invariant}", detail)
 
+    def get(self, function: str, id: str) -> TaskRecord | None:
+        """Return the oracle's record of a task of the service that `function` belongs to."""
+        return self._state_machine.tasks.get(task_key(function, id))
+
     def _get(self, id: str) -> TaskRecord | None:
-        return self._state_machine.tasks.get(task_key(SCHEDULE, id))
+        return self.get(SCHEDULE, id)
 
     def committed(self, done: ApplyResult) -> None:
         """Examine the oracle after it has applied an entry."""
