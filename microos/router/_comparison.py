@@ -41,7 +41,7 @@ class Tally(msgspec.Struct, array_like=True):
     """The calls that returned a result, or that the application rejected."""
     plain_failures: _Count = 0
     """The failures that no key can explain."""
-    failed_keys: Annotated[dict[int, None], msgspec.Meta(max_length=KEYS_MAX)] = {}
+    failed_keys: Annotated[list[int], msgspec.Meta(max_length=KEYS_MAX)] = []
     """The hashes of the keys that have failed."""
     mismatches: _Count = 0
     """How many calls failed because their arguments or results didn't fit."""
@@ -70,7 +70,7 @@ class Tally(msgspec.Struct, array_like=True):
         if key_hash is None or len(self.failed_keys) >= KEYS_MAX:
             self.plain_failures += 1
         else:
-            self.failed_keys[key_hash] = None
+            self.failed_keys.append(key_hash)
 
     def add(self, other: "Tally") -> None:
         self.successes += other.successes
