@@ -32,6 +32,7 @@ from microos.router._selection import InstanceSelector
 from microos.router._split import TrafficSplit
 from microos.router._state import RoutedEndpoint, RoutedService
 from microos.router._statistics import EndpointStatistics, InstanceStatistics, RouterStatistics
+from microos.router._tags import SplitTags
 
 LOCK_TIMEOUT = 0.1
 """Seconds that a membership change waits for another thread to release the routing state."""
@@ -70,6 +71,7 @@ class Routing:
         """The traffic splits of all services, by split name."""
         self.rollbacks: dict[tuple[str, str], Rollback] = {}
         """The rollbacks that this node has made and that are still in force, by split and rule."""
+        self.tags = SplitTags()
         self._zone = zone
         self._always_spread = always_spread
         self._reports = FailureReports(kernel)
@@ -104,6 +106,7 @@ class Routing:
             access=kernel.access,
             recorder=kernel.telemetry.recorder,
             durations=call_durations,
+            tags=self.tags,
         )
 
         # Middleware is application code. The application's loop can run it directly, whereas the
@@ -233,6 +236,7 @@ class Routing:
             if split is None or split.shares != shares:
                 split = TrafficSplit(name, shares)
             self.splits[name] = split
+        self.tags.conditions = frozenset(tag for each in self.splits.values() for tag in each.tags)
         for service in self._services.values():
             service.splits = self._splits_for(service.name)
         for name, rule in list(self.rollbacks):
