@@ -13,19 +13,11 @@ from collections.abc import Iterator
 from types import TracebackType
 from typing import Any
 
-from microos._telemetry.durations import FAILED, REJECTED, outcome_of_status
 from microos.discovery._instance import Instance
 from microos.errors import MicroosError
-from microos.router._choice import SelectedInstance, count_as_rejected
+from microos.router._choice import SelectedInstance, record_status
 
 IDEMPOTENT = ("GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE")
-
-UNAVAILABLE = 503
-"""The status code that an instance returns when it can't serve requests.
-
-The instance's circuit breaker counts such a response as a failure. Every other 5xx is treated like
-an exception in a handler.
-"""
 
 TRANSIENT = (502, 503, 504)
 """The status codes after which an idempotent request is retried."""
@@ -48,11 +40,7 @@ class HttpAttempt:
     def record_status(self, status: int) -> None:
         """Record the response's status code."""
         self._is_transient = status in TRANSIENT
-        outcome = outcome_of_status(status)
-        if outcome == FAILED:
-            self._choice.fail(f"status {status}", upstream=status != UNAVAILABLE)
-        elif outcome == REJECTED:
-            count_as_rejected(self._choice)
+        record_status(self._choice, status)
 
     def __enter__(self) -> Instance:
         return self._choice.__enter__()

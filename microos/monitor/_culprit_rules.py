@@ -114,7 +114,7 @@ def _ejection_finding(
         kind="service",
         subject=service,
         links=_links(instances),
-        problem=f"{service} is ejected on {_describe(instances)}: {fault}",
+        problem=f"callers of {service} have ejected {_describe(instances)}: {fault}",
         advice=f"{advice}; it gets its traffic back once trial calls succeed",
         since=now - max(each.age for each in ejections),
     )

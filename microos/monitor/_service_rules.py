@@ -275,11 +275,13 @@ def _sibling_groups(
 
 
 def _tail_latencies(instances: dict[str, Series], now: float) -> dict[str, float]:
-    """Return the 90th percentile of each instance that has had enough calls."""
+    """Return the 90th percentile of each instance that has had enough calls, and works."""
     tails = {}
     for name, series in instances.items():
         calls = latest(series, now, CALLS_MIN)
-        if calls.count >= CALLS_MIN:
+        # An instance that fails at once would make the healthy ones look slow.
+        works = 2 * (calls.errors + calls.rejections) < calls.count
+        if calls.count >= CALLS_MIN and works:
             tails[name] = calls.durations.quantile(0.9)
     return tails
 

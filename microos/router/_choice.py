@@ -14,12 +14,19 @@ records the outcome while holding `shared_state.lock`.
 from __future__ import annotations
 
 from functools import cached_property
+from http import HTTPStatus
 from types import TracebackType
 
 from microos._base import shared_state
 from microos._base.clock import Clock
 from microos._base.urls import redact_urls
-from microos._telemetry.durations import FAILED, outcome_of
+from microos._telemetry.durations import (
+    FAILED,
+    MISMATCH_STATUSES,
+    REJECTED,
+    outcome_of,
+    outcome_of_status,
+)
 from microos.discovery._instance import Instance
 from microos.errors import MicroosError, RejectedError, RemoteError, UnavailableError
 from microos.router._explain import rank
@@ -34,7 +41,8 @@ class SelectedInstance:
 
     Send the request inside a `with` block, which yields the `Instance`. The router records how long
     the block takes, and counts an exception as a failure of the instance. A cancelled block counts
-    as neither a success nor a failure.
+    as neither a success nor a failure. An exception from `raise_for_status()` is judged by its
+    status code, so a 404 isn't held against the instance.
 
     Example:
         >>> node.discovery.announce("billing", port=8080)
@@ -112,8 +120,11 @@ class SelectedInstance:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Record the outcome. An exception counts as a failure of the instance."""
-        if isinstance(error, Exception):
+        """Record the outcome. An exception counts as a failure, unless it has a 4xx status."""
+        status = _status_of(error)
+        if status is not None:
+            record_status(self, status)
+        elif isinstance(error, Exception):
             self.fail(redact_urls(repr(error)))
         with shared_state.lock:
             if error is None or isinstance(error, Exception):
@@ -135,10 +146,9 @@ class SelectedInstance:
         attempt = self._attempt
         now = self._clock.now()
         error = self._error
-        has_failed = error is not None and outcome_of(error) == FAILED
         if error is None:
             endpoint.successes += 1
-        elif has_failed:
+        elif outcome_of(error) == FAILED:
             endpoint.errors += 1
 
         if attempt is None:
@@ -146,13 +156,28 @@ class SelectedInstance:
         if isinstance(error, UnavailableError):
             attempt.failed(error, now)
         else:
-            # A quick failure mustn't make the instance look fast.
+            # A quick failure or rejection mustn't make the instance look fast.
             load = LoadReport(in_flight=0, service_us=int((now - attempt.since) * 1e6))
-            attempt.record_response(None if has_failed else load, now)
+            attempt.record_response(load if error is None else None, now)
             attempt.conclude(error, now)
         attempt.close()
 
 
-def count_as_rejected(choice: SelectedInstance) -> None:
-    """Count a response as a rejection, which isn't held against the instance."""
-    choice._error = RejectedError()
+def record_status(choice: SelectedInstance, status: int) -> None:
+    """Give a request the outcome that an HTTP status code stands for."""
+    message = f"status {status}"
+    outcome = outcome_of_status(status)
+    if outcome == FAILED:
+        # Only 503 says that the instance itself can't serve requests.
+        choice.fail(message, upstream=status != HTTPStatus.SERVICE_UNAVAILABLE)
+    elif status in MISMATCH_STATUSES:
+        choice._error = RejectedError(message, endpoint=choice._endpoint.name)
+    elif outcome == REJECTED:
+        choice._error = RejectedError(message)
+
+
+def _status_of(error: BaseException | None) -> int | None:
+    """Return the status code in an exception of httpx, Requests, aiohttp or urllib."""
+    response = getattr(error, "response", None)
+    status = getattr(response, "status_code", None) or getattr(error, "status", None)
+    return status if isinstance(status, int) and status >= HTTPStatus.OK else None

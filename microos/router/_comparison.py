@@ -5,6 +5,10 @@ of fixed length would do worse in three ways: at low traffic it never fills, ear
 a subject that has just broken, and when a common dependency fails, the peers' earlier successes
 make the first subject to notice look like the culprit.
 
+All calls with one affinity key go to the same place. If the key's data is bad, its failures mustn't
+be held against whichever instance or version it happens to belong to. The subject's worst key, and
+any key that also fails on its peers, therefore count as one failure each.
+
 Source: Page, "Continuous inspection schemes" (Biometrika 1954), for restarting a test whenever the
 evidence has faded; Fisher's exact test, which stays valid for a handful of calls.
 """
@@ -31,24 +35,15 @@ _Count = Annotated[int, msgspec.Meta(ge=0, le=10**9)]
 
 
 class Tally(msgspec.Struct, array_like=True):
-    """The outcomes of some calls, in which each affinity key fails at most once.
-
-    All calls with one key go to the same place. If its data is bad, their failures would otherwise
-    be held against whichever instance or version the key happens to belong to.
-    """
+    """The outcomes of some calls."""
 
     successes: _Count = 0
     """The calls that returned a result, or that the application rejected."""
-    plain_failures: _Count = 0
-    """The failures that no key can explain."""
-    failed_keys: Annotated[list[int], msgspec.Meta(max_length=KEYS_MAX)] = []
-    """The hashes of the keys that have failed."""
+    failures: _Count = 0
     mismatches: _Count = 0
-    """How many calls failed because their arguments or results didn't fit."""
-
-    @property
-    def failures(self) -> int:
-        return self.plain_failures + len(self.failed_keys)
+    """How many of the failures were arguments or results that didn't fit."""
+    key_failures: Annotated[dict[str, _Count], msgspec.Meta(max_length=KEYS_MAX)] = {}
+    """How many of the failures each affinity key may be to blame for, by hash."""
 
     @property
     def calls(self) -> int:
@@ -63,21 +58,22 @@ class Tally(msgspec.Struct, array_like=True):
         """Whether callers with other code might not have had most of the failures."""
         return 2 * self.mismatches >= self.failures
 
-    def add_failure(self, key_hash: int | None, *, is_mismatch: bool = False) -> None:
+    def add_failure(self, key_hash: str | None, *, is_mismatch: bool = False) -> None:
+        self.failures += 1
         self.mismatches += is_mismatch
-        if key_hash in self.failed_keys:
-            return
-        if key_hash is None or len(self.failed_keys) >= KEYS_MAX:
-            self.plain_failures += 1
-        else:
-            self.failed_keys.append(key_hash)
+        if key_hash is not None:
+            self._add_key(key_hash, 1)
 
     def add(self, other: "Tally") -> None:
         self.successes += other.successes
-        self.plain_failures += other.plain_failures
+        self.failures += other.failures
         self.mismatches += other.mismatches
-        for key_hash in other.failed_keys:
-            self.add_failure(key_hash)
+        for key_hash, failures in other.key_failures.items():
+            self._add_key(key_hash, failures)
+
+    def _add_key(self, key_hash: str, failures: int) -> None:
+        if key_hash in self.key_failures or len(self.key_failures) < KEYS_MAX:
+            self.key_failures[key_hash] = self.key_failures.get(key_hash, 0) + failures
 
 
 class Comparison:
@@ -87,21 +83,29 @@ class Comparison:
         self.own = Tally()
         self.peers = Tally()
 
-    @property
-    def _excess(self) -> float:
-        return self.own.failure_rate - self.peers.failure_rate
+    def blamed(self) -> Tally:
+        """Return the subject's outcomes without the failures that bad keys would explain."""
+        by_key = self.own.key_failures
+        if not by_key:
+            return self.own
+        bad_keys = by_key.keys() & self.peers.key_failures.keys()
+        bad_keys.add(max(by_key, key=by_key.__getitem__))
+        excused = sum(by_key[key_hash] - 1 for key_hash in bad_keys)
+        # A faulty caller's counts may not add up.
+        return Tally(self.own.successes, max(0, self.own.failures - excused))
 
     def is_worse(self, significance: float) -> bool:
         """Return whether the subject fails more often, with a p-value below `significance`."""
-        if self.own.failures < FAILURES_MIN or self._excess < EXCESS_MIN:
+        own = self.blamed()
+        if own.failures < FAILURES_MIN or own.failure_rate < self.peers.failure_rate + EXCESS_MIN:
             return False
-        return p_value(self.own, self.peers) < significance
+        return p_value(own, self.peers) < significance
 
-    @property
     def is_cleared(self) -> bool:
-        """Whether the subject has had enough calls to drop the comparison."""
-        calls = self.own.calls
-        return calls >= CALLS_MAX or (calls >= CALLS_MIN and self._excess < EXCESS_MIN / 2)
+        """Return whether the subject has had enough calls to drop the comparison."""
+        own = self.blamed()
+        is_on_par = own.failure_rate < self.peers.failure_rate + EXCESS_MIN / 2
+        return own.calls >= (CALLS_MIN if is_on_par else CALLS_MAX)
 
 
 def p_value(own: Tally, peers: Tally) -> float:

@@ -31,7 +31,7 @@ import msgspec
 from microos._base.backoff import Backoff
 from microos._base.hashing import u64
 from microos._base.types import RandomSource
-from microos.router._comparison import KEYS_MAX, Comparison
+from microos.router._comparison import FAILURES_MIN, KEYS_MAX, Comparison
 
 SIGNIFICANCE = 1e-4
 """The p-value that ejects an instance. A mistake is cheap, because trial calls soon undo it."""
@@ -47,8 +47,10 @@ AVOIDED_FAILURES = 3
 have failed at its earlier rate.
 """
 
-KEY_FAILURES_MAX = 3
-"""The consecutive failures after which a key gives up its affinity, and tries other instances."""
+KEY_STREAK = 3
+"""After this many failures in a row, a key tries other instances. As many successes there show that
+its data isn't to blame.
+"""
 
 FORGET_AFTER = 300.0
 """Seconds after its last failure at which an instance is back in service, even without calls."""
@@ -68,6 +70,28 @@ class Ejection(msgspec.Struct, frozen=True, array_like=True):
     """Whether the cause is arguments or results that don't fit."""
 
 
+class InstanceEjected(msgspec.Struct, frozen=True):
+    """A caller has stopped calling an instance that fails more often than its peers."""
+
+    _logged_as = ("warning", "instance_ejected")
+
+    endpoint: str
+    instance: str
+    version: str
+    error: str
+
+
+class _FailingKey(msgspec.Struct):
+    """An affinity key's outcomes since it last succeeded on the instance."""
+
+    failures: int = 0
+    successes_elsewhere: int = 0
+
+    @property
+    def is_sound(self) -> bool:
+        return self.successes_elsewhere >= KEY_STREAK
+
+
 class Probation:
     """What a caller knows about an instance that has recently failed on one endpoint."""
 
@@ -75,11 +99,8 @@ class Probation:
         self.since = now
         self.failed_at = now
         self.comparison = Comparison()
-
-        self.key_failures: dict[int, int] = {}
-        """The number of consecutive failures of each affinity key, by hash."""
-        self.sound_keys: set[int] = set()
-        """Those of the keys that have since succeeded on a peer, so their data isn't to blame."""
+        self.keys: dict[str | None, _FailingKey] = {}
+        """The keys whose last call failed, by hash."""
 
         self.ejected_at: float | None = None
         self.trial_at = 0.0
@@ -88,10 +109,25 @@ class Probation:
         self.passed_trials = 0
         """The trial calls that have succeeded since the last one that failed."""
 
-    def is_key_stuck(self, key_hash: int) -> bool:
-        return self.key_failures.get(key_hash, 0) >= KEY_FAILURES_MAX
+    def is_key_stuck(self, key_hash: str | None) -> bool:
+        return key_hash in self.keys and self.keys[key_hash].failures >= KEY_STREAK
 
-    def share(self, key_hash: int | None, now: float) -> float:
+    def count_key_failure(self, key_hash: str) -> None:
+        if key_hash in self.keys or len(self.keys) < KEYS_MAX:
+            self.keys.setdefault(key_hash, _FailingKey()).failures += 1
+
+    def count_peer_success(self, key_hash: str | None) -> None:
+        self.comparison.peers.successes += 1
+        if key := self.keys.get(key_hash):
+            key.successes_elsewhere += 1
+
+    def count_peer_failure(self, key_hash: str | None) -> None:
+        self.comparison.peers.add_failure(key_hash)
+        key = self.keys.get(key_hash)
+        if key is not None and not key.is_sound:
+            key.successes_elsewhere = 0
+
+    def share(self, key_hash: str | None, now: float) -> float:
         """Return the probability with which the instance is considered for a call."""
         if self.ejected_at is not None:
             if now < self.trial_at:
@@ -100,7 +136,7 @@ class Probation:
             return 1.0 if self.passed_trials else SHARE_MIN
         if key_hash is not None:
             return SHARE_MIN if self.is_key_stuck(key_hash) else 1.0
-        return max(SHARE_MIN, 1.0 - self.comparison.own.failure_rate)
+        return max(SHARE_MIN, 1.0 - self.comparison.blamed().failure_rate)
 
 
 class Outliers:
@@ -141,21 +177,24 @@ class Outliers:
         """Return whether this caller or several others have ejected an instance."""
         return node_id in self.reported or self.is_ejected(node_id)
 
-    def is_key_in_doubt(self, key: str | None) -> bool:
-        """Return whether a key keeps failing, and hasn't yet been seen to work elsewhere."""
-        key_hash = _hash(key)
-        return key_hash is not None and any(
-            probation.is_key_stuck(key_hash) and key_hash not in probation.sound_keys
-            for probation in self.probations.values()
-        )
+    def fails_most_calls(self, node_id: str) -> bool:
+        """Return whether an instance looks broken, even if no peer has had calls to compare."""
+        if self.is_known_to_fail(node_id):
+            return True
+        own = self.probations[node_id].comparison.blamed()
+        return own.failures >= max(FAILURES_MIN, own.successes)
 
-    def blamable_key(self, node_id: str, key: str | None) -> int | None:
+    def is_key_stuck(self, key: str | None) -> bool:
+        """Return whether a key keeps failing on some instance."""
+        key_hash = _hash(key)
+        return any(probation.is_key_stuck(key_hash) for probation in self.probations.values())
+
+    def blamable_key(self, node_id: str, key: str | None) -> str | None:
         """Return the hash of a call's key, if its data may explain a failure on this instance."""
         key_hash = _hash(key)
         probation = self.probations.get(node_id)
-        if probation is not None and key_hash in probation.sound_keys:
-            return None
-        return key_hash
+        record = None if probation is None else probation.keys.get(key_hash)
+        return None if record is not None and record.is_sound else key_hash
 
     # Call events.
 
@@ -170,21 +209,17 @@ class Outliers:
         for other in self._others(node_id):
             # An earlier call may have got through just before a common dependency failed.
             if sent_at >= other.since:
-                other.comparison.peers.successes += 1
-                if key_hash is not None and key_hash in other.key_failures:
-                    other.sound_keys.add(key_hash)
+                other.count_peer_success(key_hash)
 
         probation = self.probations.get(node_id)
         if probation is None:
             return
-        if key_hash is not None:
-            probation.key_failures.pop(key_hash, None)
-            probation.sound_keys.discard(key_hash)
+        probation.keys.pop(key_hash, None)
 
         own = probation.comparison.own
         if probation.ejected_at is None:
             own.successes += 1
-            if probation.comparison.is_cleared:
+            if probation.comparison.is_cleared():
                 self.forget(node_id)
         elif sent_at >= probation.ejected_at:
             probation.passed_trials += 1
@@ -195,7 +230,7 @@ class Outliers:
     def unavailable(self, node_id: str) -> None:
         """Record a call that got no response, which is for the instance's circuit to judge."""
         for other in self._others(node_id):
-            other.comparison.peers.add_failure(None)
+            other.count_peer_failure(None)
 
     def failed(
         self, node_id: str, key: str | None, sent_at: float, now: float, *, is_mismatch: bool
@@ -205,14 +240,14 @@ class Outliers:
         # The failures of an instance that is known to be broken are no excuse for the others'.
         if not self.is_known_to_fail(node_id):
             for other in self._others(node_id):
-                other.comparison.peers.add_failure(blamable_key)
+                other.count_peer_failure(blamable_key)
 
         probation = self.probations.get(node_id)
         if probation is None:
             probation = self.probations[node_id] = Probation(now)
         probation.failed_at = now
-        if blamable_key is not None and len(probation.key_failures) < KEYS_MAX:
-            probation.key_failures[blamable_key] = probation.key_failures.get(blamable_key, 0) + 1
+        if blamable_key is not None:
+            probation.count_key_failure(blamable_key)
 
         if probation.ejected_at is None:
             probation.comparison.own.add_failure(blamable_key, is_mismatch=is_mismatch)
@@ -221,7 +256,7 @@ class Outliers:
             if probation.comparison.is_worse(SIGNIFICANCE):
                 probation.ejected_at = now
                 self._keep_ejected(node_id, probation, now)
-            elif probation.comparison.is_cleared:
+            elif probation.comparison.is_cleared():
                 self.forget(node_id)
         elif sent_at >= probation.ejected_at:
             probation.failed_trials += 1
@@ -254,5 +289,5 @@ class Outliers:
                 )
 
 
-def _hash(key: str | None) -> int | None:
-    return None if key is None else u64(key.encode(errors="surrogatepass"))
+def _hash(key: str | None) -> str | None:
+    return None if key is None else hex(u64(key.encode(errors="surrogatepass")))

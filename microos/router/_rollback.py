@@ -71,7 +71,7 @@ class CanaryAnalysis:
             if interval.own.failures and not is_excused and comparison.is_worse(SIGNIFICANCE):
                 self.verdict = Rollback(self._split, self._rule, function, own, peers)
                 return
-            if comparison.is_cleared:
+            if comparison.is_cleared():
                 del self._comparisons[function]
 
     def _merge(self, callers: Iterable[SplitTallies]) -> dict[str, Comparison]:

@@ -35,8 +35,8 @@ class InstanceSelector(msgspec.Struct, frozen=True):
     """
     split: str = ""
     """The name of the traffic split that has assigned the call, if one has."""
-    is_canary: bool = False
-    """Whether that split has assigned the call to a canary."""
+    canary_share: float = 0.0
+    """If that split has assigned the call to a canary, the canary's share of the calls."""
 
     def __post_init__(self) -> None:
         if self.node is not None:

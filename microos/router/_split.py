@@ -91,7 +91,7 @@ class TrafficSplit:
                 without=in_order[:index],
                 fallback=fallback,
                 split=self.name,
-                is_canary=rule != self._baseline,
+                canary_share=0.0 if rule == self._baseline else self.shares[rule],
             )
             for index, (rule, selector) in enumerate(self._criteria.items())
         }
@@ -136,17 +136,6 @@ class TrafficSplit:
         """Return a rule's share of the traffic, or the unassigned remainder if it isn't listed."""
         return self.shares.get(rule, 1.0 - sum(self.shares.values()))
 
-    def is_evidence(self, selector: InstanceSelector | None, rule: str) -> bool:
-        """Return whether a call with this selector, served under `rule`, counts for a rollback.
-
-        Calls that chose their own instances, or that another split assigned, may simply be worse.
-        """
-        if selector is not None and selector.split == self.name:
-            return True
-        # A tenant's split often sends all of its calls to the canary. The only calls to compare
-        # them with are then everyone else's.
-        return bool(self._conditions) and not self.shares.get(rule)
-
     def tally(self, function: str, rule: str) -> Tally:
         """Return the tally for the calls to one function that were served under `rule`."""
         by_rule = self._tallies.setdefault(function, {})
@@ -162,10 +151,10 @@ class TrafficSplit:
 
 
 def _baseline(shares: Mapping[str, float]) -> str:
-    """Return `""` for the unnamed instances, unless a split spells out all of its shares."""
-    is_complete = isclose(sum(shares.values()), 1.0)
-    majority = (rule for rule, share in shares.items() if 0.5 < share < 1.0)
-    return next(majority, "") if is_complete else ""
+    """Return `""` for the unnamed instances, unless several rules divide all of the traffic."""
+    largest = max(shares, key=shares.__getitem__, default="")  # The first by name wins a tie.
+    is_divided = isclose(sum(shares.values()), 1.0) and shares[largest] < 1.0
+    return largest if is_divided else ""
 
 
 def _selector_for(rule: str) -> InstanceSelector:

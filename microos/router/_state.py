@@ -39,7 +39,7 @@ from microos.errors import (
 )
 from microos.router._breaker import NO_PENALTIES, CircuitPermit, EndpointCircuits
 from microos.router._budget import RetryBudget
-from microos.router._outliers import Outliers
+from microos.router._outliers import InstanceEjected, Outliers
 from microos.router._pick import Candidate, EndpointLatency, LoadBalancer
 from microos.router._policy import LeastLoad, Policy, RoundRobin
 from microos.router._retry import has_declined, lacks_endpoint
@@ -63,6 +63,9 @@ SAMPLE_INTERVAL = 0.001
 
 WARNING_SHARE = 0.5
 """The fraction of calls for which an instance with a health check warning remains eligible."""
+
+CONTROL_SHARE = 0.5
+"""The fraction of a failing canary's calls that test whether another version would do better."""
 
 NAMES_MAX = 8
 """The maximum number of names listed in an error message."""
@@ -266,7 +269,7 @@ class RoutedEndpoint:
     """The routing state for one endpoint.
 
     Args:
-        observe: Receives an event whenever a circuit changes state.
+        observe: Receives an event whenever a circuit changes state or an instance is ejected.
         is_always_spread: Whether calls must not prefer this process's own instance.
         report: Tells other callers about an ejected instance, given its node ID.
     """
@@ -312,7 +315,7 @@ class RoutedEndpoint:
 
         # The policy, and what `set_policy` rebuilds when it changes.
         self._random = random
-        self._observe = observe
+        self.observe = observe
         self.policy = policy
         self.circuits: EndpointCircuits | None = None
         """The circuit breakers, or None if the policy disables them."""
@@ -336,7 +339,7 @@ class RoutedEndpoint:
             self.circuits = None
             self._unhealthy_circuits = ()
         else:
-            self.circuits = EndpointCircuits(self.name, breaker, self._random, self._observe)
+            self.circuits = EndpointCircuits(self.name, breaker, self._random, self.observe)
             self._unhealthy_circuits = self.circuits.unhealthy
 
     def _new_pick(self) -> Pick:
@@ -492,12 +495,16 @@ class RoutedEndpoint:
         selected = [each.node_id for each in self.selected(selector)]
         if selector.fallback is None or not all(node_id in avoided for node_id in selected):
             return False
-        if selector.is_canary:
-            # A canary keeps its calls, because they are the evidence that gets it rolled back.
-            # But only another version can show whether a key fails because of its own data.
-            return self.outliers.is_key_in_doubt(key)
-        # A few failures are no reason to give a canary more than its share.
-        return not selector.split or all(map(self.outliers.is_known_to_fail, selected))
+        if not selector.canary_share:
+            # A few failures are no reason to give a canary more than its share.
+            return not selector.split or all(map(self.outliers.is_known_to_fail, selected))
+
+        # A canary keeps its calls, because they are the evidence that gets it rolled back. But if
+        # it has all calls of a key or of a split, some must go elsewhere to be compared with.
+        has_all_calls = selector.canary_share == 1.0
+        is_split_stuck = has_all_calls and all(map(self.outliers.fails_most_calls, selected))
+        needs_control = is_split_stuck or self.outliers.is_key_stuck(key)
+        return needs_control and self._random.random() < CONTROL_SHARE
 
     def _without_outliers(
         self, candidates: Sequence[Candidate], avoided: Collection[str]
@@ -823,9 +830,16 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             elif _is_unavailable(error):
                 outliers.unavailable(self.node_id)
             else:
-                outliers.failed(
-                    self.node_id, self._key, self.since, now, is_mismatch=has_mismatched
-                )
+                self._count_against_instance(str(error), now, has_mismatched=has_mismatched)
+
+    def _count_against_instance(self, error: str, now: float, *, has_mismatched: bool) -> None:
+        endpoint = self._endpoint
+        outliers = endpoint.outliers
+        was_ejected = outliers.is_ejected(self.node_id)
+        outliers.failed(self.node_id, self._key, self.since, now, is_mismatch=has_mismatched)
+        if outliers.is_ejected(self.node_id) and not was_ejected:
+            instance = self.instance
+            endpoint.observe(InstanceEjected(endpoint.name, instance.name, instance.version, error))
 
     def _has_peers(self) -> bool:
         """Return whether outlier detection applies, because the call could have gone elsewhere."""
@@ -838,9 +852,9 @@ class RoutedAttempt(msgspec.Struct, eq=False):
 
     def _count_for(self, split: TrafficSplit, *, has_failed: bool, has_mismatched: bool) -> None:
         endpoint = self._endpoint
+        if self._selector is None or self._selector.split != split.name:
+            return  # Calls that chose a version, or that belong to a tenant, may simply be worse.
         rule = split.rule(self.instance)
-        if not split.is_evidence(self._selector, rule):
-            return
         instances = endpoint.service.instances
         if all(split.rule(instances[each.node_id]) == rule for each in endpoint.candidates):
             return  # No other version serves this endpoint, so there is nothing to compare.

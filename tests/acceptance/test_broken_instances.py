@@ -9,6 +9,7 @@ from typing import Any
 
 import httpx
 import pytest
+import trio
 
 import microos
 from microos import Node, Service
@@ -32,6 +33,7 @@ class Shop:
 
     def __init__(self) -> None:
         self.is_repaired = False
+        self.handler_time = 0.0
 
     def __call__(self, machine: int) -> list[Service]:
         if machine == CHECKOUT:
@@ -56,6 +58,7 @@ class Shop:
         async def raises(count: int) -> int:
             if count < 0 or (is_broken and not self.is_repaired):
                 raise ConnectionError("wrong password")
+            await trio.sleep(self.handler_time)
             return machine
 
         async def arguments(count: int) -> int:
@@ -90,15 +93,16 @@ class Shop:
 
 
 def respond(request: httpx.Request) -> httpx.Response:
-    return httpx.Response(500 if request.url.host == f"n{BROKEN}" else 200, json=STABLE)
+    status = 422 if request.url.path == "/http422" else 500
+    return httpx.Response(status if request.url.host == f"n{BROKEN}" else 200, json=STABLE)
 
 
 async def use(node: Any, fault: str) -> Any:
     """Make one call, and return the machine that served it."""
-    if fault == "http":
+    if fault.startswith("http"):
         transport = HttpxTransport(node, httpx.MockTransport(respond))
         async with httpx.AsyncClient(transport=transport) as client:
-            response = await client.get("http://prices/")
+            response = await client.get(f"http://prices/{fault}")
         return response.raise_for_status().json()
     if fault in ("stream", "items"):
         stream = node.call(microos.remote(f"prices.{fault}", yields=int))
@@ -147,6 +151,20 @@ def test_each_kind_of_fault_ejects_an_instance_from_that_endpoint(middleware: An
     Shop().run(scenario, middleware=middleware)
 
 
+def test_an_ejection_is_logged_and_the_working_instance_is_not_called_slow() -> None:
+    shop = Shop()
+    shop.handler_time = 0.1
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.sleep(15.0)  # A new process isn't judged by its latency.
+        await served(cluster[0], "raises", 150)
+        assert ("slow_instance", "prices") not in await service_findings(cluster)
+        (line,) = cluster.logged("router.instance_ejected")
+        assert line.fields["instance"] == "n2"
+
+    shop.run(scenario)
+
+
 def test_callers_share_ejections_for_exceptions_and_withdraw_them_after_a_repair() -> None:
     shop = Shop()
 
@@ -170,7 +188,7 @@ def test_callers_share_ejections_for_exceptions_and_withdraw_them_after_a_repair
 @pytest.mark.guarantee("calls", "Ejection and rollback")
 def test_each_kind_of_fault_rolls_a_canary_back_and_its_caller_is_not_blamed() -> None:
     async def scenario(cluster: Cluster) -> None:
-        for fault in ("arguments", "result", "raises", "http"):
+        for fault in ("arguments", "result", "raises", "http", "http422"):
             await cluster[0].routes.split("prices", {"2": 0.25})
             await cluster.sleep(1.0)
             for _ in range(70):
@@ -239,3 +257,14 @@ def test_bad_requests_do_not_roll_back_a_canary_even_if_they_select_it() -> None
         assert cluster[0].routes.all() == {"prices": {"2": 0.25}}
 
     shop.run(scenario)
+
+
+def test_a_selected_instance_is_judged_by_the_status_in_the_exception() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        for status in [404, 500] * 20:
+            with pytest.raises(httpx.HTTPStatusError), cluster[0].router.select("prices") as each:
+                httpx.Response(status, request=httpx.Request("GET", each.url)).raise_for_status()
+        (counters,) = cluster[0].router.statistics().endpoints
+        assert (counters.calls, counters.error) == (40, 20)
+
+    Shop().run(scenario)

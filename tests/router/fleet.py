@@ -98,7 +98,7 @@ class Fleet:
         self._running[number] += 1
         fails = fault(number, key)
         due = self.now + (self.failure_time if fails else HANDLER_TIME)
-        respond = partial(self._respond, attempt, number, fails)
+        respond: Callable[[], None] = partial(self._respond, attempt, number, fails)
         heapq.heappush(self._responses, (due, next(self._order), respond))
         return fails
 

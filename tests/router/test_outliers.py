@@ -116,14 +116,15 @@ def test_a_caller_whose_requests_all_time_out_reports_nobody() -> None:
     assert not reported
 
 
-def test_a_poisonous_key_ejects_nothing_and_moves_no_other_key() -> None:
+@pytest.mark.parametrize("rate", [0.5, 0.8, 1.0])
+def test_a_poisonous_key_ejects_nothing_and_moves_no_other_key(rate: float) -> None:
     fleet = Fleet(1, instances=3)
     fleet.keys = [*"abcdefghij", *["poison"] * 5]
     placements = set()
 
     def fault(number: int, key: str | None) -> bool:
         placements.add((key, number))
-        return key == "poison"
+        return key == "poison" and fleet.random.random() < rate
 
     fleet.run(30, 30, fault)
     assert not fleet.reported
@@ -157,7 +158,7 @@ def rolled_back(fleet: Fleet, shares: dict[str, float], rate: int, fault: Fault)
     return {each.verdict.rule for each in analyses if each.verdict}
 
 
-@pytest.mark.parametrize("keys", [[None], [*"abcd"]])
+@pytest.mark.parametrize("keys", [[None], [*"abcd"], ["user-0"]])
 def test_a_broken_canary_fails_the_analysis_even_with_few_keys(keys: list[str | None]) -> None:
     fleet = Fleet(1, instances=2)
     fleet.keys = keys
@@ -167,21 +168,42 @@ def test_a_broken_canary_fails_the_analysis_even_with_few_keys(keys: list[str | 
 def test_a_poisonous_key_on_the_canary_counts_once_for_all_callers() -> None:
     fleet = Fleet(1, instances=2, callers=20)
     fleet.keys = [f"user-{number}" for number in range(8)]
-    assert TrafficSplit("shop", {"2": 0.5}).choose("user-0", fleet.random).is_canary
+    assert TrafficSplit("shop", {"2": 0.5}).choose("user-0", fleet.random).canary_share
     assert not rolled_back(fleet, {"2": 0.5}, 20, lambda number, key: key == "user-0")
 
 
-def test_a_caller_that_needs_the_canary_goes_there_without_taking_others_along() -> None:
+def test_a_busy_key_does_not_make_its_version_look_better() -> None:
+    fleet = Fleet(1, instances=2)
+    fleet.keys = [*["user-1"] * 2000, *map(str, range(1000))]
+    assert not rolled_back(fleet, {"2": 0.5}, 40, lambda *_: fleet.random.random() < 0.3)
+
+
+def test_a_canary_that_fails_some_calls_of_a_few_keys_fails_the_analysis() -> None:
+    fleet = Fleet(1, instances=2)
+    fleet.keys = [f"user-{number}" for number in range(8)]
+    assert rolled_back(fleet, {"2": 0.5}, 20, lambda n, _: n == 0 and fleet.random.random() < 0.3)
+
+
+def test_a_version_with_all_calls_is_rolled_back_only_if_another_does_better() -> None:
+    assert rolled_back(Fleet(1, instances=2), {"2": 1.0}, 2, first_is_broken) == {"2"}
+    assert not rolled_back(Fleet(1, instances=2), {"2": 1.0}, 2, all_fail)
+    assert not rolled_back(Fleet(1, instances=2), {"1": 0.0, "2": 1.0}, 2, first_is_broken)
+
+
+@pytest.mark.parametrize("share", [0.2, 0.5])
+def test_a_caller_that_needs_the_canary_goes_there_without_taking_others_along(
+    share: float,
+) -> None:
     fleet = Fleet(1, instances=2)
     fleet.error = bad_arguments
-    assert not rolled_back(fleet, {"1": 0.8, "2": 0.2}, 20, lambda number, key: number == 1)
+    assert not rolled_back(fleet, {"1": 1 - share, "2": share}, 20, lambda number, key: number == 1)
     assert fleet.picked[0] >= 19
 
 
 def test_a_busy_endpoint_does_not_hide_a_broken_one() -> None:
     (analysis,) = TrafficSplit("shop", {"2": 0.1}).analyses
     busy = {"2": Tally(successes=100), "": Tally(successes=900)}
-    broken = {"2": Tally(plain_failures=1), "": Tally(successes=9)}
+    broken = {"2": Tally(failures=1), "": Tally(successes=9)}
     for _ in range(8):
         analysis.add([{"browse": busy, "refund": broken}])
     assert analysis.verdict is not None
@@ -191,5 +213,5 @@ def test_a_busy_endpoint_does_not_hide_a_broken_one() -> None:
 def test_the_failures_of_quiet_endpoints_add_up() -> None:
     (analysis,) = TrafficSplit("shop", {"2": 0.1}).analyses
     for function in "abcdefgh":
-        analysis.add([{function: {"2": Tally(plain_failures=1), "": Tally(successes=9)}}])
+        analysis.add([{function: {"2": Tally(failures=1), "": Tally(successes=9)}}])
     assert analysis.verdict is not None
