@@ -126,6 +126,8 @@ class Routes(Handle):
         call goes to another version. Earlier splits remain in the history of the `routes` document
         in the `microos` config namespace.
 
+        Tasks, events, schedules and leader tasks approximately follow a split without conditions.
+
         If you cancel this method, the change may still take effect.
 
         Args:

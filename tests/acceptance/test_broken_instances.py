@@ -203,6 +203,20 @@ def test_the_evidence_against_a_canary_outlives_its_callers() -> None:
     Shop().run(scenario, first=4)
 
 
+def test_a_canary_is_rolled_back_although_all_of_its_calls_have_one_key() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        caller = cluster[0]
+        await caller.routes.split("prices", {"2": 0.5})
+        works = microos.remote("prices.works", returns=int)
+        key_of = {await caller.call(works, 1, key=key): key for key in "abcdefgh"}
+        for key in [key_of[STABLE], key_of[BROKEN]] * 30:
+            with suppress(microos.RemoteError):
+                await caller.call(microos.remote("prices.raises", returns=int), 1, key=key)
+        assert ("rolled_back", "prices") in await service_findings(cluster)
+
+    Shop().run(scenario)
+
+
 def test_bad_requests_do_not_roll_back_a_canary_even_if_they_select_it() -> None:
     shop = Shop()
     shop.is_repaired = True
