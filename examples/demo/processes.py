@@ -51,6 +51,7 @@ class Node(Process):
         super().__init__(name, port, folder, (), {}, CLUSTER)
         self.command = command
         self.cwd = cwd
+        self.stores_keys = True
         self.starts = 0
         self.should_run = False
         """True between `start` and `kill`."""
@@ -71,6 +72,7 @@ class Node(Process):
             "MICROOS_CLUSTER": CLUSTER,
             "MICROOS_DATA_DIR": str(self.data),
             "MICROOS_SECRET": SECRET,
+            "MICROOS_RING__PARTICIPATE": str(self.stores_keys).lower(),
             "SHOP_DATABASE": f"sqlite:///{self.data.parent}/shop.db",
             "MICROOS_RAFT__QUIET": "0.5",  # Shorten the seeds' wait for an existing cluster.
         }
@@ -124,6 +126,7 @@ class Cluster:
         )
         command = (MICROOS, "run", "--join", seeds, "demo.broken_stock:service")
         self.canary = Node("canary", free_port(), folder, *command, cwd=SHOP.parent)
+        self.canary.stores_keys = False  # Moving keys would take longer than its rollback.
 
     def __enter__(self) -> Self:
         return self

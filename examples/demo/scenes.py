@@ -21,7 +21,7 @@ PROGRESS = 10
 VOTERS = 5
 """A cluster of five or more nodes has five voters, and the demo has at least six with the shop."""
 
-CALLS_AFTER_ROLLBACK = 50
+CALLS_AFTER_ROLLBACK = 30
 
 ORDER_INTERVAL = 0.2
 """Seconds between orders once all steps are done."""
