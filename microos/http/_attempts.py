@@ -37,10 +37,10 @@ class HttpAttempt:
         self.next: SelectedInstance | None = None
         """The instance chosen for the retry, or None if this is the last attempt."""
 
-    def record_status(self, status: int) -> None:
-        """Record the response's status code."""
-        self._is_transient = status in TRANSIENT
-        record_status(self._choice, status)
+    def record_response(self, response: Any) -> None:
+        """Record a response from httpx or Requests."""
+        self._is_transient = response.status_code in TRANSIENT
+        record_status(self._choice, response.status_code, response.headers)
 
     def __enter__(self) -> Instance:
         return self._choice.__enter__()

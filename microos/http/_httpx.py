@@ -60,7 +60,7 @@ class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
                 response = None
             with attempt as instance:
                 response = inner.handle_request(_address_request(request, instance))
-                attempt.record_status(response.status_code)
+                attempt.record_response(response)
         return response
 
     async def handle_async_request(self, request: Any) -> Any:
@@ -82,7 +82,7 @@ class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
                 response = None
             with attempt as instance:
                 response = await inner.handle_async_request(_address_request(request, instance))
-                attempt.record_status(response.status_code)
+                attempt.record_response(response)
         return response
 
     def _inner_or(self, name: str) -> Any:

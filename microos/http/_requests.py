@@ -67,7 +67,7 @@ class RequestsAdapter(BaseAdapter):
                 sent.url = instance.url.rstrip("/") + path
                 sent.headers.update(request_headers(sent.headers.get("baggage", "")))
                 response = self._inner.send(sent, **options)
-                attempt.record_status(response.status_code)
+                attempt.record_response(response)
 
             will_retry = attempt.next is not None
             if will_retry and response is not None:

@@ -18,6 +18,7 @@ from microos import blocking
 from microos._base.exceptions import origin_of
 from microos._execution.current_node import lazy_nodes, nodes
 from microos._execution.portal.front_ends import front_ends_of
+from microos._telemetry.durations import MISMATCH_STATUSES, OUTCOME_HEADER, REJECTED
 from microos._values import InvalidValueError
 from microos.errors import (
     LimitError,
@@ -59,6 +60,8 @@ def public_response(error: MicroosError, method: str, path: str) -> RawResponse:
     headers = {"Content-Type": "application/json", "Cache-Control": "no-store"}
     if status == 401:
         headers["WWW-Authenticate"] = "Bearer"
+    if status in MISMATCH_STATUSES:
+        headers[OUTCOME_HEADER] = REJECTED  # Callers would otherwise suspect a broken contract.
     return RawResponse(status, headers | retry_headers(error), encode({"error": failure}))
 
 

@@ -13,6 +13,7 @@ records the outcome while holding `shared_state.lock`.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import cached_property
 from http import HTTPStatus
 from types import TracebackType
@@ -23,6 +24,7 @@ from microos._base.urls import redact_urls
 from microos._telemetry.durations import (
     FAILED,
     MISMATCH_STATUSES,
+    OUTCOME_HEADER,
     REJECTED,
     outcome_of,
     outcome_of_status,
@@ -121,9 +123,11 @@ class SelectedInstance:
         traceback: TracebackType | None,
     ) -> None:
         """Record the outcome. An exception counts as a failure, unless it has a 4xx status."""
-        status = _status_of(error)
-        if status is not None:
-            record_status(self, status)
+        # The errors of httpx and Requests carry the response, and aiohttp's and urllib's mimic it.
+        response = getattr(error, "response", error)
+        status = getattr(response, "status_code", None) or getattr(response, "status", None)
+        if isinstance(status, int) and status >= HTTPStatus.MULTIPLE_CHOICES:
+            record_status(self, status, getattr(response, "headers", None) or {})
         elif isinstance(error, Exception):
             self.fail(redact_urls(repr(error)))
         with shared_state.lock:
@@ -163,21 +167,14 @@ class SelectedInstance:
         attempt.close()
 
 
-def record_status(choice: SelectedInstance, status: int) -> None:
+def record_status(choice: SelectedInstance, status: int, headers: Mapping[str, str]) -> None:
     """Give a request the outcome that an HTTP status code stands for."""
     message = f"status {status}"
     outcome = outcome_of_status(status)
     if outcome == FAILED:
         # Only 503 says that the instance itself can't serve requests.
         choice.fail(message, upstream=status != HTTPStatus.SERVICE_UNAVAILABLE)
-    elif status in MISMATCH_STATUSES:
+    elif status in MISMATCH_STATUSES and headers.get(OUTCOME_HEADER) != REJECTED:
         choice._error = RejectedError(message, endpoint=choice._endpoint.name)
     elif outcome == REJECTED:
         choice._error = RejectedError(message)
-
-
-def _status_of(error: BaseException | None) -> int | None:
-    """Return the status code in an exception of httpx, Requests, aiohttp or urllib."""
-    response = getattr(error, "response", None)
-    status = getattr(response, "status_code", None) or getattr(error, "status", None)
-    return status if isinstance(status, int) and status >= HTTPStatus.OK else None

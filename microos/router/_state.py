@@ -257,6 +257,13 @@ def _least_tried(candidates: Sequence[Candidate], tried: Mapping[str, bool]) -> 
     return responsive or candidates
 
 
+def _affinity(key: str | None, selector: InstanceSelector | None) -> str | None:
+    """Return a call's key for outlier detection. A tenant's split ties calls down like a key."""
+    if key is None and selector is not None and "@" in selector.split:
+        return selector.split
+    return key
+
+
 def _suggestion(name: str, names: Collection[str]) -> str:
     """Return a "did you mean …?" hint for the closest match, or an empty string."""
     if len(names) > SUGGESTION_CANDIDATES_MAX:
@@ -453,7 +460,7 @@ class RoutedEndpoint:
         is_restricted = selector is not None or tried
         avoided: Collection[str] = ()
         if (self.outliers.probations or self.outliers.reported) and self.circuits is not None:
-            avoided = self.outliers.draw_avoided(key, now)
+            avoided = self.outliers.draw_avoided(_affinity(key, selector), now)
         is_degraded = service.unhealthy or self._unhealthy_circuits or avoided
         usable: Sequence[Candidate]
         if self.candidates and not (is_restricted or is_degraded):
@@ -503,7 +510,7 @@ class RoutedEndpoint:
         # it has all calls of a key or of a split, some must go elsewhere to be compared with.
         has_all_calls = selector.canary_share == 1.0
         is_split_stuck = has_all_calls and all(map(self.outliers.fails_most_calls, selected))
-        needs_control = is_split_stuck or self.outliers.is_key_stuck(key)
+        needs_control = is_split_stuck or self.outliers.is_key_stuck(_affinity(key, selector))
         return needs_control and self._random.random() < CONTROL_SHARE
 
     def _without_outliers(
@@ -826,7 +833,8 @@ class RoutedAttempt(msgspec.Struct, eq=False):
                 return
             outliers = endpoint.outliers
             if not has_failed:
-                outliers.succeeded(self.node_id, self._key, self.since, now)
+                affinity = _affinity(self._key, self._selector)
+                outliers.succeeded(self.node_id, affinity, self.since, now)
             elif _is_unavailable(error):
                 outliers.unavailable(self.node_id)
             else:
@@ -836,7 +844,8 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         endpoint = self._endpoint
         outliers = endpoint.outliers
         was_ejected = outliers.is_ejected(self.node_id)
-        outliers.failed(self.node_id, self._key, self.since, now, is_mismatch=has_mismatched)
+        affinity = _affinity(self._key, self._selector)
+        outliers.failed(self.node_id, affinity, self.since, now, is_mismatch=has_mismatched)
         if outliers.is_ejected(self.node_id) and not was_ejected:
             instance = self.instance
             endpoint.observe(InstanceEjected(endpoint.name, instance.name, instance.version, error))

@@ -259,6 +259,28 @@ def test_bad_requests_do_not_roll_back_a_canary_even_if_they_select_it() -> None
     shop.run(scenario)
 
 
+def test_a_tenants_canary_is_blamed_for_its_own_faults_but_not_for_the_tenants() -> None:
+    shop = Shop()
+
+    async def checks_after(cluster: Cluster, count: int) -> set[str]:
+        raises = microos.remote("prices.raises", returns=int)
+        for _ in range(80):
+            await cluster[0].call(raises, 1)
+            with suppress(microos.RemoteError), cluster[0].routes.matching({"tenant": "acme"}):
+                await cluster[0].call(raises, count)
+        return {check for check, _ in await service_findings(cluster)}
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster[0].routes.split("prices", {"2": 0.0})
+        await cluster[0].routes.split("prices@tenant=acme", {"2": 1.0})
+        shop.is_repaired = True
+        assert await checks_after(cluster, -1) == {"error_rate"}
+        shop.is_repaired = False
+        assert "rolled_back" in await checks_after(cluster, 1)
+
+    shop.run(scenario)
+
+
 def test_a_selected_instance_is_judged_by_the_status_in_the_exception() -> None:
     async def scenario(cluster: Cluster) -> None:
         for status in [404, 500] * 20:

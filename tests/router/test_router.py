@@ -9,9 +9,11 @@ import trio
 from trio.testing import MockClock
 
 from microos._base import limits
-from microos.errors import LimitError, NoMemberError, UnavailableError
+from microos.errors import LimitError, NoMemberError, RejectedError, UnavailableError
 from microos.gossip.members import MemberState
+from microos.integrations._frameworks import public_response
 from microos.router import Breaker, Policy, Retry
+from microos.router._choice import record_status
 from tests.router.fake import (
     Endpoint,
     FakeKernel,
@@ -248,3 +250,17 @@ async def test_concurrent_calls_to_too_many_endpoints_are_rejected(
         await trio.sleep(0.001)
         with pytest.raises(LimitError):
             await router._routing.call(Endpoint("shop.c"), ())
+
+
+@pytest.mark.parametrize("is_from_application", [False, True])
+async def test_a_422_only_counts_against_an_instance_if_its_framework_sent_it(
+    is_from_application: bool,
+) -> None:
+    router = router_on(FakeKernel(range(1, 3)))
+    sold_out = public_response(RejectedError("sold out"), "POST", "/")
+    choice = router.select("shop")
+    with choice:
+        record_status(choice, sold_out.status, sold_out.headers if is_from_application else {})
+
+    is_demoted = any(each.reasons for each in router.explain("shop.*"))
+    assert is_demoted != is_from_application
