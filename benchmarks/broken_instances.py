@@ -210,8 +210,12 @@ def main() -> int:
     options = parser.parse_args()
     sizes = (5,) if options.quick else (2, 5, 20)
 
-    lines = [f"failed calls in a simulated minute, seed {options.seed}\n"]
-    print(lines[0])
+    lines = [
+        f"failed calls in a simulated minute, seed {options.seed}",
+        f"{BUSY_RATE} calls/s: complete nodes; {QUIET_RATE} calls/s: the router alone, mean of "
+        f"{QUIET_MINUTES} minutes; round robin: calculated\n",
+    ]
+    print(*lines, sep="\n")
     status = 0
     for table in (one_broken(sizes, options.seed), none_broken(options.seed)):
         for line, is_met in table:

@@ -104,12 +104,12 @@ class UndecodedResult(msgspec.Struct):
         try:
             result = contract.decode(self.body)
         except MicroosError as error:
-            self.attempt.conclude(error, self.received_at)
+            self.attempt.record_outcome(error, self.received_at)
             raise
         if self.encoded.call._streams is None:
-            self.attempt.conclude(None, self.received_at)
+            self.attempt.record_outcome(None, self.received_at)
         else:  # A stream's duration doesn't belong in the instance's latency.
-            self.attempt.compare(None, self.received_at)
+            self.attempt.record_evidence(None, self.received_at)
         return result
 
 
@@ -588,7 +588,7 @@ def _record_failure(
             if isinstance(error, MicroosError) and not streams.have_started:
                 attempt.failed(error, now)
             elif isinstance(error, MicroosError) and _is_handlers_fault(call, error):
-                attempt.compare(error, now)
+                attempt.record_evidence(error, now)
         elif isinstance(error, MicroosError):
             attempt.failed(error, now)
         elif now >= call.deadline:
@@ -597,7 +597,7 @@ def _record_failure(
         else:
             # Record how long the caller waited before it cancelled. Otherwise a caller with its
             # own, shorter timeout would hide an instance that hangs.
-            attempt.measure(error, now)
+            attempt.record_duration(error, now)
         attempt.close()
 
 

@@ -163,7 +163,7 @@ class SelectedInstance:
             # A quick failure or rejection mustn't make the instance look fast.
             load = LoadReport(in_flight=0, service_us=int((now - attempt.since) * 1e6))
             attempt.record_response(load if error is None else None, now)
-            attempt.conclude(error, now)
+            attempt.record_outcome(error, now)
         attempt.close()
 
 
@@ -175,6 +175,7 @@ def record_status(choice: SelectedInstance, status: int, headers: Mapping[str, s
         # Only 503 says that the instance itself can't serve requests.
         choice.fail(message, upstream=status != HTTPStatus.SERVICE_UNAVAILABLE)
     elif status in MISMATCH_STATUSES and headers.get(OUTCOME_HEADER) != REJECTED:
+        # Naming the endpoint makes this a mismatch (see `is_mismatch`).
         choice._error = RejectedError(message, endpoint=choice._endpoint.name)
     elif outcome == REJECTED:
         choice._error = RejectedError(message)

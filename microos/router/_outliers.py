@@ -237,10 +237,8 @@ class Outliers:
     ) -> None:
         """Record an exception in the handler, or arguments or a result that didn't fit."""
         blamable_key = self.blamable_key(node_id, key)
-        # The failures of an instance that is known to be broken are no excuse for the others'.
-        if not self.is_known_to_fail(node_id):
-            for other in self._others(node_id):
-                other.count_peer_failure(blamable_key)
+        for other in self._others(node_id):
+            other.count_peer_failure(blamable_key)
 
         probation = self.probations.get(node_id)
         if probation is None:

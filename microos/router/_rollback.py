@@ -38,15 +38,9 @@ class Rollback(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CanaryAnalysis:
-    """Compares one version or label of a split with the rest of the service.
+    """Compares one version or label of a split with the rest of the service."""
 
-    Args:
-        is_baseline: Whether this is the established version. It isn't rolled back for mismatches,
-            or a caller that was written for the canary would send everyone else there too.
-    """
-
-    def __init__(self, split: str, rule: str, *, is_baseline: bool) -> None:
-        self._is_baseline = is_baseline
+    def __init__(self, split: str, rule: str) -> None:
         self._split = split
         self._rule = rule
         self._comparisons: dict[str, Comparison] = {}
@@ -54,8 +48,13 @@ class CanaryAnalysis:
         self.verdict: Rollback | None = None
         """Why the canary must be rolled back, once that is clear."""
 
-    def add(self, callers: Iterable[SplitTallies]) -> None:
-        """Add the outcomes that each caller has seen during one interval."""
+    def add(self, callers: Iterable[SplitTallies], oldest_version: str | None = None) -> None:
+        """Add the outcomes that each caller has seen during one interval.
+
+        Args:
+            oldest_version: The version that isn't rolled back for mismatches. Otherwise, a caller
+                that was written for the canary would send everyone else there too.
+        """
         for function, interval in self._merge(callers).items():
             if interval.own.failures and len(self._comparisons) < limits.ROUTER_ENDPOINTS:
                 self._comparisons.setdefault(function, Comparison())
@@ -67,7 +66,7 @@ class CanaryAnalysis:
             peers = comparison.peers
             own.add(interval.own)
             peers.add(interval.peers)
-            is_excused = self._is_baseline and own.is_mostly_mismatches
+            is_excused = self._rule == oldest_version and own.is_mostly_mismatches
             if interval.own.failures and not is_excused and comparison.is_worse(SIGNIFICANCE):
                 self.verdict = Rollback(self._split, self._rule, function, own, peers)
                 return

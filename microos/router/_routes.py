@@ -220,7 +220,7 @@ class Routes(Handle):
         for split in splits:
             callers = [response.get(split.name, {}) for response in responses.values()]
             for analysis in split.analyses:
-                analysis.add(callers)
+                analysis.add(callers, self._routing.oldest_version(split.service))
                 if analysis.verdict is not None:
                     await self._roll_back(split.shares, analysis.verdict)
 

@@ -29,7 +29,7 @@ from microos.router._policy import Policy
 from microos.router._reports import FailureReports
 from microos.router._rollback import Rollback, SplitTallies
 from microos.router._selection import InstanceSelector
-from microos.router._split import TrafficSplit
+from microos.router._split import TrafficSplit, oldest_version
 from microos.router._state import RoutedEndpoint, RoutedService
 from microos.router._statistics import EndpointStatistics, InstanceStatistics, RouterStatistics
 from microos.router._tags import SplitTags
@@ -251,6 +251,10 @@ class Routing:
         """Return the outcomes under each split since the previous call, keyed by split name."""
         with shared_state.lock:
             return {name: split.take_tallies() for name, split in self.splits.items()}
+
+    def oldest_version(self, service: str) -> str | None:
+        """Return a service's established version, even if this node never calls it."""
+        return oldest_version({each.version for each in self._discovery.instances(service)})
 
     def rolled_back(self) -> list[tuple[Rollback, list[str]]]:
         """Return each of the `rollbacks`, with the IDs of the nodes that still run its version."""

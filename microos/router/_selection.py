@@ -35,8 +35,8 @@ class InstanceSelector(msgspec.Struct, frozen=True):
     """
     split: str = ""
     """The name of the traffic split that has assigned the call, if one has."""
-    canary_share: float = 0.0
-    """If that split has assigned the call to a canary, the canary's share of the calls."""
+    share: float = 0.0
+    """The share that the split names for these instances, or 0 if they get the remainder."""
 
     def __post_init__(self) -> None:
         if self.node is not None:

@@ -20,8 +20,8 @@ away from that version. Calls without a key are assigned at random.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from math import isclose
+import re
+from collections.abc import Collection, Mapping
 
 import msgspec
 
@@ -32,6 +32,8 @@ from microos.router._comparison import Tally
 from microos.router._rollback import CanaryAnalysis, SplitTallies
 from microos.router._selection import ANY, InstanceSelector
 from microos.rpc.metadata import Metadata
+
+_VERSION_NUMBER = re.compile(r"v?(\d+(?:\.\d+)+|\d+$)", re.ASCII)
 
 HASH_RANGE = 1 << 64
 """The number of possible key hashes."""
@@ -62,9 +64,6 @@ class TrafficSplit:
         self._criteria = {rule: _selector_for(rule) for rule in lowest_first}
         """What an instance must match for each rule to apply, starting with the lowest share."""
 
-        self._baseline = _baseline(self.shares)
-        """The rule of the established instances. All others with a share are *canaries*."""
-
         fallback = self._fallback()
         self._selectors = self._exclusive_selectors(fallback)
         """The selector for the calls that are assigned to each rule."""
@@ -75,11 +74,7 @@ class TrafficSplit:
 
         self._tallies: SplitTallies = {}
         """This node's outcomes since it was last polled. Instances without a rule are at `""`."""
-        self.analyses = [
-            CanaryAnalysis(name, rule, is_baseline=rule == self._baseline)
-            for rule, share in self.shares.items()
-            if share
-        ]
+        self.analyses = [CanaryAnalysis(name, rule) for rule, share in self.shares.items() if share]
         """The whole cluster's outcomes, which only the leader collects."""
 
     def _exclusive_selectors(self, fallback: InstanceSelector) -> dict[str, InstanceSelector]:
@@ -91,7 +86,7 @@ class TrafficSplit:
                 without=in_order[:index],
                 fallback=fallback,
                 split=self.name,
-                canary_share=0.0 if rule == self._baseline else self.shares[rule],
+                share=self.shares[rule],
             )
             for index, (rule, selector) in enumerate(self._criteria.items())
         }
@@ -150,11 +145,16 @@ class TrafficSplit:
         return tallies
 
 
-def _baseline(shares: Mapping[str, float]) -> str:
-    """Return `""` for the unnamed instances, unless several rules divide all of the traffic."""
-    largest = max(shares, key=shares.__getitem__, default="")  # The first by name wins a tie.
-    is_divided = isclose(sum(shares.values()), 1.0) and shares[largest] < 1.0
-    return largest if is_divided else ""
+def oldest_version(versions: Collection[str]) -> str | None:
+    """Return the lowest of some distinct versions, or None if their numbers don't tell."""
+    by_number = {}
+    for version in versions:
+        match = _VERSION_NUMBER.match(version)
+        if match is None:
+            return None  # It may be a commit's hash or a color.
+        by_number[tuple(map(int, match[1].split(".")))] = version
+    is_ordered = len(by_number) == len(versions) > 1
+    return by_number[min(by_number)] if is_ordered else None
 
 
 def _selector_for(rule: str) -> InstanceSelector:

@@ -9,15 +9,15 @@ were implemented as ordinary middleware, it wouldn't see timeouts imposed by out
 (moleculer#1202).
 
 Whether an instance *responds* is a matter for the balancer and the circuit breaker. Whether it
-*works* is only known once the result has been decoded. `RoutedAttempt.conclude` then gives that
-one outcome to the metrics, to outlier detection and to canary analysis.
+*works* is only known once the result has been decoded. `RoutedAttempt.record_outcome` then gives
+that one outcome to the metrics, to outlier detection and to canary analysis.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -44,7 +44,7 @@ from microos.router._pick import Candidate, EndpointLatency, LoadBalancer
 from microos.router._policy import LeastLoad, Policy, RoundRobin
 from microos.router._retry import has_declined, lacks_endpoint
 from microos.router._selection import ANY, InstanceSelector
-from microos.router._split import TrafficSplit
+from microos.router._split import TrafficSplit, oldest_version
 from microos.rpc.failure import load_of
 from microos.rpc.messages import LoadReport
 
@@ -75,6 +75,7 @@ SUGGESTION_CANDIDATES_MAX = 256
 
 Pick = Callable[[Sequence[Candidate], float, Mapping[str, float]], Candidate]
 
+Evidence = Literal["works", "fails", "mismatch", "unavailable"]
 
 THROTTLING_REASONS = ("pending", "rate_limit", "shed")
 """`OverloadedError` reasons that indicate deliberate throttling, not an unhealthy instance."""
@@ -147,6 +148,8 @@ class RoutedService:
         """The instances in our region and zone, or None if locality doesn't affect routing."""
         self.splits: tuple[TrafficSplit, ...] = ()
         """The service's traffic splits, in order of precedence."""
+        self.oldest_version: str | None = None
+        """The established version, which isn't a canary even if a split names it."""
 
     def sync(
         self,
@@ -176,6 +179,7 @@ class RoutedService:
         recovered = self._reachable_again(instances)
         self.instances = {each.node: each for each in instances}
         self.unhealthy = {each.node: each.health for each in instances if each.health != "passing"}
+        self.oldest_version = oldest_version({each.version for each in instances})
         if instances:
             self.was_known = True
 
@@ -502,13 +506,14 @@ class RoutedEndpoint:
         selected = [each.node_id for each in self.selected(selector)]
         if selector.fallback is None or not all(node_id in avoided for node_id in selected):
             return False
-        if not selector.canary_share:
+        is_oldest = selector.version is not None and selector.version == self.service.oldest_version
+        if is_oldest or not selector.share:
             # A few failures are no reason to give a canary more than its share.
             return not selector.split or all(map(self.outliers.is_known_to_fail, selected))
 
         # A canary keeps its calls, because they are the evidence that gets it rolled back. But if
         # it has all calls of a key or of a split, some must go elsewhere to be compared with.
-        has_all_calls = selector.canary_share == 1.0
+        has_all_calls = selector.share == 1.0
         is_split_stuck = has_all_calls and all(map(self.outliers.fails_most_calls, selected))
         needs_control = is_split_stuck or self.outliers.is_key_stuck(_affinity(key, selector))
         return needs_control and self._random.random() < CONTROL_SHARE
@@ -740,7 +745,7 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         return self.node_id not in self._endpoint.service.instances
 
     def record_response(self, load: LoadReport | None, now: float) -> None:
-        """Record a response and close the attempt. Call `conclude` once it has been decoded."""
+        """Record a response and close the attempt. Once it is decoded, call `record_outcome`."""
         if self._is_settled:
             # The attempt already has an outcome, for example because a hedge has overtaken it.
             self.close()
@@ -776,7 +781,7 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         # Only the instance itself can have attached a load report.
         self._judge_instance(error, now, has_responded=load is not None)
         if not has_declined(error):  # Instances decline calls during every rolling deployment.
-            self.conclude(error, now)
+            self.record_outcome(error, now)
 
     def _judge_instance(self, error: MicroosError, now: float, *, has_responded: bool) -> None:
         """Tell the balancer and the circuit breaker what an error says about the instance.
@@ -810,45 +815,43 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         if self._permit is not None:
             self._permit.succeeded(now)
 
-    def conclude(self, error: MicroosError | None, now: float) -> None:
+    def record_outcome(self, error: MicroosError | None, now: float) -> None:
         """Record the attempt's outcome, where `error` is None for a result that was decoded."""
-        self.measure(error, now)
-        self.compare(error, now)
+        self.record_duration(error, now)
+        self.record_evidence(error, now)
 
-    def compare(self, error: MicroosError | None, now: float) -> None:
+    def record_evidence(self, error: MicroosError | None, now: float) -> None:
         """Count an outcome for or against the instance and its version."""
         endpoint = self._endpoint
         if error is None and not (endpoint.outliers.probations or endpoint.service.splits):
             return  # The common case, in which nothing is being compared.
-        if error is not None and _is_throttling(error):
-            return  # No handler ran, so the call shows neither that it works nor that it doesn't.
-
-        has_mismatched = error is not None and is_mismatch(error, endpoint.name)
-        has_failed = error is not None and (has_mismatched or outcome_of(error) == FAILED)
+        evidence = _evidence_of(error, endpoint.name)
+        if evidence is None:
+            return
         with shared_state.lock:
             for split in endpoint.service.splits:
-                self._count_for(split, has_failed=has_failed, has_mismatched=has_mismatched)
+                self._count_for_version(split, evidence)
+            if self._has_peers():
+                self._count_for_instance(evidence, error, now)
 
-            if not self._has_peers():
-                return
-            outliers = endpoint.outliers
-            if not has_failed:
-                affinity = _affinity(self._key, self._selector)
-                outliers.succeeded(self.node_id, affinity, self.since, now)
-            elif _is_unavailable(error):
-                outliers.unavailable(self.node_id)
-            else:
-                self._count_against_instance(str(error), now, has_mismatched=has_mismatched)
-
-    def _count_against_instance(self, error: str, now: float, *, has_mismatched: bool) -> None:
+    def _count_for_instance(
+        self, evidence: Evidence, error: MicroosError | None, now: float
+    ) -> None:
         endpoint = self._endpoint
         outliers = endpoint.outliers
-        was_ejected = outliers.is_ejected(self.node_id)
+        node_id = self.node_id
         affinity = _affinity(self._key, self._selector)
-        outliers.failed(self.node_id, affinity, self.since, now, is_mismatch=has_mismatched)
-        if outliers.is_ejected(self.node_id) and not was_ejected:
-            instance = self.instance
-            endpoint.observe(InstanceEjected(endpoint.name, instance.name, instance.version, error))
+        if evidence == "works":
+            outliers.succeeded(node_id, affinity, self.since, now)
+        elif evidence == "unavailable":
+            outliers.unavailable(node_id)
+        else:
+            was_ejected = outliers.is_ejected(node_id)
+            outliers.failed(node_id, affinity, self.since, now, is_mismatch=evidence == "mismatch")
+            if outliers.is_ejected(node_id) and not was_ejected:
+                instance = self.instance
+                event = InstanceEjected(endpoint.name, instance.name, instance.version, str(error))
+                endpoint.observe(event)
 
     def _has_peers(self) -> bool:
         """Return whether outlier detection applies, because the call could have gone elsewhere."""
@@ -859,7 +862,7 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         is_pinned = selector is not None and selector.fallback is None
         return not is_pinned or len(endpoint.selected(selector)) > 1
 
-    def _count_for(self, split: TrafficSplit, *, has_failed: bool, has_mismatched: bool) -> None:
+    def _count_for_version(self, split: TrafficSplit, evidence: Evidence) -> None:
         endpoint = self._endpoint
         if self._selector is None or self._selector.split != split.name:
             return  # Calls that chose a version, or that belong to a tenant, may simply be worse.
@@ -869,13 +872,13 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             return  # No other version serves this endpoint, so there is nothing to compare.
 
         tally = split.tally(endpoint.function, rule)
-        if has_failed:
+        if evidence != "works":
             key_hash = endpoint.outliers.blamable_key(self.node_id, self._key)
-            tally.add_failure(key_hash, is_mismatch=has_mismatched)
+            tally.add_failure(key_hash, is_mismatch=evidence == "mismatch")
         else:
             tally.successes += 1
 
-    def measure(self, error: BaseException | None, now: float) -> None:
+    def record_duration(self, error: BaseException | None, now: float) -> None:
         """Add the attempt to the instance's metrics, without affecting routing."""
         service = self._endpoint.service
         if service.attempt_durations is not None:
@@ -894,8 +897,8 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             self._is_settled = True
             # The metrics count anything that isn't an `Exception` as a cancellation.
             outcome = BaseException() if is_overtaken else UncertainError()
-            self.measure(outcome, now)
-            self.compare(UncertainError(), now)
+            self.record_duration(outcome, now)
+            self.record_evidence(UncertainError(), now)
             self._record_failure(1.0, now, f"node {self.instance.name!r} did not respond in time")
 
     def close(self) -> None:
@@ -915,11 +918,24 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             self._permit.failed(now, weight)
 
 
+def _evidence_of(error: MicroosError | None, endpoint: str) -> Evidence | None:
+    """Return what an attempt's outcome shows about its instance, if anything."""
+    if error is None:
+        return "works"
+    if _is_throttling(error):
+        return None  # No handler ran.
+    if is_mismatch(error, endpoint):
+        return "mismatch"
+    if outcome_of(error) != FAILED:
+        return "works"
+    return "unavailable" if _is_unavailable(error) else "fails"
+
+
 def _is_throttling(error: MicroosError) -> bool:
     return isinstance(error, OverloadedError) and error.reason in THROTTLING_REASONS
 
 
-def _is_unavailable(error: MicroosError | None) -> bool:
+def _is_unavailable(error: MicroosError) -> bool:
     """Return whether an error shows that the instance didn't take the call or didn't respond."""
     # A built-in service passes on the errors of its dependencies, along with its load.
     if isinstance(error, UPSTREAM_ERRORS) and load_of(error) is not None:

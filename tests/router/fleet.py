@@ -112,4 +112,4 @@ class Fleet:
             attempt.close()
         else:
             attempt.record_response(load, self.now)
-            attempt.conclude(None, self.now)
+            attempt.record_outcome(None, self.now)

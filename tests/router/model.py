@@ -186,7 +186,7 @@ class Model:
     def _respond(self, request: Request, load: LoadReport) -> None:
         if not request.is_over:
             request.attempt.record_response(load, self.now)
-            request.attempt.conclude(None, self.now)
+            request.attempt.record_outcome(None, self.now)
             self._over(request)
 
     def _reject(self, request: Request) -> None:

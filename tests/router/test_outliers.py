@@ -19,7 +19,7 @@ from microos.errors import (
 )
 from microos.router._comparison import Tally, p_value
 from microos.router._pick import Candidate
-from microos.router._split import TrafficSplit
+from microos.router._split import TrafficSplit, oldest_version
 from tests.router.fleet import Fault, Fleet
 from tests.router.model import instance
 
@@ -79,6 +79,14 @@ def test_a_broken_instance_is_ejected_until_it_is_repaired(
 def test_one_working_instance_takes_over_from_a_broken_majority() -> None:
     fleet = Fleet(1, instances=4)
     assert fleet.run(60, 30, lambda number, key: number > 0) < 0.05
+
+
+def test_an_instance_that_fails_slowly_gets_one_trial_call_at_a_time() -> None:
+    fleet = Fleet(1, instances=2)
+    fleet.run(20, 20, first_is_broken)
+    fleet.failure_time = 4.0
+    fleet.run(30, 60, first_is_broken)
+    assert 1 <= fleet.picked[0] <= 6
 
 
 def test_an_ejected_instance_is_used_when_it_is_the_last_one() -> None:
@@ -154,7 +162,7 @@ def rolled_back(fleet: Fleet, shares: dict[str, float], rate: int, fault: Fault)
         fleet.run(1, rate, fault)
         tallies = [caller.service.splits[0].take_tallies() for caller in fleet.callers]
         for analysis in analyses:
-            analysis.add(tallies)
+            analysis.add(tallies, fleet.callers[0].service.oldest_version)
     return {each.verdict.rule for each in analyses if each.verdict}
 
 
@@ -168,7 +176,7 @@ def test_a_broken_canary_fails_the_analysis_even_with_few_keys(keys: list[str | 
 def test_a_poisonous_key_on_the_canary_counts_once_for_all_callers() -> None:
     fleet = Fleet(1, instances=2, callers=20)
     fleet.keys = [f"user-{number}" for number in range(8)]
-    assert TrafficSplit("shop", {"2": 0.5}).choose("user-0", fleet.random).canary_share
+    assert TrafficSplit("shop", {"2": 0.5}).choose("user-0", fleet.random).share
     assert not rolled_back(fleet, {"2": 0.5}, 20, lambda number, key: key == "user-0")
 
 
@@ -190,7 +198,7 @@ def test_a_version_with_all_calls_is_rolled_back_only_if_another_does_better() -
     assert not rolled_back(Fleet(1, instances=2), {"1": 0.0, "2": 1.0}, 2, first_is_broken)
 
 
-@pytest.mark.parametrize("share", [0.2, 0.5])
+@pytest.mark.parametrize("share", [0.2, 0.5, 0.8])
 def test_a_caller_that_needs_the_canary_goes_there_without_taking_others_along(
     share: float,
 ) -> None:
@@ -215,3 +223,9 @@ def test_the_failures_of_quiet_endpoints_add_up() -> None:
     for function in "abcdefgh":
         analysis.add([{function: {"2": Tally(failures=1), "": Tally(successes=9)}}])
     assert analysis.verdict is not None
+
+
+def test_only_numbered_versions_have_an_oldest_one() -> None:
+    assert oldest_version({"1.10", "1.9", "v2.0rc1"}) == "1.9"
+    assert oldest_version({"3fa91c", "7be204"}) is None
+    assert oldest_version({"1.9-blue", "1.9-green"}) is None
