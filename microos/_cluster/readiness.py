@@ -54,6 +54,7 @@ class NodeReadiness:
     def __post_init__(self) -> None:
         self._clock = self._local.runtime.clock
         self._unmet: list[Callable[[], str]] = []
+        self._caught_up_callbacks: list[Callable[[], None]] = []
         self.has_data = trio.Event()
         """Set once every readiness condition has been met."""
         self.failed = trio.Event()
@@ -78,6 +79,10 @@ class NodeReadiness:
                 log. The condition latches: once met, it is never checked again.
         """
         self._unmet.append(missing)
+
+    def on_caught_up(self, callback: Callable[[], None]) -> None:
+        """Call `callback` when the node has first caught up with the log. Register before start."""
+        self._caught_up_callbacks.append(callback)
 
     def fail(self, reason: str) -> None:
         """Report that only a restart can help this node."""
@@ -196,6 +201,8 @@ class NodeReadiness:
     async def poll_conditions(self) -> None:
         """Poll the readiness conditions, so that they latch even if nobody asks for them."""
         await self.wait_ready()
+        for callback in self._caught_up_callbacks:
+            callback()
         report_at = self._clock.now() + LOG_WAITING_AFTER
         while reason := self.missing_data():
             if self._clock.now() >= report_at and self._members.health.phase == "ready":

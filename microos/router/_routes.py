@@ -36,7 +36,6 @@ from microos.discovery._eligibility import Eligibility
 from microos.errors import MicroosError
 from microos.router._rollback import Rollback, SplitTallies
 from microos.router._routing import Routing
-from microos.router._split import TrafficSplit
 
 DOCUMENT = "routes"
 NAMESPACE = "microos"
@@ -80,11 +79,12 @@ class Routes(Handle):
         self._routing = routing
         self._config = config
         self._eligibility = eligibility
+        self._has_caught_up = False
         self._value = config.value(DOCUMENT, TrafficSplits, namespace=NAMESPACE)
         routing.tags.sign_with(self._read_secret)
         kernel.calls.serve(TALLIES_ENDPOINT, self._serve_tallies)
         kernel.tasks.on_start(self._run)
-        kernel.tasks.on_start(self._update_eligibility)
+        kernel.readiness.on_caught_up(self._on_caught_up)
 
     def all(self) -> TrafficSplits:
         """Return this node's copy of all splits, as `{service: {version or label: share}}`."""
@@ -164,15 +164,17 @@ class Routes(Handle):
         await self._value.update(change, timeout=timeout)
         # Apply the change on this node now. The background task would do so too, but possibly too
         # late for a call that is made right after we return.
-        self._routing.set_splits(self.all())
+        self._apply_splits()
 
-    async def _update_eligibility(self) -> None:
+    def _on_caught_up(self) -> None:
+        self._has_caught_up = True
+        self._apply_splits()
+
+    def _apply_splits(self) -> None:
+        self._routing.set_splits(self.all())
         # Until this node has caught up, a missing document doesn't mean that there are no splits.
-        await self._kernel.readiness.wait_ready()
-        async with self._config.watch(DOCUMENT, namespace=NAMESPACE) as states:
-            async for _ in states:
-                splits = {name: TrafficSplit(name, shares) for name, shares in self.all().items()}
-                self._eligibility.set_splits(splits)
+        if self._has_caught_up:
+            self._eligibility.set_splits(self._routing.splits)
 
     async def _run(self) -> None:
         """Keep the router's splits up to date, and roll back failing canaries."""
@@ -180,8 +182,8 @@ class Routes(Handle):
             while True:
                 wait = ANALYSIS_INTERVAL if self.all() else inf
                 with self._clock.timeout_at(self._clock.now() + wait):
-                    state = await anext(states)
-                    self._routing.set_splits(_parse_splits(state.value))
+                    await anext(states)
+                    self._apply_splits()
                     continue
                 # The splits haven't changed for a whole interval.
                 if self._runs_canary_analysis():
