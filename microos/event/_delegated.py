@@ -67,6 +67,8 @@ class GroupInfo(msgspec.Struct, frozen=True):
     """The service that created the group."""
     oldest: float = 0.0
     """When the oldest unhandled event was published, as Unix time, or 0 if there is none."""
+    ejected: tuple[str, ...] = ()
+    """The node name of each consumer that gets no events because it keeps failing."""
 
 
 class _DeadLetterRequest(msgspec.Struct, frozen=True, array_like=True):

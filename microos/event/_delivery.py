@@ -23,7 +23,8 @@ While an event awaits redelivery, later events with the same key are evicted fro
 reread once the failed event has been handled, so one failing key can't block all other keys.
 
 An event that can't be decoded waits in the same way, but without using up attempts, because a
-deployment may be about to hand its partition to code that understands it.
+deployment may be about to hand its partition to code that understands it. Such events may fill
+only part of a partition's buffer, so that they never block other keys.
 
 Most partitions are *in step*: they are read together, and share one read position. A read only
 visits the others, which are new, full or revoked, or have events to reread.
@@ -32,7 +33,7 @@ visits the others, which are new, full or revoked, or have events to reread.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Container, Mapping
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from heapq import heapify, heappop, heappush
 from math import ceil, inf
 
@@ -92,6 +93,11 @@ read would then return the events of only a few.
 UNDECODABLE_WAIT = 300.0
 """Seconds for which an event waits for code that can decode it, before it is dead-lettered."""
 
+UNDECODABLE_WAIT_IN_SPLIT = 3600.0
+"""The same during a traffic split, because a canary takes much longer than a rolling restart."""
+
+CROWDED = "too many events are waiting for code that can decode them"
+
 NOT_STARTED_DELAY = 1.0
 """Seconds before an event that never reached its handler is delivered again."""
 
@@ -146,15 +152,22 @@ class _PendingEvent(msgspec.Struct, eq=False, gc=False):
     """Why the last attempt failed."""
     undecodable_since: int = 0
     """See `UnackedEvent`."""
+    retry_at: int = 0
+    """See `UnackedEvent`."""
 
     @property
     def is_suspect(self) -> bool:
         return self.crashes >= SUSPECT_CRASHES
 
-    def inherit(self, unacked: UnackedEvent) -> None:
+    def inherit(self, unacked: UnackedEvent, now: float, unix_time: float) -> None:
         """Continue from what the partition's previous owner committed about this event."""
         self.attempts = unacked.attempts
         self.undecodable_since = unacked.undecodable_since
+        if unacked.retry_at > unix_time:
+            self.retry_at = unacked.retry_at
+            # The previous owner's clock may be ahead of ours.
+            longest = REDELIVERY_BACKOFF.delay(self.attempts - 1)
+            self.due = now + min(self.retry_at - unix_time, longest)
         # An event that is still listed as in flight was interrupted by a crash.
         self.crashes = unacked.crashes + 1 if unacked.is_running else unacked.crashes
         if self.crashes > SUSPECT_CRASHES:
@@ -185,6 +198,8 @@ class _PartitionCursor(msgspec.Struct, eq=False):
     """See `PartitionProgress`."""
     listed_until: int
     """Commits list the pending events up to this position. No later one has been started."""
+    assigned_at: tuple[float, float]
+    """When the partition was taken over, on the node's clock and as Unix time."""
     doubted: int = 0
     """The number of in-doubt events that have been read so far."""
     pending: dict[int, _PendingEvent] = {}
@@ -221,6 +236,10 @@ class ConsumerCore:
     """
 
     _partition_count = PARTITIONS
+
+    # What undecodable events may hold, which must stay below the level at which reading resumes.
+    _held_events_max = 3 * limits.EVENTS_PENDING // 8
+    _held_bytes_max = limits.EVENTS_PENDING_BYTES // 4
 
     def __init__(
         self,
@@ -287,11 +306,14 @@ class ConsumerCore:
 
     # Partitions.
 
-    def assign(self, progress: PartitionProgress, end: int) -> None:
+    def assign(
+        self, progress: PartitionProgress, end: int, *, now: float = 0.0, unix_time: float = 0.0
+    ) -> None:
         """Take over a partition, resuming from its committed progress.
 
         Args:
             end: The position of the newest event in the log.
+            now: With `unix_time`, this lets the previous owner's backoffs continue.
         """
         self._read_omits_partition = True
         inherited = {event.position: event for event in progress.pending}
@@ -304,6 +326,7 @@ class ConsumerCore:
             doubtful=doubtful,
             crashes=progress.crashes,
             listed_until=progress.position,
+            assigned_at=(now, unix_time),
         )
         self._partitions[partition.number] = self._out_of_step[partition.number] = partition
 
@@ -493,7 +516,7 @@ class ConsumerCore:
             self._doubt(partition, event)
         unacked = partition.inherited.pop(stored.position, None)
         if unacked is not None:
-            event.inherit(unacked)
+            event.inherit(unacked, *partition.assigned_at)
         partition.pending[stored.position] = event
         partition.has_progress = True
         self._pending_count += 1
@@ -608,6 +631,7 @@ class ConsumerCore:
         while self._delayed and self._delayed[0][0] <= now:
             _, _, event = heappop(self._delayed)
             event.due = -inf  # Otherwise, `_enqueue` would delay it again.
+            event.retry_at = 0
             self._enqueue(event)
 
     def _cut_backoffs_short(self, now: float, interventions: Mapping[int, Intervention]) -> None:
@@ -671,8 +695,19 @@ class ConsumerCore:
             partition.is_being_read = False
             self._read_omits_partition = True
 
+    def is_first_attempt(self, stored: StoredEvent) -> bool:
+        """Return whether a running event has never failed before, here or elsewhere."""
+        partition = self._partitions[stored.key % self._partition_count]
+        return partition.pending[stored.position].attempts == 1
+
     def failed(
-        self, stored: StoredEvent, reason: str, now: float, *, permanent: bool = False
+        self,
+        stored: StoredEvent,
+        reason: str,
+        now: float,
+        *,
+        unix_time: float = 0.0,
+        permanent: bool = False,
     ) -> None:
         """Record that the handler failed, and schedule a redelivery or a dead letter.
 
@@ -685,17 +720,27 @@ class ConsumerCore:
             self._dead.append(event)
             return
         if event.attempts < self._max_attempts:
-            event.due = now + REDELIVERY_BACKOFF.delay(event.attempts - 1)
+            delay = REDELIVERY_BACKOFF.delay(event.attempts - 1)
+            event.due = now + delay
+            event.retry_at = ceil(unix_time + delay)
             self._evict_successors(partition, self._queues[self._queue_of(stored)])
         self._enqueue(event)
 
     def undecodable(
-        self, stored: StoredEvent, reason: str, now: float, *, unix_time: float, is_counted: bool
+        self,
+        stored: StoredEvent,
+        reason: str,
+        now: float,
+        *,
+        unix_time: float,
+        is_counted: bool,
+        is_split: bool,
     ) -> None:
         """Let an event wait for other code, or dead-letter it if it has waited long enough.
 
         Args:
             is_counted: Whether the attempt counts toward the limit nevertheless.
+            is_split: Whether a traffic split gives a share to other instances than our kind.
         """
         partition, event = self._mark_failed(stored, reason)
         # Once a wait has been futile, the time that events have spent in the log since then counts
@@ -704,16 +749,46 @@ class ConsumerCore:
         since = event.undecodable_since or max(published_at, self._futile_since)
         event.undecodable_since = int(min(since, unix_time))
 
-        remaining = event.undecodable_since + UNDECODABLE_WAIT - unix_time
+        wait = UNDECODABLE_WAIT_IN_SPLIT if is_split else UNDECODABLE_WAIT
+        remaining = event.undecodable_since + wait - unix_time
         if remaining <= 0:
             self._futile_since = min(self._futile_since, event.undecodable_since)
-            self._dead.append(event)
+            self._give_up_waiting(event, "no code that can decode it has taken over")
+            return
+        if self._hold_too_much([event, *self._waiting_for_code(partition)]):
+            self._give_up_waiting(event, CROWDED)
             return
         if not is_counted:
             event.attempts -= 1
-        event.due = now + ceil(remaining)  # A tiny remainder might not advance the clock.
+        delay = min(remaining, UNDECODABLE_WAIT)  # The split may have ended by then.
+        event.due = now + ceil(delay)  # A tiny remainder might not advance the clock.
         self._evict_successors(partition, self._queues[self._queue_of(stored)])
         self._enqueue(event)
+
+    @staticmethod
+    def _waiting_for_code(partition: _PartitionCursor) -> list[_PendingEvent]:
+        undecodable = [each for each in partition.pending.values() if each.undecodable_since]
+        return [each for each in undecodable if each.due > -inf and not each.is_running]
+
+    def _held_by(self, event: _PendingEvent) -> Sequence[_PendingEvent]:
+        """Return the events that stay in memory for as long as this one waits."""
+        return (event,)
+
+    def _hold_too_much(self, waiting: list[_PendingEvent]) -> bool:
+        """Return whether these events of one partition could keep other keys from being read."""
+        held = [each for event in waiting for each in self._held_by(event)]
+        if len(held) > self._held_events_max:
+            return True
+        if self._pending_bytes <= self._held_bytes_max:
+            return False
+        size = sum(len(each.stored.record) for each in held)
+        return size > self._held_bytes_max / len(self._partitions)
+
+    def _give_up_waiting(self, event: _PendingEvent, cause: str) -> None:
+        advice = f"; {cause}, so deploy such code and run `microos event retry`"
+        event.reason = event.reason[: limits.EVENT_STRING_LENGTH - len(advice)] + advice
+        event.due = -inf
+        self._dead.append(event)
 
     def _mark_failed(
         self, stored: StoredEvent, reason: str
@@ -863,7 +938,12 @@ class ConsumerCore:
                 attempts = event.attempts
             unacked.append(
                 UnackedEvent(
-                    position, attempts, is_in_flight, event.crashes, event.undecodable_since
+                    position,
+                    attempts,
+                    is_in_flight,
+                    event.crashes,
+                    event.undecodable_since,
+                    event.retry_at,
                 )
             )
         return unacked

@@ -10,29 +10,40 @@ from microos._base.backoff import Backoff
 FAILING_KEYS = 5
 """A consumer is failing once this many different keys have failed, with no success in between."""
 
+USUAL_FACTOR = 4
+USUAL_DECAY = 0.99
+USUAL_MAX = 64
+"""In a partial outage, streaks happen by chance. One must therefore also outlast a multiple of the
+longest that has ended in a success, whose length decays with every further success.
+"""
+
 TRIAL_BACKOFF = Backoff(30.0, 300.0)
 """How long a failing consumer goes without partitions before it is tried again."""
 
 
 class FailureStreak:
-    """One handler's failures since its last success."""
+    """One handler's failed first attempts since its last success."""
 
     def __init__(self) -> None:
         self.is_failing = False
         self.trial_at = inf
         """When to ask for partitions again, on the node's clock."""
         self._keys: set[int] = set()
+        self._usual_length = 0.0
         self._trials = 0
 
     def succeeded(self) -> None:
         self.is_failing = False
+        length = min(len(self._keys), USUAL_MAX)
+        self._usual_length = max(length, USUAL_DECAY * self._usual_length)
         self._keys.clear()
         self._trials = 0
 
     def failed(self, key: int) -> None:
-        if len(self._keys) < FAILING_KEYS:
+        needed = FAILING_KEYS + int(USUAL_FACTOR * self._usual_length)
+        if len(self._keys) < needed:
             self._keys.add(key)
-        self.is_failing = len(self._keys) == FAILING_KEYS
+        self.is_failing = len(self._keys) == needed
 
     def update(self, now: float, *, is_passed_over: bool) -> None:
         """Schedule or begin a trial, because a consumer without events can't show that it works."""

@@ -36,6 +36,8 @@ class UnackedEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """How many crashes occurred while this event was in flight. Reset when the handler raises."""
     undecodable_since: Annotated[int, msgspec.Meta(ge=0, lt=1 << 37)] = 0
     """The Unix time since which the event has waited for code that can decode it, or 0."""
+    retry_at: Annotated[int, msgspec.Meta(ge=0, lt=1 << 37)] = 0
+    """The Unix time at which the event's backoff ends, or 0 if it isn't in one."""
 
 
 def finished_attempts(event: UnackedEvent) -> int:

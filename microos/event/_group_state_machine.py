@@ -171,6 +171,12 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
         chosen = working if 2 * len(working) >= len(best) else best
         return {each: standings[each] for each in chosen}
 
+    def ejected_nodes(self) -> tuple[str, ...]:
+        """Return the node names of the failing consumers that others have taken over from."""
+        passed_over = set(self.staying()) - self.preferred().keys()
+        states = [state for each, state in self.consumers if each in passed_over]
+        return tuple([state.node for state in states if state.fitness.is_failing])
+
     def consumer(self, consumer_id: ConsumerId) -> _ConsumerState | None:
         """Return a consumer's state, or None if it isn't in the group. Cost: O(consumers)."""
         return next((state for consumer, state in self.consumers if consumer == consumer_id), None)

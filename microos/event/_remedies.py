@@ -350,6 +350,7 @@ class EventFailures:
                 stuck=sum(1 for event, error in failing if _is_stuck(event, error)),
                 dead_letters=self._state_machine.failures[name].count(first),
                 service=group.service,
+                ejected=group.ejected_nodes(),
             )
             groups.append(info)
         return groups

@@ -669,7 +669,9 @@ class GroupConsumer:
             self._clock.call_at(self._clock.now() + RETRY_DELAY, self.notify)
         elif not core.is_leaving:
             for partition in partitions:
-                core.assign(partition.progress, end)
+                core.assign(
+                    partition.progress, end, now=self._clock.now(), unix_time=self._clock.wall()
+                )
 
     async def _read(self, core: ConsumerCore, dispatcher: Dispatcher) -> None:
         """Feed the core with the events of its partitions, whenever it has room for them."""
@@ -953,16 +955,22 @@ class Dispatcher:
     def failed(self, stored: StoredEvent, error: MicroosError) -> None:
         reason = shorten_error(str(error))
         now = self._clock.now()
+        # A rejection is about the event, not about us, and so may be a repeated failure.
+        if self._core.is_first_attempt(stored) and not isinstance(error, RejectedError):
+            self._consumer._count_failure(stored)
         if self._is_undecodable(error):
             # An operator's retry must count, because the request stands until an attempt has.
             is_requested = stored.position in self._consumer._interventions
             self._core.undecodable(
-                stored, reason, now, unix_time=self._clock.wall(), is_counted=is_requested
+                stored,
+                reason,
+                now,
+                unix_time=self._clock.wall(),
+                is_counted=is_requested,
+                is_split=self._consumer._fitness().standing.share < 1.0,
             )
         else:
-            self._core.failed(stored, reason, now)
-        if not isinstance(error, RejectedError):  # A rejection is about the event, not about us.
-            self._consumer._count_failure(stored)
+            self._core.failed(stored, reason, now, unix_time=self._clock.wall())
         self._consumer._record_failure(stored, reason)
         self._consumer._changed.set()  # The redelivery deadline may have changed.
         self.dispatch()

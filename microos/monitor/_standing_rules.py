@@ -1,4 +1,4 @@
-"""The health rule for work that runs on unfit instances, because no better one declares it."""
+"""The health rules for workers and consumers that are unfit for their work."""
 
 from __future__ import annotations
 
@@ -13,7 +13,22 @@ from microos.task._record import service_of
 _CAUSES = {NO_SHARE: "a traffic share of 0", CRITICAL: "a critical health check"}
 
 
+def check_failing_workers(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    advice = "look for the errors in `microos logs`, then repair or stop these nodes"
+    for function, nodes in snapshot.tasks.failing_workers.items():
+        problem = f"{function} keeps failing on {format_names(nodes)}, so other workers take over"
+        yield Finding("failing_worker", "warning", "task", function, problem, advice)
+    for group in snapshot.groups:
+        if group.ejected:
+            problem = (
+                f"consumer group {group.name} keeps failing on {format_names(group.ejected)}, "
+                "so other consumers take over"
+            )
+            yield Finding("failing_worker", "warning", "group", group.name, problem, advice)
+
+
 def check_last_resort(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report work that runs on unfit instances, because no better one declares it."""
     unfit: dict[str, dict[str, int]] = {}  # The ranks above 0, by service and node name.
     for instance, rank in snapshot.ranks:
         if rank:

@@ -138,7 +138,9 @@ class AssignmentFeed:
                     attempt=task.attempts,
                     setbacks=task.failures + task.crashes,
                     expires=task.expires,
-                    is_strict=self._state_machine.workers.may_be_strict(task, attempt.function),
+                    is_strict=self._state_machine.workers.may_be_strict(
+                        task, attempt.function, self._state_machine.uptime
+                    ),
                 )
                 news.assigned.append(assignment)
         return news

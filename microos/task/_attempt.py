@@ -17,7 +17,7 @@ from microos._cluster.calls.incoming import NO_METADATA, IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._execution.portal.activity import Activity
 from microos._telemetry import sentry
-from microos._telemetry.log_record import describe_error, safe_excerpt
+from microos._telemetry.log_record import describe_error, log_event, safe_excerpt
 from microos._telemetry.span import TASK_ID
 from microos.errors import MicroosError, RejectedError, RemoteError
 from microos.rpc.failure import error_to_frame
@@ -131,6 +131,7 @@ class LocalAttempt:
         """Why the attempt was interrupted, or empty if it wasn't."""
 
         # The function's thread writes these.
+        self._ignored_field = ""
         self._has_started = False
         self._has_returned = False
         """Whether the function has returned, which is before its value is encoded as `_result`."""
@@ -163,6 +164,15 @@ class LocalAttempt:
             cancel_alarm()
         else:
             error = await self._call_handler(deadline=timeout_at)
+        if self._ignored_field:
+            log_event(
+                self._kernel.runtime.observe,
+                "warning",
+                "task.field_ignored",
+                task=self._assignment.name,
+                id=self._assignment.id,
+                reason=self._ignored_field,
+            )
         return self._conclude(error)
 
     async def _call_handler(self, deadline: float) -> MicroosError | None:
@@ -263,6 +273,9 @@ class LocalAttempt:
 
     def _note_start(self) -> None:
         self._has_started = True
+
+    def note_ignored_field(self, problem: str) -> None:
+        self._ignored_field = problem
 
     def note_return(self) -> None:
         self._has_returned = True

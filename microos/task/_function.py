@@ -17,7 +17,7 @@ from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.types import is_async, require_awaited
 from microos._values.times import is_datetime_type
 from microos.discovery._eligibility import Standing
-from microos.errors import LimitError
+from microos.errors import LimitError, RejectedError
 from microos.task._commands import FunctionSpec
 from microos.task._current import RETRY_DELAY_MAX, running_attempt
 from microos.task._record import check_task_name
@@ -136,6 +136,7 @@ class TaskEndpoint(Endpoint):
         self.options = options
         self.fingerprint = fingerprint_of(self.schema)
         """Tells apart the code of workers, even if their services have no version."""
+        self._has_ignored_field = False
         self.is_async = is_async(function)
         self.invoke = _noting_return(self.name, self.invoke, is_async=self.is_async)
 
@@ -144,7 +145,19 @@ class TaskEndpoint(Endpoint):
         values = super().arguments(body, is_json=is_json)
         if is_attempt_strict():
             self.reject_unknown_fields(body, values)
+        elif not self._has_ignored_field:  # One warning per process is enough.
+            self._report_unknown_fields(body, values)
         return values
+
+    def _report_unknown_fields(self, body: bytes, values: tuple[Any, ...]) -> None:
+        running = running_attempt.get()
+        if running is None:
+            return
+        try:
+            self.reject_unknown_fields(body, values)
+        except RejectedError as error:
+            self._has_ignored_field = True
+            running.note_ignored_field(str(error))
 
     def result(self, value: Any, *, is_json: bool = False) -> bytes:
         """Hand the encoded result to the running attempt, and return an empty response.

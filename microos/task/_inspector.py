@@ -24,6 +24,7 @@ from microos.discovery._discovery import Discovery
 from microos.errors import NoQuorumError
 from microos.sync._messages import LEADERS
 from microos.sync._state_machine import LockStateMachine
+from microos.task._placement import Placement
 from microos.task._record import (
     Number,
     TaskName,
@@ -123,6 +124,8 @@ class TaskReading(msgspec.Struct, frozen=True, array_like=True):
     """How many seconds earlier that ID's task had finished."""
     workers: dict[str, tuple[str, ...]] = {}
     """Node names by function. One function stands for all of its service's with those workers."""
+    failing_workers: dict[str, tuple[str, ...]] = {}
+    """The names of the nodes that only get trial tasks, by function."""
 
 
 _decode_question: Decoder[TaskQuestion] = Decoder(TaskQuestion)
@@ -190,10 +193,12 @@ class TaskInspector:
         largest = reading.largest if may_see(reading.largest) else ""
         postponed = [name for name in reading.postponed if may_see(name)]
         workers = {name: nodes for name, nodes in reading.workers.items() if may_see(name)}
+        failing = {name: nodes for name, nodes in reading.failing_workers.items() if may_see(name)}
         return replace(
             reading,
             counts=counts,
             workers=workers,
+            failing_workers=failing,
             schedules=schedules,
             largest=largest,
             postponed=postponed,
@@ -241,6 +246,7 @@ class TaskInspector:
             counts=self._count(),
             schedules=schedules,
             workers=self._workers_by_function(),
+            failing_workers=self._failing_workers(),
             quota=table.state.limits.quota,
             size=table.size,
             backlog_size=table.backlog_size,
@@ -259,6 +265,15 @@ class TaskInspector:
             nodes = tuple([table.state.workers[each].registration.node_name for each in sessions])
             examples.setdefault((service_of(name), nodes), name)
         return {name: nodes for (_, nodes), name in examples.items()}
+
+    def _failing_workers(self) -> dict[str, tuple[str, ...]]:
+        table = self._state_machine.workers
+        failing: dict[str, tuple[str, ...]] = {}
+        for name in sorted(table.offers):
+            nodes = Placement(table, name, self._state_machine.uptime).failing_nodes()
+            if nodes and len(failing) < NAMES_MAX:
+                failing[name] = nodes
+        return failing
 
     def _seconds_since_id_forgotten(self) -> float:
         """Return how long ago an ID was last forgotten before `result_ttl`, or infinity."""

@@ -2,9 +2,11 @@
 
 Four rules narrow down the candidates, busy or not, so a task may wait beside a free worker:
 
-1. Understanding: not a worker that has declined the task, nor its twins while other code runs.
+1. Understanding: not a worker that has declined the task, nor its twins while other code runs
+   or may be restarting.
 2. Rank: only the best `Standing.rank` that is left.
 3. Failures: a worker that fails clearly more than another gets only a trial task now and then.
+   If it fails only some more, each failure occupies its slot for longer than a success would.
 4. Shares: a group of a split gets no more than its share. The largest group is exempt, so that a
    slow canary can't hold up the queue.
 
@@ -19,18 +21,30 @@ Models: Envoy's outlier detection, and nginx's smooth weighted round robin.
 
 from __future__ import annotations
 
+from bisect import bisect_right, insort
 from collections.abc import Iterator
 from math import fsum
 
 from microos.task._commands import FunctionSpec
 from microos.task._record import Declines, TaskRecord
-from microos.task._worker_table import TrackRecord, WorkerTable
+from microos.task._worker_table import AssignedAttempt, TrackRecord, WorkerTable
 
 OUTCOME_WEIGHT = 0.1
-"""The weight of the latest outcome in a worker's failure rate."""
+"""The weight of the latest outcome in a worker's failure rate, and in a function's duration."""
 
 FAILURE_MARGIN = 0.35
 """By how much a failing worker's rate exceeds the best one. That takes five failures in a row."""
+
+WORSE_FACTOR = 1.5
+WORSE_MARGIN = 0.15
+"""A worker is worse if its rate exceeds this multiple of the others' average by this margin."""
+
+REST_FACTOR = 3.0
+REST_MAX = 300.0
+"""A worse worker's failure occupies its slot for so many tasks' durations, up to so many seconds.
+
+Failing is usually quick, so the worker would otherwise be free more often than the others.
+"""
 
 BACKOFF_MIN = 0.25
 BACKOFF_MAX = 30.0
@@ -70,7 +84,10 @@ class Placement:
 
         free: list[int] = []
         for session, function in candidates.items():
-            if not self._workers.has_capacity(session, function, is_isolated=task.is_isolated):
+            resting = len(self._rests(session)) if len(candidates) > 1 else 0
+            if not self._workers.has_capacity(
+                session, function, is_isolated=task.is_isolated, resting=resting
+            ):
                 continue
             if session in failing and self._now < self._trial_time(session, task, sound):
                 continue
@@ -92,16 +109,17 @@ class Placement:
         routing = task.routing
         record = worker.track_records.get(self._name)
         skips_turn = record is not None and self._turn.assignments < record.skips_until
+        is_worse = record is not None and record.is_worse
         # A task that has failed everywhere returns to where it failed longest ago.
         recency = routing.failed_on.index(session) if session in routing.failed_on else -1
         is_remote = routing.region not in ("", worker.registration.region)
         return (
-            is_failing and skips_turn,
+            (is_failing or is_worse) and skips_turn,
             recency,
             -self._credit(session),
             is_remote,
             skips_turn and record is not None and record.has_declined,
-            len(worker.attempts),
+            len(worker.attempts) + len(self._rests(session)),
             worker.last_fence,
             session,
         )
@@ -120,7 +138,11 @@ class Placement:
             for session, function in untried.items()
             if function.fingerprint not in declines.fingerprints
         }
-        return with_other_code or untried
+        if with_other_code:
+            return with_other_code
+        # Asked a second time, a worker ignores unknown fields, so all other code must come first.
+        deployed = self._workers.deployed_code(self._name, self._now)
+        return untried if deployed.issubset(declines.fingerprints) else {}
 
     def note_decline(self, session: int) -> None:
         record = self._record_of(session)
@@ -171,6 +193,28 @@ class Placement:
             if record.backoff and record.failure_rate > best_rate + FAILURE_MARGIN
         }
 
+    def _eligible(self) -> Offers:
+        return _best_ranked(self._understanding(Declines()))
+
+    def failing_nodes(self) -> tuple[str, ...]:
+        """Return the names of the nodes that only get trial tasks."""
+        workers = self._workers.state.workers
+        sessions = sorted(self._failing(self._eligible()))
+        return tuple([workers[session].registration.node_name for session in sessions])
+
+    def _is_worse(self, session: int) -> bool:
+        others = self._eligible()
+        others.pop(session, None)
+        if not others:
+            return False
+        average = fsum(record.failure_rate for _, record in self._records(others)) / len(others)
+        return self._record_of(session).failure_rate > WORSE_FACTOR * average + WORSE_MARGIN
+
+    def _rests(self, session: int) -> list[float]:
+        """Return the ends of the rests that a worker's slots are in."""
+        record = self._workers.state.workers[session].track_records.get(self._name)
+        return [] if record is None else record.rests[bisect_right(record.rests, self._now) :]
+
     def _trial_time(self, session: int, task: TaskRecord, sound: Offers) -> float:
         """Return when a failing worker may be tried with a task."""
         next_trial = self._record_of(session).next_trial
@@ -182,7 +226,9 @@ class Placement:
 
     def trial_times(self) -> Iterator[float]:
         """Yield the uptimes at which `place` may find a worker although nothing else changes."""
-        for _, record in self._records(self._offers):
+        yield from self._turn.departed.values()
+        for session, record in self._records(self._offers):
+            yield from self._rests(session)[:1]
             if record.backoff and record.failure_rate > FAILURE_MARGIN:
                 yield record.next_trial
                 yield self._turn.succeeded_at + BACKOFF_MAX
@@ -191,6 +237,7 @@ class Placement:
         do_others_succeed = self._turn.succeeded_at > record.failing_since
         longest = BACKOFF_MAX if do_others_succeed else BACKOFF_IN_DOUBT
         record.backoff = min(2 * record.backoff, longest)
+        record.is_worse = False  # The trial decides that anew.
         record.next_trial = self._now + record.backoff
         record.skips_until = self._turn.assignments + TURNS_SKIPPED
 
@@ -203,7 +250,17 @@ class Placement:
         record.next_trial = self._now + record.backoff
         record.skips_until = self._turn.assignments + TURNS_SKIPPED
 
-    def note_success(self, session: int) -> None:
+        record.is_worse = self._is_worse(session)
+        record.rests = self._rests(session)
+        slots = self._workers.declarations[self._name][session].concurrency
+        if record.is_worse and len(record.rests) < slots:
+            insort(record.rests, self._now + min(REST_FACTOR * self._turn.duration, REST_MAX))
+
+    def note_success(self, session: int, attempt: AssignedAttempt) -> None:
+        if attempt.assigned_at is not None:
+            duration = self._now - attempt.assigned_at
+            average = self._turn.duration or duration
+            self._turn.duration = average + OUTCOME_WEIGHT * (duration - average)
         self._turn.succeeded_at = self._now
         record = self._workers.state.workers[session].track_records.get(self._name)
         if record is not None:

@@ -563,7 +563,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         # A client may have withdrawn the function while the attempt was running.
         is_declared = session in self.workers.declarations.get(task.name, ())
         if is_declared and attempt.function.fingerprint:
-            self._learn(task, session, outcome)
+            self._learn(task, session, attempt, outcome)
         match outcome.kind:
             case "succeeded":
                 self._succeed(key, task, outcome)
@@ -587,13 +587,15 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             case _:  # It has failed, crashed, been interrupted or rejected, or is mismatched.
                 self._record_failure(key, task, attempt.function, outcome)
 
-    def _learn(self, task: TaskRecord, session: int, outcome: AttemptOutcome) -> None:
+    def _learn(
+        self, task: TaskRecord, session: int, attempt: AssignedAttempt, outcome: AttemptOutcome
+    ) -> None:
         """Note what an outcome says about the worker, and about where the task should go next."""
         placement = self._placement(task.name)
         routing = task.routing
         could_not_start = outcome.kind == "unstarted" and bool(outcome.error)
         if outcome.kind in ("succeeded", "rejected"):
-            placement.note_success(session)
+            placement.note_success(session, attempt)
         elif outcome.kind in ("failed", "crashed") or could_not_start:
             # A task that has failed before may be poisonous, and so says nothing about the worker.
             if could_not_start or task.failures + task.crashes == 0:
@@ -603,7 +605,9 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         elif outcome.is_decline:
             placement.note_decline(session)
             self.workers.refund_rate(task.name, task.fence)
-            declines = self.workers.add_decline(task, session, is_declared=outcome.kind == "unfit")
+            declines = self.workers.add_decline(
+                task, session, self.uptime, is_declared=outcome.kind == "unfit"
+            )
             review_at = (routing.review_at or self._next_review()) if declines.unfit else None
             task.routing = msgspec.structs.replace(routing, declines=declines, review_at=review_at)
 
@@ -780,7 +784,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
     @property
     def next_allowed(self) -> float:
-        """The uptime at which a rate limit or a worker's backoff next lets a queued task start."""
+        """The uptime at which a rate limit or a wait in `_placement.py` next lets a task start."""
         times: list[float] = []
         for name in self.tasks.queues:
             if name in self.workers.offers:

@@ -18,12 +18,20 @@ from microos.task._table import add_to
 BURST_DURATION = 0.1
 """A rate limit allows this many seconds' worth of starts at once, and at least one."""
 
+RESTART_WAIT = 60.0
+"""Seconds for which a worker's code is expected back after the worker has left."""
+
+DEPARTED_MAX = 4
+"""The number of fingerprints per function that can be expected back."""
+
 
 class AssignedAttempt(msgspec.Struct, array_like=True, gc=False):
     key: str
     function: FunctionSpec
     is_isolated: bool
     is_cancelled: bool = False
+    assigned_at: float | None = None
+    """On the uptime. The snapshots of 0.4.0 lack it."""
 
 
 class TrackRecord(msgspec.Struct, array_like=True, gc=False):
@@ -39,6 +47,10 @@ class TrackRecord(msgspec.Struct, array_like=True, gc=False):
     """Whether the worker has declined a task since it last succeeded."""
     skips_until: Number = 0
     """The value of `FunctionTurn.assignments` up to which other free workers may go first."""
+    is_worse: bool = False
+    """Whether the failure rate was well above the other workers' at the last failure."""
+    rests: list[float] = []
+    """For each slot that a failure keeps occupied, when it becomes free, in ascending order."""
 
 
 class WorkerRecord(msgspec.Struct, array_like=True):
@@ -62,6 +74,19 @@ class FunctionTurn(msgspec.Struct, array_like=True, gc=False):
     """The uptime at which any worker last completed a task."""
     credits: dict[str, float] = {}
     """The number of tasks by which each group of a split is behind its share."""
+    duration: float = 0.0
+    """A moving average of the seconds for which a completed task occupies its worker."""
+    departed: dict[str, float] = {}
+    """The uptime until which the code of workers that have left is expected, by fingerprint."""
+
+    def note_departure(self, fingerprint: str, now: float) -> None:
+        self.departed[fingerprint] = now + RESTART_WAIT
+        if len(self.departed) > DEPARTED_MAX:
+            _, oldest = min((until, each) for each, until in self.departed.items())
+            del self.departed[oldest]
+
+    def expected_back(self, now: float) -> set[str]:
+        return {fingerprint for fingerprint, until in self.departed.items() if until > now}
 
 
 class WorkerTableState(msgspec.Struct, array_like=True):
@@ -160,13 +185,15 @@ class WorkerTable:
 
     def remove(self, session: int, now: float) -> None:
         """Remove a worker whose attempts have all been released."""
-        del self.state.workers[session]
+        for function in self.state.workers.pop(session).registration.functions:
+            if function.fingerprint:
+                self.state.turns[function.name].note_departure(function.fingerprint, now)
         self._survey()
         # A rate limit must hold even if a function's only worker is replaced.
         self.state.turns = {
             name: turn
             for name, turn in self.state.turns.items()
-            if name in self.declarations or turn.rate_time > now
+            if name in self.declarations or turn.rate_time > now or turn.expected_back(now)
         }
 
     @property
@@ -184,11 +211,19 @@ class WorkerTable:
 
     # Declined tasks.
 
-    def add_decline(self, task: TaskRecord, session: int, *, is_declared: bool) -> Declines:
+    def deployed_code(self, name: str, now: float) -> set[str]:
+        """Return the fingerprints of a function's workers, and of those that may be restarting."""
+        running = {each.fingerprint for each in self.declarations.get(name, {}).values()}
+        turn = self.state.turns.get(name)
+        return running if turn is None else running | turn.expected_back(now)
+
+    def add_decline(
+        self, task: TaskRecord, session: int, now: float, *, is_declared: bool
+    ) -> Declines:
         """Return a task's declines with one more, and without those of workers that have left."""
         declarations = self.declarations[task.name]
         before = task.routing.declines
-        fingerprints = {each.fingerprint for each in declarations.values()}
+        fingerprints = self.deployed_code(task.name, now)
         fingerprints.intersection_update(before.fingerprints)
         unfit = declarations.keys() & before.unfit
         undeclared = declarations.keys() & before.undeclared
@@ -213,12 +248,11 @@ class WorkerTable:
         is_declared = any(session in self.state.workers for session in declines.unfit)
         return is_declared and self.have_all_declined(task.name, declines)
 
-    def may_be_strict(self, task: TaskRecord, function: FunctionSpec) -> bool:
-        """Return whether other code runs, and the task could still come back after a decline."""
+    def may_be_strict(self, task: TaskRecord, function: FunctionSpec, now: float) -> bool:
+        """Return whether other code is deployed, and the task could come back after a decline."""
         if function.fingerprint in task.routing.declines.fingerprints:
             return False
-        others = self.declarations.get(task.name, {}).values()
-        return any(other.fingerprint != function.fingerprint for other in others)
+        return bool(self.deployed_code(task.name, now) - {function.fingerprint})
 
     # Capacity.
 
@@ -241,22 +275,27 @@ class WorkerTable:
         """Return the declaration whose cluster-wide limits apply, even during a deployment."""
         return next(reversed(self.offers[name].values()))
 
-    def has_capacity(self, session: int, function: FunctionSpec, *, is_isolated: bool) -> bool:
+    def has_capacity(
+        self, session: int, function: FunctionSpec, *, is_isolated: bool, resting: int = 0
+    ) -> bool:
         """Return whether a worker has room for a task.
 
         Args:
             is_isolated: Whether the task was running on several workers that died. A worker gets
                 only one such task at a time, so that the culprit can't take the others with it.
+            resting: The number of slots that count as occupied although nothing runs in them.
         """
         if is_isolated and self._isolated_on[session]:
             return False
-        if function.uses_process and self._processes_on[session] >= self._process_capacity[session]:
+        processes = self._processes_on[session] + resting
+        if function.uses_process and processes >= self._process_capacity[session]:
             return False
-        return self._running_on[session, function.name] < function.concurrency
+        return self._running_on[session, function.name] + resting < function.concurrency
 
     def assign(self, session: int, fence: int, attempt: AssignedAttempt, now: float) -> None:
         name = attempt.function.name
         worker = self.state.workers[session]
+        attempt.assigned_at = now
         worker.attempts[fence] = attempt
         worker.last_fence = fence
         self.sessions[fence] = session

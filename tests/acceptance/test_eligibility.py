@@ -194,6 +194,9 @@ def test_a_consumer_that_fails_everything_is_ejected_until_it_works() -> None:
         orders.broken.add(1)
         assert await orders.place(cluster) == {0: 100}
         assert cluster.logged("event.consumer_ejected")
+        findings = await cluster[0].monitor.findings()
+        (problem,) = [each.problem for each in findings if each.check == "failing_worker"]
+        assert f"on {cluster[1].name}," in problem
         await cluster.sleep(35.0)
         assert await orders.place(cluster) == {0: 100}
         orders.broken.clear()
@@ -212,7 +215,42 @@ def test_a_common_outage_does_not_use_up_attempts_in_handovers() -> None:
         await cluster.sleep(70.0)
         failing = await cluster[0].events.failing("orders")
         assert len(failing) == 30
-        assert max(each.attempts for each in failing) <= 8  # The backoff alone allows 7.
+        assert max(each.attempts for each in failing) == 7  # As many as the backoff allows.
+
+    run_pair(scenario, orders)
+
+
+def test_a_handover_keeps_the_backoff_unless_an_operator_has_ended_it() -> None:
+    orders = Orders()
+    orders.broken.add(1)
+
+    async def scenario(cluster: Cluster) -> None:
+        events = cluster[0].events
+        await events.topic("placed", int).publish_many([1, 2])
+        await cluster.sleep(16.0)
+        await cluster.stop(1)
+        await events.retry_one("orders", (await events.failing("orders"))[0].id)
+        orders.broken.clear()
+        await cluster.open(1, client=True, data_dir=None)
+        await cluster.sleep(4.0)
+        assert orders.events == {1: 1}
+        await cluster.wait_until(lambda: orders.events == {1: 2}, 13.0)
+
+    run_pair(scenario, lambda machine: orders(machine) if machine else ())
+
+
+def test_failures_that_a_consumer_has_only_inherited_do_not_eject_it() -> None:
+    orders = Orders()
+    orders.broken = {0, 1}
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.stop(1)
+        await cluster[0].events.topic("placed", int).publish_many(list(range(30)))
+        await cluster.sleep(0.5)
+        await cluster.open(1, client=True, data_dir=None)
+        await cluster.sleep(10.0)
+        (group,) = await cluster[0].events.groups()
+        assert group.ejected == (cluster[0].name,)
 
     run_pair(scenario, orders)
 
@@ -293,3 +331,20 @@ def test_an_operator_can_retry_or_give_up_on_an_undecodable_event() -> None:
         assert mailer.handled == [(1, 1)]
 
     run_pair(scenario, mailer)
+
+
+def test_an_undecodable_event_waits_longer_during_a_split(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("microos.event._delivery.UNDECODABLE_WAIT", 2.0)
+    monkeypatch.setattr("microos.event._delivery.UNDECODABLE_WAIT_IN_SPLIT", 10.0)
+
+    async def scenario(cluster: Cluster) -> None:
+        events = cluster[0].events
+        await cluster[0].routes.split("mailer", {"2": 0.1})
+        await events.topic("placed").publish("x")
+        await cluster.sleep(8.0)
+        assert not await events.dead_letters("mailer")
+        await cluster.sleep(4.0)
+        (letter,) = await events.dead_letters("mailer")
+        assert "microos event retry" in letter.error
+
+    run_pair(scenario, Mailer())

@@ -87,6 +87,9 @@ def test_a_broken_worker_does_not_devour_a_backlog_and_is_used_again_once_repair
         tasks = cluster[0].tasks
         assert await burst(cluster, 40) == {"1": 40}
         assert sum(each.attempts - 1 for each in await tasks.search()) <= 12
+        findings = await cluster[0].monitor.findings()
+        (problem,) = [each.problem for each in findings if each.check == "failing_worker"]
+        assert f"on {cluster[2].name}," in problem
 
         faults.clear()
         for _ in range(3):  # One is a trial, and only the leader's timer can start the next.
@@ -164,5 +167,26 @@ def test_a_field_that_no_worker_knows_is_ignored() -> None:
         await cluster.sleep(2.0)
 
         assert await one_by_one(cluster, 3, {"id": 1, "removed": True}) == {"old": 3}
+        assert len(cluster.logged("task.field_ignored")) == 1
 
     run(scenario, taking(Order, "old"), taking(GiftOrder, "new", version="2"))
+
+
+def test_a_field_is_not_dropped_while_the_code_that_knows_it_may_be_restarting(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("microos.task._worker_table.RESTART_WAIT", 10.0)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.stop(2)
+        await cluster.sleep(16.0)  # Its lease ends.
+        handle = await cluster[0].tasks.enqueue(work, GiftOrder(1, "for Ann"))
+        assert await one_by_one(cluster, 2, Order(1)) == {"old": 2}
+        await cluster.open(2, client=True)
+        assert await handle.result() == "new"
+
+        await cluster.stop(2)
+        handle = await cluster[0].tasks.enqueue(work, GiftOrder(1, "for Ann"))
+        assert await handle.result(timeout=30.0) == "old"
+
+    run(scenario, taking(Order, "old"), taking(GiftOrder, "new"))

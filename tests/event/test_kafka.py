@@ -686,7 +686,9 @@ async def test_a_version_without_a_share_hands_over_what_it_cannot_decode(
         await until(lambda: by_old == [7])
 
 
-def test_a_commit_keeps_the_time_since_which_an_event_is_undecodable() -> None:
-    progress = PartitionProgress(0, 9, (UnackedEvent(5), UnackedEvent(7, undecodable_since=1234)))
+def test_a_commit_keeps_the_backoff_and_the_wait_for_other_code() -> None:
+    progress = PartitionProgress(
+        0, 9, (UnackedEvent(5, 1, retry_at=99), UnackedEvent(7, undecodable_since=1234))
+    )
 
     assert from_commit(*to_commit(progress, 0), 0) == progress

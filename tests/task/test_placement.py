@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from itertools import count
+from random import Random
 from typing import Any
 
 import msgspec
@@ -77,6 +78,39 @@ def test_a_failing_worker_gets_less_even_at_low_load_and_recovers() -> None:
 
     assert broken["n1"] <= 10
     assert repaired["n1"] >= 15
+
+
+def under_backlog(*failure_rates: float) -> list[int]:
+    """Count each worker's tasks in a minute, if a failure is instant and a success takes 1 s."""
+    driver = with_workers(*[spec(attempts=1)] * len(failure_rates))
+    random = Random(1)
+    taken = [0] * len(failure_rates)
+    for _ in range(2 * len(failure_rates)):
+        driver.enqueue(next(ids))
+    for _ in range(60):
+        succeeding = []
+        for index, rate in enumerate(failure_rates):
+            while running := driver.running(index + 1):
+                taken[index] += 1
+                driver.enqueue(next(ids))
+                if random.random() >= rate:
+                    succeeding += running
+                    break
+                driver.finish(running[0], "failed")
+        driver.advance(1.0)
+        for id in succeeding:
+            driver.finish(id)
+    return taken
+
+
+def test_a_worker_that_fails_some_tasks_quickly_gets_fewer() -> None:
+    flaky, sound = under_backlog(0.3, 0.0)
+
+    assert flaky < sound
+
+
+def test_some_failures_everywhere_keep_all_workers_busy() -> None:
+    assert min(under_backlog(0.1, 0.1, 0.1)) >= 57
 
 
 def test_a_common_outage_keeps_the_load_even() -> None:

@@ -364,7 +364,12 @@ class _Membership:
         self._commit_requested_at = self._clock.now()
         self._numbers = {partition: number for number, partition in enumerate(assigned)}
         for number, (progress, end) in enumerate(assigned.values()):
-            self._core.assign(msgspec.structs.replace(progress, partition=number), end)
+            self._core.assign(
+                msgspec.structs.replace(progress, partition=number),
+                end,
+                now=self._clock.now(),
+                unix_time=self._clock.wall(),
+            )
 
     async def exchange(self, batch: _Batch, is_revoked: bool) -> _PollerActions:
         """Accept new events and return the next actions, once the previous ones are done.
@@ -391,7 +396,8 @@ class _Membership:
         if is_releasing:
             for number in core.partitions:
                 core.revoke(number)
-        self._dispatcher.dispatch()
+        # The batch may have events in a backoff that an operator has already cut short.
+        self._dispatcher.dispatch(self._consumer._interventions if batch else None)
 
         topics = self.topics
         may_poll = await self._hold_poller(now, awaits_commit=is_releasing or starts_announced)

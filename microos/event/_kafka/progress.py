@@ -20,7 +20,8 @@ from operator import attrgetter
 import msgspec
 
 from microos._base.codec import DECODE_ERRORS
-from microos.event._delivery import ConsumerCore
+from microos._base.limits import MIB
+from microos.event._delivery import CROWDED, ConsumerCore, _PartitionCursor, _PendingEvent
 from microos.event._group_commands import PartitionProgress, UnackedEvent
 from microos.event._record import StoredEvent
 
@@ -49,6 +50,8 @@ class _OffsetMetadata(msgspec.Struct, frozen=True, array_like=True):
     """Events' `attempts`, `is_running` and `crashes`, by position, where they aren't all zero."""
     undecodable_since: dict[int, int] = {}
     """By position. It is separate from `attempted`, which earlier releases have committed too."""
+    retry_at: list[int] = []
+    """For each pending event, in order."""
 
 
 def to_commit(progress: PartitionProgress, base: int) -> tuple[int, str]:
@@ -88,6 +91,7 @@ def _encode_metadata(
             for each in pending
             if each.undecodable_since
         },
+        retry_at=[each.retry_at for each in pending],
     )
     compressed = zlib.compress(msgspec.msgpack.encode(metadata), level=1)
     return MARK + b64encode(compressed).decode()
@@ -103,13 +107,15 @@ def from_commit(offset: int, text: str | None, base: int) -> PartitionProgress:
         with suppress(*DECODE_ERRORS, ValueError, zlib.error):
             data = zlib.decompress(b64decode(text.removeprefix(MARK)))
             metadata = msgspec.msgpack.decode(data, type=_OffsetMetadata)
+            retry_times = metadata.retry_at or [0] * len(metadata.gaps)
             pending = tuple(
                 UnackedEvent(
                     first + distance,
                     *metadata.attempted.get(distance, (0, False, 0)),
                     metadata.undecodable_since.get(distance, 0),
+                    retry_at,
                 )
-                for distance in accumulate(metadata.gaps)
+                for distance, retry_at in zip(accumulate(metadata.gaps), retry_times, strict=True)
             )
             position = first + metadata.position
             return PartitionProgress(0, position, pending, metadata.crashes, metadata.is_released)
@@ -131,6 +137,8 @@ class PushedConsumerCore(ConsumerCore):
     """
 
     _partition_count = 1 << 32
+    _held_events_max = 384
+    _held_bytes_max = MIB
     waits_for_read = False
 
     def push(self, number: int, events: Sequence[StoredEvent], until: int) -> None:
@@ -147,6 +155,21 @@ class PushedConsumerCore(ConsumerCore):
                 )
         partition.has_progress |= until > partition.position
         self._advance(partition, until)
+        if self._delayed:
+            self._make_room(partition)
+
+    def _make_room(self, partition: _PartitionCursor) -> None:
+        """Give up on the undecodable events behind which too many others have queued up."""
+        waiting = self._waiting_for_code(partition)
+        waiting.sort(key=lambda event: len(self._held_by(event)))
+        while self._hold_too_much(waiting):
+            event = waiting.pop()
+            self._stop_scheduling({event.stored.position})
+            event.attempts += 1  # As with any dead letter, the last attempt counts.
+            self._give_up_waiting(event, CROWDED)
+
+    def _held_by(self, event: _PendingEvent) -> Sequence[_PendingEvent]:
+        return self._queues[self._queue_of(event.stored)]
 
     def touch(self, stored: StoredEvent | None = None) -> None:
         """Include an event's partition, or else any partition, in the next commit."""

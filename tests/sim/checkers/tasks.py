@@ -160,6 +160,7 @@ class TaskChecker:
             keeps_failing = record.backoff > 0 and record.failure_rate > FAILURE_MARGIN
             may_idle = claim < max(claims.values()) or (keeps_failing and len(claims) > 1)
             busy = sum(each.function.name == "shop.work" for each in worker.attempts.values())
+            busy += sum(until > self._state_machine.uptime for until in record.rests)
             if busy < CONCURRENCY and not may_idle:
                 self._fail("assignment", f"a task is queued beside {worker}")
 
