@@ -377,10 +377,12 @@ def _has_more_fields(sent: Any, kept: Any) -> bool:
         return len(sent) > len(kept) or any(map(_has_more_fields, sent, kept))
     if type(sent) is not dict or type(kept) is not dict:
         return False
+    unset = sent.get(UNSET, {})
     return any(
         key not in kept or _has_more_fields(value, kept[key])
         for key, value in sent.items()
-        if key != UNSET
+        # A new field that the sender doesn't use is no loss.
+        if key != UNSET and value is not None and not unset.get(key)
     )
 
 

@@ -300,7 +300,7 @@ class ConsumerCore:
         self._pending_bytes = 0
         """The total size of the pending events."""
         self._futile_since = inf
-        """The Unix time at which the first wait began that no deployment has ended."""
+        """When the earliest wait for other code began that then timed out, as Unix time."""
         self.is_leaving = False
         """Whether the node is stopping (see `leave`)."""
 

@@ -37,7 +37,8 @@ class Assignment(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The number of failures and crashes so far, from which the backoff follows."""
     expires: float | None = None
     is_strict: bool = False
-    """Whether to decline if in doubt. If all other code does too, the task returns without this."""
+    """Whether to decline the task if it has unknown fields, because other code may know them."""
+    was_declined: bool = False
 
 
 class PollAssignments(msgspec.Struct, frozen=True, array_like=True):
@@ -138,6 +139,7 @@ class AssignmentFeed:
                     attempt=task.attempts,
                     setbacks=task.failures + task.crashes,
                     expires=task.expires,
+                    was_declined=bool(task.routing.declines.fingerprints),
                     is_strict=self._state_machine.workers.may_be_strict(
                         task, attempt.function, self._state_machine.uptime
                     ),

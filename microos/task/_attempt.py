@@ -118,6 +118,7 @@ class LocalAttempt:
         self.is_blocking = not function.endpoint.is_async
         """Whether the function is a `def` function, and so runs in a thread."""
         self.is_strict = assignment.is_strict
+        self.was_declined = assignment.was_declined
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._function = function

@@ -57,6 +57,7 @@ class RunningAttempt(Protocol):
     """Whether the function is a `def` function, which holds a thread or a process."""
     is_strict: bool
     """See `Assignment.is_strict`."""
+    was_declined: bool
 
     def set_progress(self, fraction: float, message: str) -> None: ...
     def note_ignored_field(self, problem: str) -> None: ...

@@ -151,8 +151,8 @@ class TaskEndpoint(Endpoint):
 
     def _report_unknown_fields(self, body: bytes, values: tuple[Any, ...]) -> None:
         running = running_attempt.get()
-        if running is None:
-            return
+        if running is None or not running.was_declined:
+            return  # The check encodes the arguments again, which most tasks needn't pay for.
         try:
             self.reject_unknown_fields(body, values)
         except RejectedError as error:

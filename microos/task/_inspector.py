@@ -264,7 +264,24 @@ class TaskInspector:
         for name, sessions in sorted(table.offers.items()):
             nodes = tuple([table.state.workers[each].registration.node_name for each in sessions])
             examples.setdefault((service_of(name), nodes), name)
-        return {name: nodes for (_, nodes), name in examples.items()}
+        workers = {name: nodes for (_, nodes), name in examples.items()}
+        return workers | self._workers_of_last_resort()
+
+    def _workers_of_last_resort(self) -> dict[str, tuple[str, ...]]:
+        """Return the unfit nodes that get a function's tasks because the better ones decline."""
+        table = self._state_machine.workers
+        found = {}
+        for name, offers in table.offers.items():
+            turn = table.state.turns[name]
+            is_recent = self._state_machine.uptime < turn.last_resort_until
+            unfit = [
+                table.state.workers[session]
+                for session, each in offers.items()
+                if each.standing.rank
+            ]
+            if is_recent and unfit and len(found) < NAMES_MAX:
+                found[name] = tuple(sorted(each.registration.node_name for each in unfit))
+        return found
 
     def _failing_workers(self) -> dict[str, tuple[str, ...]]:
         table = self._state_machine.workers

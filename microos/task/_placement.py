@@ -25,6 +25,7 @@ from bisect import bisect_right, insort
 from collections.abc import Iterator
 from math import fsum
 
+from microos._base.backoff import Backoff
 from microos.task._commands import FunctionSpec
 from microos.task._record import Declines, TaskRecord
 from microos.task._worker_table import AssignedAttempt, TrackRecord, WorkerTable
@@ -46,15 +47,17 @@ REST_MAX = 300.0
 Failing is usually quick, so the worker would otherwise be free more often than the others.
 """
 
-BACKOFF_MIN = 0.25
-BACKOFF_MAX = 30.0
-"""The range of the seconds between a failing worker's trials."""
+TRIAL_BACKOFF = Backoff(0.25, 30.0)
+"""The seconds between a failing worker's trials."""
 
-BACKOFF_IN_DOUBT = 1.0
-"""The longest backoff while no other worker completes tasks, so that the tasks may be at fault."""
+TRIALS_IN_DOUBT = 2
+"""How often the backoff grows while no other worker completes tasks, so that they may be bad."""
 
 TURNS_SKIPPED = 10
 """For how many assignments a worker that has failed or declined a task lets free ones go first."""
+
+LAST_RESORT_WINDOW = 60.0
+"""Seconds for which `doctor` reports a task that only a worker of a bad rank would take."""
 
 CREDIT_MAX = 8.0
 """The number of tasks that a group can be ahead or behind, which limits its burst to catch up."""
@@ -99,6 +102,8 @@ class Placement:
         chosen = min(free, key=lambda session: self._preference(session, task, session in failing))
         self._turn.assignments += 1
         self._charge(chosen, candidates)
+        if task.routing.declines.fingerprints and candidates[chosen].standing.rank:
+            self._turn.last_resort_until = self._now + LAST_RESORT_WINDOW
         if chosen in failing:
             self._back_off(self._record_of(chosen))
         return chosen
@@ -114,13 +119,13 @@ class Placement:
         recency = routing.failed_on.index(session) if session in routing.failed_on else -1
         is_remote = routing.region not in ("", worker.registration.region)
         return (
-            (is_failing or is_worse) and skips_turn,
+            (is_failing or is_worse) and skips_turn,  # One that fails more goes last.
             recency,
-            -self._credit(session),
+            -self._credit(session),  # The version that is furthest behind its share.
             is_remote,
             skips_turn and record is not None and record.has_declined,
-            len(worker.attempts) + len(self._rests(session)),
-            worker.last_fence,
+            len(worker.attempts) + len(self._rests(session)),  # The least busy.
+            worker.last_fence,  # The one that has waited longest.
             session,
         )
 
@@ -184,13 +189,13 @@ class Placement:
     def _failing(self, candidates: Offers) -> set[int]:
         """Return the workers that fail clearly more than the best one, until they next succeed."""
         records = dict(self._records(candidates))
-        best_rate = 0.0
+        best_rate = 0.0  # A worker without a record has never failed.
         if len(records) == len(candidates):
             best_rate = min(record.failure_rate for record in records.values())
         return {
             session
             for session, record in records.items()
-            if record.backoff and record.failure_rate > best_rate + FAILURE_MARGIN
+            if record.failed_last and record.failure_rate > best_rate + FAILURE_MARGIN
         }
 
     def _eligible(self) -> Offers:
@@ -221,7 +226,7 @@ class Placement:
         failed_on = task.routing.failed_on
         if session in failed_on and any(other not in failed_on for other in sound):
             # Don't spend another of its attempts here, as long as others are getting tasks done.
-            return max(next_trial, self._turn.succeeded_at + BACKOFF_MAX)
+            return max(next_trial, self._turn.succeeded_at + TRIAL_BACKOFF.maximum)
         return next_trial
 
     def trial_times(self) -> Iterator[float]:
@@ -229,25 +234,27 @@ class Placement:
         yield from self._turn.departed.values()
         for session, record in self._records(self._offers):
             yield from self._rests(session)[:1]
-            if record.backoff and record.failure_rate > FAILURE_MARGIN:
+            if record.failed_last and record.failure_rate > FAILURE_MARGIN:
                 yield record.next_trial
-                yield self._turn.succeeded_at + BACKOFF_MAX
+                yield self._turn.succeeded_at + TRIAL_BACKOFF.maximum
 
     def _back_off(self, record: TrackRecord) -> None:
         do_others_succeed = self._turn.succeeded_at > record.failing_since
-        longest = BACKOFF_MAX if do_others_succeed else BACKOFF_IN_DOUBT
-        record.backoff = min(2 * record.backoff, longest)
+        record.trials += 1
+        if not do_others_succeed:
+            record.trials = min(record.trials, TRIALS_IN_DOUBT)
         record.is_worse = False  # The trial decides that anew.
-        record.next_trial = self._now + record.backoff
+        record.next_trial = self._now + TRIAL_BACKOFF.delay(record.trials)
         record.skips_until = self._turn.assignments + TURNS_SKIPPED
 
     def note_failure(self, session: int) -> None:
         record = self._record_of(session)
         record.failure_rate += OUTCOME_WEIGHT * (1 - record.failure_rate)
-        if not record.backoff:
-            record.backoff = BACKOFF_MIN
+        if not record.failed_last:
+            record.failed_last = True
+            record.trials = 0
             record.failing_since = self._now
-        record.next_trial = self._now + record.backoff
+        record.next_trial = self._now + TRIAL_BACKOFF.delay(record.trials)
         record.skips_until = self._turn.assignments + TURNS_SKIPPED
 
         record.is_worse = self._is_worse(session)
@@ -265,7 +272,7 @@ class Placement:
         record = self._workers.state.workers[session].track_records.get(self._name)
         if record is not None:
             record.failure_rate *= 1 - OUTCOME_WEIGHT
-            record.backoff = 0.0
+            record.failed_last = False
             record.has_declined = False
 
 

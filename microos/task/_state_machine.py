@@ -562,7 +562,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         task.is_overdue = False
         # A client may have withdrawn the function while the attempt was running.
         is_declared = session in self.workers.declarations.get(task.name, ())
-        if is_declared and attempt.function.fingerprint:
+        is_legacy = not attempt.function.fingerprint  # 0.4.0's entries must replay as before.
+        if is_declared and not is_legacy:
             self._learn(task, session, attempt, outcome)
         match outcome.kind:
             case "succeeded":
@@ -584,7 +585,9 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             case "expired":
                 _undo_start(task)
                 self._expire(key, task)
-            case _:  # It has failed, crashed, been interrupted or rejected, or is mismatched.
+            case (
+                _
+            ):  # It has failed, crashed, been interrupted or rejected, or (in 0.4.0) mismatched.
                 self._record_failure(key, task, attempt.function, outcome)
 
     def _learn(

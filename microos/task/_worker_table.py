@@ -39,8 +39,10 @@ class TrackRecord(msgspec.Struct, array_like=True, gc=False):
 
     failure_rate: float = 0.0
     """An exponentially weighted moving average."""
-    backoff: float = 0.0
-    """The seconds between trials, or 0 if the worker has succeeded since it last failed."""
+    failed_last: bool = False
+    """Whether the worker has failed since it last succeeded."""
+    trials: Number = 0
+    """The number of trial tasks since then, which determines the backoff."""
     failing_since: float = 0.0
     next_trial: float = 0.0
     has_declined: bool = False
@@ -78,6 +80,8 @@ class FunctionTurn(msgspec.Struct, array_like=True, gc=False):
     """A moving average of the seconds for which a completed task occupies its worker."""
     departed: dict[str, float] = {}
     """The uptime until which the code of workers that have left is expected, by fingerprint."""
+    last_resort_until: float = 0.0
+    """The uptime until which to report that a declined task went to a worker of a bad rank."""
 
     def note_departure(self, fingerprint: str, now: float) -> None:
         self.departed[fingerprint] = now + RESTART_WAIT

@@ -161,6 +161,23 @@ def test_a_task_waits_for_the_code_that_understands_it_without_holding_up_others
     run(scenario, taking(old_type, "old"), taking(new_type, "new"))
 
 
+def test_only_a_field_in_use_takes_a_task_to_a_version_without_a_share() -> None:
+    async def checks(cluster: Cluster) -> set[str]:
+        await cluster.sleep(6.0)
+        return {each.check for each in await cluster[0].monitor.findings()}
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster[0].routes.split("shop", {"2": 0.0})
+        await cluster.sleep(2.0)
+
+        assert await one_by_one(cluster, 2, SharedCart(id=1)) == {"old": 2}
+        assert "no_better_instance" not in await checks(cluster)
+        assert await one_by_one(cluster, 2, SharedCart(id=1, owner="Ann")) == {"new": 2}
+        assert "no_better_instance" in await checks(cluster)
+
+    run(scenario, taking(Cart, "old"), taking(SharedCart, "new", version="2"))
+
+
 def test_a_field_that_no_worker_knows_is_ignored() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster[0].routes.split("shop", {"2": 0.0})

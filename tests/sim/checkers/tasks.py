@@ -154,11 +154,16 @@ class TaskChecker:
             for session, function in table.offers.get("shop.work", {}).items()
             if not table.state.workers[session].is_suspected
         }
+        records = {
+            session: table.state.workers[session].track_records.get("shop.work", TrackRecord())
+            for session in claims
+        }
         for session, claim in claims.items():
             worker = table.state.workers[session]
-            record = worker.track_records.get("shop.work", TrackRecord())
-            keeps_failing = record.backoff > 0 and record.failure_rate > FAILURE_MARGIN
-            may_idle = claim < max(claims.values()) or (keeps_failing and len(claims) > 1)
+            record = records[session]
+            excess = record.failure_rate - min(each.failure_rate for each in records.values())
+            keeps_failing = record.failed_last and excess > FAILURE_MARGIN
+            may_idle = claim < max(claims.values()) or keeps_failing
             busy = sum(each.function.name == "shop.work" for each in worker.attempts.values())
             busy += sum(until > self._state_machine.uptime for until in record.rests)
             if busy < CONCURRENCY and not may_idle:
