@@ -270,7 +270,7 @@ class TaskInspector:
     def _workers_of_last_resort(self) -> dict[str, tuple[str, ...]]:
         """Return the unfit nodes that get a function's tasks because the better ones decline."""
         table = self._state_machine.workers
-        found = {}
+        found: dict[str, tuple[str, ...]] = {}
         for name, offers in table.offers.items():
             turn = table.state.turns[name]
             is_recent = self._state_machine.uptime < turn.last_resort_until

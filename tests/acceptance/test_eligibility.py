@@ -220,6 +220,21 @@ def test_a_common_outage_does_not_use_up_attempts_in_handovers() -> None:
     run_pair(scenario, orders)
 
 
+def test_no_consumer_is_ejected_while_most_of_them_fail() -> None:
+    orders = Orders()
+    orders.broken = {1, 2}
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.sleep(2.0)
+        await cluster[0].events.topic("placed", int).publish_many(list(range(90)))
+        await cluster.sleep(3.0)
+        (group,) = await cluster[0].events.groups()
+        assert group.lag and not group.ejected
+
+    run_cluster(scenario, 3, services=orders)
+
+
 def test_a_handover_keeps_the_backoff_unless_an_operator_has_ended_it() -> None:
     orders = Orders()
     orders.broken.add(1)
