@@ -331,20 +331,3 @@ def test_an_operator_can_retry_or_give_up_on_an_undecodable_event() -> None:
         assert mailer.handled == [(1, 1)]
 
     run_pair(scenario, mailer)
-
-
-def test_an_undecodable_event_waits_longer_during_a_split(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("microos.event._delivery.UNDECODABLE_WAIT", 2.0)
-    monkeypatch.setattr("microos.event._delivery.UNDECODABLE_WAIT_IN_SPLIT", 10.0)
-
-    async def scenario(cluster: Cluster) -> None:
-        events = cluster[0].events
-        await cluster[0].routes.split("mailer", {"2": 0.1})
-        await events.topic("placed").publish("x")
-        await cluster.sleep(8.0)
-        assert not await events.dead_letters("mailer")
-        await cluster.sleep(4.0)
-        (letter,) = await events.dead_letters("mailer")
-        assert "microos event retry" in letter.error
-
-    run_pair(scenario, Mailer())

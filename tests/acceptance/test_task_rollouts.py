@@ -172,11 +172,7 @@ def test_a_field_that_no_worker_knows_is_ignored() -> None:
     run(scenario, taking(Order, "old"), taking(GiftOrder, "new", version="2"))
 
 
-def test_a_field_is_not_dropped_while_the_code_that_knows_it_may_be_restarting(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("microos.task._worker_table.RESTART_WAIT", 10.0)
-
+def test_a_field_is_not_dropped_while_the_code_that_knows_it_may_be_restarting() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.stop(2)
         await cluster.sleep(16.0)  # Its lease ends.
@@ -187,6 +183,6 @@ def test_a_field_is_not_dropped_while_the_code_that_knows_it_may_be_restarting(
 
         await cluster.stop(2)
         handle = await cluster[0].tasks.enqueue(work, GiftOrder(1, "for Ann"))
-        assert await handle.result(timeout=30.0) == "old"
+        assert await handle.result(timeout=80.0) == "old"
 
     run(scenario, taking(Order, "old"), taking(GiftOrder, "new"))

@@ -18,6 +18,7 @@ from microos.errors import UnavailableError
 from microos.event import _delivery as consumer
 from microos.event._events import Events
 from microos.event._message_sender import IN_FLIGHT_MAX
+from tests.acceptance.test_eligibility import Mailer, run_pair
 from tests.sim.scenario import Cluster, run_cluster
 
 
@@ -419,3 +420,20 @@ def test_each_event_has_its_own_timeout() -> None:
         assert all("timed out and was cancelled" in letter.error for letter in letters)
 
     run_cluster(scenario, 1, services=lambda number: [mailer])
+
+
+def test_an_undecodable_event_waits_longer_during_a_split(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("microos.event._delivery.UNDECODABLE_WAIT", 2.0)
+    monkeypatch.setattr("microos.event._delivery.UNDECODABLE_WAIT_IN_SPLIT", 10.0)
+
+    async def scenario(cluster: Cluster) -> None:
+        events = cluster[0].events
+        await cluster[0].routes.split("mailer", {"2": 0.1})
+        await events.topic("placed").publish("x")
+        await cluster.sleep(8.0)
+        assert not await events.dead_letters("mailer")
+        await cluster.sleep(4.0)
+        (letter,) = await events.dead_letters("mailer")
+        assert "microos event retry" in letter.error
+
+    run_pair(scenario, Mailer())
