@@ -212,6 +212,7 @@ def build_features(
         kernel=kernel,
         auth=auth,
         buckets=buckets,
+        config=config,
         discovery=discovery,
         eligibility=eligibility,
         events=event_parts,

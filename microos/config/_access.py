@@ -13,6 +13,7 @@ from microos.config._paths import DEFAULT
 _BUILT_IN = {
     ("microos", "databases"): ("db.deregister", "microos:db:write"),
     ("microos", "log-levels"): ("log.level", "microos:log:write"),
+    ("microos", "route-rollbacks"): ("route", "microos:route:write"),
     ("microos", "route-secret"): ("route", "microos:route:write"),
     ("microos", "routes"): ("route", "microos:route:write"),
 }

@@ -46,14 +46,9 @@ def blame_culprits(findings: list[Finding], snapshot: ClusterSnapshot) -> list[F
 
 
 def _rolled_back(snapshot: ClusterSnapshot) -> Iterator[_Culprit]:
-    for node in snapshot.nodes:
-        for rollback, node_ids in node.symptoms.rollbacks:
-            service, _, _ = rollback.split.partition("@")
-            instances = [
-                each for each in snapshot.instances.get(service, ()) if each.node in node_ids
-            ]
-            if instances:  # Stopping the version ends the problem.
-                yield _Culprit(_rollback_finding(rollback, instances), instances)
+    for rollback, instances in snapshot.rollbacks:
+        if instances:  # Stopping the version ends the problem.
+            yield _Culprit(_rollback_finding(rollback, instances), instances)
 
 
 def _rollback_finding(rollback: Rollback, instances: Sequence[Instance]) -> Finding:

@@ -26,6 +26,7 @@ from microos._cluster.membership.health import CpuSupply, health_of
 from microos._cluster.membership.ring_membership import RingAdvert, advert_of, may_hold_log
 from microos._cluster.statistics import NodeStatistics
 from microos.auth._auth import Auth
+from microos.config._config import Config
 from microos.discovery._discovery import Discovery
 from microos.discovery._eligibility import Eligibility
 from microos.discovery._instance import Instance
@@ -45,6 +46,8 @@ from microos.monitor._recent_calls import RecentCalls, recent_calls
 from microos.monitor._reports import HealthReports, ServiceHealth
 from microos.monitor._symptoms import Symptoms, read_symptoms
 from microos.monitor._usage import ResourceUsage, UsageAndSymptoms
+from microos.router._rollback import Rollback
+from microos.router._routes import rolled_back
 from microos.settings import MonitorSettings, SyncSettings
 from microos.sync._ages import LeaseAges
 from microos.sync._lock import Sync
@@ -70,6 +73,7 @@ class HealthSources(msgspec.Struct, frozen=True, kw_only=True):
     kernel: Kernel
     auth: Auth
     buckets: Buckets
+    config: Config
     discovery: Discovery
     eligibility: Eligibility
     events: EventParts
@@ -179,6 +183,8 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """The `cluster` setting, which a new node needs. `own.cluster` is the cluster's ID instead."""
     instances: dict[str, tuple[Instance, ...]] = {}
     """The instances of each service."""
+    rollbacks: tuple[tuple[Rollback, list[Instance]], ...] = ()
+    """Each rollback that is in force, with the instances that still run its version."""
 
     @property
     def join_command(self) -> str:
@@ -353,6 +359,7 @@ class _SnapshotReader:
             thresholds=kernel.settings.monitor,
             services=node.reports.services(),
             instances={name: node.discovery.instances(name) for name in node.discovery.services()},
+            rollbacks=tuple(rolled_back(node.config, node.discovery)),
             has_tokens=bool(node.auth.cluster.machines()),
             has_secret=kernel.settings.secret is not None,
             cluster_label=kernel.settings.cluster,

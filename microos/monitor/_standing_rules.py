@@ -56,7 +56,8 @@ def check_last_resort(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             ),
             advice=(
                 "start a healthy instance that has a share of the traffic and declares this work, "
-                "or stop these instances to stop the work"
+                "or stop these instances to stop the work; a `def` leader task only moves once it "
+                "returns or calls `lease.check()`"
             ),
         )
 

@@ -19,7 +19,6 @@ from microos.kv._kv import Kv
 from microos.log._recent import LogLine, LogQuery, recent
 from microos.monitor._reachability import MISSING_WINDOW
 from microos.router._outliers import Ejection
-from microos.router._rollback import Rollback
 from microos.router._routing import Routing
 
 ITEMS_MAX = 64
@@ -72,8 +71,6 @@ class Symptoms(msgspec.Struct, frozen=True):
     embedded_buckets: Annotated[tuple[str, ...], _Bounded] = ()
     """The patterns with which `kv.backends` exempts buckets from an external engine."""
     ejections: Annotated[tuple[Ejection, ...], _Bounded] = ()
-    rollbacks: Annotated[tuple[tuple[Rollback, list[str]], ...], _Bounded] = ()
-    """Each rollback that this node has made, with the IDs of the nodes that run the version."""
 
 
 _decode: Decoder[Symptoms] = Decoder(Symptoms)
@@ -104,7 +101,6 @@ def collect_symptoms(kernel: Kernel, routing: Routing, kv: Kv) -> Symptoms:
         engines=tuple(kernel.engines.report())[:ITEMS_MAX],
         embedded_buckets=_embedded_buckets(kernel)[:ITEMS_MAX],
         ejections=tuple(routing.ejections()[:ITEMS_MAX]),
-        rollbacks=tuple(routing.rolled_back()[-ITEMS_MAX:]),
     )
 
 
@@ -133,7 +129,7 @@ def read_symptoms(body: bytes, *, is_trusted: bool) -> Symptoms | None:
         if is_trusted:
             return symptoms
         # An untrusted client speaks only for itself, so it can't accuse other hosts.
-        return msgspec.structs.replace(symptoms, rejected=(), rollbacks=())
+        return msgspec.structs.replace(symptoms, rejected=())
     return None
 
 

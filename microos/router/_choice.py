@@ -129,7 +129,7 @@ class SelectedInstance:
         if isinstance(status, int) and status >= HTTPStatus.MULTIPLE_CHOICES:
             record_status(self, status, getattr(response, "headers", None) or {})
         elif isinstance(error, Exception):
-            self.fail(redact_urls(repr(error)))
+            self._error = UnavailableError(redact_urls(repr(error)), reason="connection_lost")
         with shared_state.lock:
             if error is None or isinstance(error, Exception):
                 self._end()

@@ -44,6 +44,8 @@ class Tally(msgspec.Struct, array_like=True):
     """How many of the failures were arguments or results that didn't fit."""
     key_failures: Annotated[dict[str, _Count], msgspec.Meta(max_length=KEYS_MAX)] = {}
     """How many of the failures each affinity key may be to blame for, by hash."""
+    has_lost_calls: bool = False
+    """Whether calls were also lost with their connection. They aren't among the `failures`."""
 
     @property
     def calls(self) -> int:
@@ -68,6 +70,7 @@ class Tally(msgspec.Struct, array_like=True):
         self.successes += other.successes
         self.failures += other.failures
         self.mismatches += other.mismatches
+        self.has_lost_calls |= other.has_lost_calls
         for key_hash, failures in other.key_failures.items():
             self._add_key(key_hash, failures)
 

@@ -26,7 +26,7 @@ SplitTallies = dict[str, dict[str, Tally]]
 """The outcomes under one split, keyed by function name and then by version or label."""
 
 
-class Rollback(msgspec.Struct, frozen=True, array_like=True):
+class Rollback(msgspec.Struct, frozen=True):
     """The evidence against a version or label."""
 
     split: str
@@ -40,7 +40,8 @@ class Rollback(msgspec.Struct, frozen=True, array_like=True):
 class CanaryAnalysis:
     """Compares one version or label of a split with the rest of the service."""
 
-    def __init__(self, split: str, rule: str) -> None:
+    def __init__(self, split: str, rule: str, share: float) -> None:
+        self._share = share
         self._split = split
         self._rule = rule
         self._comparisons: dict[str, Comparison] = {}
@@ -52,10 +53,13 @@ class CanaryAnalysis:
         """Add the outcomes that each caller has seen during one interval.
 
         Args:
-            oldest_version: The version that isn't rolled back for mismatches. Otherwise, a caller
-                that was written for the canary would send everyone else there too.
+            oldest_version: The service's established version, if its number reveals it.
         """
         for function, interval in self._merge(callers).items():
+            # A killed worker takes all of its calls with it, but that is only one mishap.
+            interval.own.failures += interval.own.has_lost_calls
+            interval.peers.failures += interval.peers.has_lost_calls
+
             if interval.own.failures and len(self._comparisons) < limits.ROUTER_ENDPOINTS:
                 self._comparisons.setdefault(function, Comparison())
             comparison = self._comparisons.get(function)
@@ -66,12 +70,20 @@ class CanaryAnalysis:
             peers = comparison.peers
             own.add(interval.own)
             peers.add(interval.peers)
-            is_excused = self._rule == oldest_version and own.is_mostly_mismatches
+            is_excused = self._rule == oldest_version and self._would_promote_canary(own)
             if interval.own.failures and not is_excused and comparison.is_worse(SIGNIFICANCE):
                 self.verdict = Rollback(self._split, self._rule, function, own, peers)
                 return
             if comparison.is_cleared():
                 del self._comparisons[function]
+
+    def _would_promote_canary(self, own: Tally) -> bool:
+        """Return whether rolling back the oldest version would be a rash move to a newer one.
+
+        One broken instance, or one caller that was written for the canary, mustn't send everyone
+        there. Ejection takes care of both.
+        """
+        return self._share >= 0.5 or own.is_mostly_mismatches
 
     def _merge(self, callers: Iterable[SplitTallies]) -> dict[str, Comparison]:
         """Add up the callers' outcomes for each function, and then for all of them."""

@@ -13,7 +13,7 @@ every second for the outcomes of their calls, and `router/_rollback.py` judges t
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from math import inf
 from typing import Any
@@ -32,13 +32,19 @@ from microos._telemetry.span_recorder import OpenSpan
 from microos._telemetry.trace_context import with_split_entry
 from microos.config._config import Config
 from microos.config._value import update_unchecked
+from microos.discovery._discovery import Discovery
 from microos.discovery._eligibility import Eligibility
+from microos.discovery._instance import Instance
 from microos.errors import MicroosError
 from microos.router._rollback import Rollback, SplitTallies
 from microos.router._routing import Routing
+from microos.router._split import TrafficSplit
 
 DOCUMENT = "routes"
 NAMESPACE = "microos"
+
+ROLLBACKS_DOCUMENT = "route-rollbacks"
+"""Holds the evidence for the rollbacks that are in force, so that it outlives the leader."""
 
 SECRET_DOCUMENT = "route-secret"
 """Holds the secret that signs tags (`_tags.py`), once a split with conditions has needed it."""
@@ -219,12 +225,27 @@ class Routes(Handle):
         responses, _ = await call_all(
             self._kernel, TALLIES_ENDPOINT, b"", dict[str, SplitTallies], RESPONSE_TIMEOUT
         )
+        verdicts: list[tuple[dict[str, float], Rollback]] = []
         for split in splits:
             callers = [response.get(split.name, {}) for response in responses.values()]
             for analysis in split.analyses:
                 analysis.add(callers, self._routing.oldest_version(split.service))
                 if analysis.verdict is not None:
-                    await self._roll_back(split.shares, analysis.verdict)
+                    verdicts.append((split.shares, analysis.verdict))
+
+        await self._save_rollbacks([rollback for _, rollback in verdicts])
+        for shares, rollback in verdicts:
+            await self._roll_back(shares, rollback)
+
+    async def _save_rollbacks(self, new: list[Rollback]) -> None:
+        """Store the evidence for new rollbacks, and drop that of the ones that were undone."""
+        rollbacks = [*_rollbacks_in_force(self._config), *new]
+        if rollbacks == _saved_rollbacks(self._config):
+            return
+        document = self._config.value(ROLLBACKS_DOCUMENT, dict[str, Any], namespace=NAMESPACE)
+        value = {"rollbacks": msgspec.to_builtins(rollbacks)}
+        with suppress(MicroosError):  # The rollback itself matters more, and is logged anyway.
+            await update_unchecked(document, lambda _: value, ANALYSIS_INTERVAL)
 
     async def _roll_back(self, shares: dict[str, float], rollback: Rollback) -> None:
         """Set a version's share to 0, provided that its split still has `shares`."""
@@ -243,7 +264,6 @@ class Routes(Handle):
 
         is_rolled_back = splits.get(service) == new_shares
         if is_rolled_back:
-            self._routing.rollbacks[service, rollback.rule] = rollback
             log_event(
                 self._kernel.runtime.observe,
                 "warning",
@@ -253,6 +273,27 @@ class Routes(Handle):
                 error_rate=round(rollback.own.failure_rate, 3),
                 others=round(rollback.peers.failure_rate, 3),
             )
+
+
+def rolled_back(config: Config, discovery: Discovery) -> Iterator[tuple[Rollback, list[Instance]]]:
+    """Yield each rollback that is in force, with the instances that still run its version."""
+    for rollback in _rollbacks_in_force(config):
+        split = TrafficSplit(rollback.split, {rollback.rule: 0.0})
+        yield rollback, [each for each in discovery.instances(split.service) if split.rule(each)]
+
+
+def _rollbacks_in_force(config: Config) -> list[Rollback]:
+    splits = _parse_splits(config.get(DOCUMENT, namespace=NAMESPACE))
+    saved = _saved_rollbacks(config)
+    return [each for each in saved if splits.get(each.split, {}).get(each.rule) == 0.0]
+
+
+def _saved_rollbacks(config: Config) -> list[Rollback]:
+    value = config.get(f"{ROLLBACKS_DOCUMENT}.rollbacks", namespace=NAMESPACE)
+    try:
+        return msgspec.convert(value or [], list[Rollback])
+    except msgspec.ValidationError:
+        return []
 
 
 def _check_conditions(name: str) -> None:

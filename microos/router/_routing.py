@@ -27,7 +27,7 @@ from microos.router._outliers import Ejection
 from microos.router._pick import Candidate
 from microos.router._policy import Policy
 from microos.router._reports import FailureReports
-from microos.router._rollback import Rollback, SplitTallies
+from microos.router._rollback import SplitTallies
 from microos.router._selection import InstanceSelector
 from microos.router._split import TrafficSplit, oldest_version
 from microos.router._state import RoutedEndpoint, RoutedService
@@ -69,8 +69,6 @@ class Routing:
         """The names of the services that have been in the catalog, oldest first."""
         self.splits: dict[str, TrafficSplit] = {}
         """The traffic splits of all services, by split name."""
-        self.rollbacks: dict[tuple[str, str], Rollback] = {}
-        """The rollbacks that this node has made and that are still in force, by split and rule."""
         self.tags = SplitTags()
         self._zone = zone
         self._always_spread = always_spread
@@ -239,9 +237,6 @@ class Routing:
         self.tags.conditions = frozenset(tag for each in self.splits.values() for tag in each.tags)
         for service in self._services.values():
             service.splits = self._splits_for(service.name)
-        for name, rule in list(self.rollbacks):
-            if splits.get(name, {}).get(rule) != 0.0:
-                del self.rollbacks[name, rule]
 
     def _splits_for(self, service: str) -> tuple[TrafficSplit, ...]:
         matching = (split for split in self.splits.values() if split.service == service)
@@ -255,16 +250,6 @@ class Routing:
     def oldest_version(self, service: str) -> str | None:
         """Return a service's established version, even if this node never calls it."""
         return oldest_version({each.version for each in self._discovery.instances(service)})
-
-    def rolled_back(self) -> list[tuple[Rollback, list[str]]]:
-        """Return each of the `rollbacks`, with the IDs of the nodes that still run its version."""
-        found = []
-        for (name, rule), rollback in self.rollbacks.items():
-            if split := self.splits.get(name):
-                instances = self._discovery.instances(split.service)
-                node_ids = [each.node for each in instances if split.rule(each) == rule]
-                found.append((rollback, node_ids))
-        return found
 
     # Services and endpoints.
 

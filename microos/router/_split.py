@@ -74,7 +74,9 @@ class TrafficSplit:
 
         self._tallies: SplitTallies = {}
         """This node's outcomes since it was last polled. Instances without a rule are at `""`."""
-        self.analyses = [CanaryAnalysis(name, rule) for rule, share in self.shares.items() if share]
+        self.analyses = [
+            CanaryAnalysis(name, rule, share) for rule, share in self.shares.items() if share
+        ]
         """The whole cluster's outcomes, which only the leader collects."""
 
     def _exclusive_selectors(self, fallback: InstanceSelector) -> dict[str, InstanceSelector]:

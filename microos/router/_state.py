@@ -75,7 +75,7 @@ SUGGESTION_CANDIDATES_MAX = 256
 
 Pick = Callable[[Sequence[Candidate], float, Mapping[str, float]], Candidate]
 
-Evidence = Literal["works", "fails", "mismatch", "unavailable"]
+Evidence = Literal["works", "fails", "mismatch", "unavailable", "lost"]
 
 THROTTLING_REASONS = ("pending", "rate_limit", "shed")
 """`OverloadedError` reasons that indicate deliberate throttling, not an unhealthy instance."""
@@ -843,7 +843,7 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         affinity = _affinity(self._key, self._selector)
         if evidence == "works":
             outliers.succeeded(node_id, affinity, self.since, now)
-        elif evidence == "unavailable":
+        elif evidence in ("unavailable", "lost"):
             outliers.unavailable(node_id)
         else:
             was_ejected = outliers.is_ejected(node_id)
@@ -872,7 +872,9 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             return  # No other version serves this endpoint, so there is nothing to compare.
 
         tally = split.tally(endpoint.function, rule)
-        if evidence != "works":
+        if evidence == "lost":
+            tally.has_lost_calls = True
+        elif evidence != "works":
             key_hash = endpoint.outliers.blamable_key(self.node_id, self._key)
             tally.add_failure(key_hash, is_mismatch=evidence == "mismatch")
         else:
@@ -928,7 +930,9 @@ def _evidence_of(error: MicroosError | None, endpoint: str) -> Evidence | None:
         return "mismatch"
     if outcome_of(error) != FAILED:
         return "works"
-    return "unavailable" if _is_unavailable(error) else "fails"
+    if not _is_unavailable(error):
+        return "fails"
+    return "lost" if error.reason == "connection_lost" else "unavailable"
 
 
 def _is_throttling(error: MicroosError) -> bool:

@@ -207,7 +207,7 @@ def test_each_kind_of_fault_rolls_a_canary_back_and_its_caller_is_not_blamed() -
     Shop().run(scenario)
 
 
-def test_the_evidence_against_a_canary_outlives_its_callers() -> None:
+def test_the_evidence_against_a_canary_outlives_its_callers_and_the_leader() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster[0].routes.split("prices", {"2": 0.25})
         for _ in range(6):
@@ -218,7 +218,32 @@ def test_the_evidence_against_a_canary_outlives_its_callers() -> None:
             await cluster.stop(4)
         assert cluster[0].routes.all() == {"prices": {"2": 0.0}}
 
+        leader = cluster.leader()
+        await cluster.stop(leader)
+        await cluster.open(leader)
+        assert ("rolled_back", "prices") in await service_findings(cluster)
+
     Shop().run(scenario, first=4)
+
+
+def test_a_killed_worker_does_not_roll_its_version_back() -> None:
+    shop = Shop()
+    shop.is_repaired = True
+    shop.handler_time = 0.2
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster[0].routes.split("prices", {"2": 0.3})
+        await cluster.sleep(1.2)
+        async with trio.open_nursery() as nursery:
+            for _ in range(100):
+                nursery.start_soon(served, cluster[0], "raises", 1)
+            await cluster.sleep(0.1)
+            cluster.crash(BROKEN)
+        await cluster.sleep(5.0)
+        assert cluster[0].router.statistics().endpoints[0].error > 15
+        assert cluster[0].routes.all() == {"prices": {"2": 0.3}}
+
+    shop.run(scenario, seeds=1)
 
 
 def test_a_canary_is_rolled_back_although_all_of_its_calls_have_one_key() -> None:

@@ -208,6 +208,11 @@ def test_a_caller_that_needs_the_canary_goes_there_without_taking_others_along(
     assert fleet.picked[0] >= 19
 
 
+def test_a_failure_of_the_established_version_does_not_promote_the_canary() -> None:
+    fleet = Fleet(1, instances=2)
+    assert not rolled_back(fleet, {"1": 0.7, "2": 0.3}, 20, lambda number, key: number == 1)
+
+
 def test_a_busy_endpoint_does_not_hide_a_broken_one() -> None:
     (analysis,) = TrafficSplit("shop", {"2": 0.1}).analyses
     busy = {"2": Tally(successes=100), "": Tally(successes=900)}
