@@ -422,6 +422,8 @@ def test_each_event_has_its_own_timeout() -> None:
     run_cluster(scenario, 1, services=lambda number: [mailer])
 
 
+@pytest.mark.sim
+@pytest.mark.slow
 def test_an_undecodable_event_waits_longer_during_a_split(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("microos.event._delivery.UNDECODABLE_WAIT", 2.0)
     monkeypatch.setattr("microos.event._delivery.UNDECODABLE_WAIT_IN_SPLIT", 10.0)
