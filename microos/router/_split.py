@@ -33,7 +33,7 @@ from microos.router._rollback import CanaryAnalysis, SplitTallies
 from microos.router._selection import ANY, InstanceSelector
 from microos.rpc.metadata import Metadata
 
-_VERSION_NUMBER = re.compile(r"v?(\d+(?:\.\d+)+|\d+$)", re.ASCII)
+_VERSION_NUMBER = re.compile(r"\Av?(\d+(?:\.\d+)+|\d+$)", re.ASCII)
 
 HASH_RANGE = 1 << 64
 """The number of possible key hashes."""
