@@ -47,7 +47,8 @@ def test_calls_avoid_an_instance_while_a_check_fails() -> None:
                 async with nodes[0].discovery.watch("shop") as changes:
                     async for found in changes:
                         if {each.name for each in found if each.health == "critical"} == critical:
-                            return {await nodes[0].call(where) for _ in range(60)}
+                            # Without keys, the caller would prefer its own instance.
+                            return {await nodes[0].call(where, key=str(n)) for n in range(60)}
                 raise AssertionError("the watch has ended")
 
             failing["database"] = "n1"
@@ -62,7 +63,7 @@ def test_calls_avoid_an_instance_while_a_check_fails() -> None:
             failing.update(database="", disk="")
             responded = await callees(set())
             while responded < {"n0", "n1", "n2"}:
-                responded.add(await nodes[0].call(where))
+                responded |= await callees(set())
 
     asyncio.run(main())
 
