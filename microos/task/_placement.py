@@ -191,7 +191,7 @@ class Placement:
         records = dict(self._records(candidates))
         best_rate = 0.0  # A worker without a record has never failed.
         if len(records) == len(candidates):
-            best_rate = min(record.failure_rate for record in records.values())
+            best_rate = min((record.failure_rate for record in records.values()), default=0.0)
         return {
             session
             for session, record in records.items()

@@ -203,3 +203,15 @@ def test_a_field_is_not_dropped_while_the_code_that_knows_it_may_be_restarting()
         assert await handle.result(timeout=80.0) == "old"
 
     run(scenario, taking(Order, "old"), taking(GiftOrder, "new"))
+
+
+def test_health_can_be_read_at_every_moment_after_the_last_worker_has_died() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster[0].tasks.enqueue(work, 500.0)
+        cluster.crash(1)
+        for _ in range(30):  # The worker is first unreachable, and then loses its lease.
+            await cluster.sleep(1.0)
+            findings = await cluster[0].monitor.findings()
+            assert "failing_worker" not in [each.check for each in findings]
+
+    run(scenario, shop("1", set()))
