@@ -8,8 +8,6 @@ x-environment: &environment
   MICROOS_CLUSTER: shop
   MICROOS_SECRET: ${MICROOS_SECRET:?generate one with `microos keygen` and put it in deploy/.env}
   MICROOS_SEEDS: microos-1:7946,microos-2:7946,microos-3:7946
-  # Two nodes that have lost their volumes must not start a second cluster.
-  MICROOS_BOOTSTRAP_EXPECT: "3"
 
 x-node: &node
   build: {context: .., dockerfile: deploy/Dockerfile}

@@ -255,17 +255,14 @@ def test_invalid_settings_are_reported_with_their_name(
     assert "\n" not in found
 
 
-def test_binding_off_loopback_needs_a_secret_and_a_label() -> None:
+def test_binding_off_loopback_needs_a_secret() -> None:
     assert validation_errors(bind="10.0.0.5:7946") == (
         "bind: listening on the non-loopback address 10.0.0.5 requires a cluster secret; "
         "generate one with `microos keygen` and set MICROOS_SECRET on every node, "
         "or bind to 127.0.0.1",
-        "cluster: listening on the non-loopback address 10.0.0.5 requires a cluster label "
-        "other than the default 'local'; set `cluster` to a unique name",
     )
     assert len(validation_errors(bind="example.org:1", cluster="shop")) == 1
-    assert len(validation_errors(bind="10.0.0.5:7946", secret=KEY)) == 1
-    load(bind="10.0.0.5:7946", secret=KEY, cluster="shop").validate()
+    load(bind="10.0.0.5:7946", secret=KEY).validate()
 
 
 @pytest.mark.parametrize(

@@ -273,7 +273,7 @@ def _add_cluster_options(parser: argparse.ArgumentParser) -> None:
     add(
         "--bootstrap",
         choices=("seeds", "solo", "join", "tokens"),
-        help="how to bootstrap a new cluster: `seeds` (the default) waits for a majority of the "
+        help="how to bootstrap a new cluster: `seeds` (the default) waits for all of the "
         "seed nodes, `solo` bootstraps on this node alone, `join` only joins an existing cluster, "
         "and `tokens` is like `solo` but requires a join token from every other node",
     )

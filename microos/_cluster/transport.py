@@ -58,6 +58,7 @@ from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.core import Gossip
 from microos.gossip.diagnostics import MemberDied, MemberJoined, MemberRefuted, MemberRestarted
 from microos.gossip.members import CLIENT, LEAF, OBSERVER, LocalMember
+from microos.gossip.state import put_bounded
 
 if TYPE_CHECKING:
     from microos._cluster.admission.keys import ClusterKeys, RegisteredKeys
@@ -103,6 +104,8 @@ class NodeTransport:
         """The symmetric keys that protect the traffic between nodes, if this node has any."""
 
         self._started_at = self._clock.now()
+        self.peers_in_a_cluster: dict[BootId, None] = {}
+        """The processes that named a cluster when they connected, while this node had none."""
         self._other_clusters: dict[bytes, tuple[float, str]] = {}
         """The time and source of each foreign cluster's last connection attempt."""
         self._is_duplicate = False
@@ -327,6 +330,8 @@ class NodeTransport:
         if our_cluster and hello.cluster and hello.cluster != our_cluster:
             self._record_other_cluster(hello)
             return "other_cluster"
+        if hello.cluster and not our_cluster:
+            put_bounded(self.peers_in_a_cluster, hello.boot, None)
         return ""
 
     def _count_siblings(self, client_id: NodeId) -> int:

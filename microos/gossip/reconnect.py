@@ -3,7 +3,8 @@
 A node keeps dialing each seed address at which there is no known live member. The first attempt is
 immediate. Retries use exponential backoff from 0.2 s to 1 s during the first minute, and then occur
 every `reconnect_interval`. This handles seeds that start at the same time, seeds that restart at
-the same address, and a cluster that has lost all of its seeds.
+the same address, and a cluster that has lost all of its seeds. While all seeds are down, members
+keep to the short interval.
 
 Once per interval, each node pings a dead member with a probability equal to the ratio of dead to
 live members, so every dead member receives about one ping per interval regardless of the cluster

@@ -2,21 +2,25 @@
 
 Every node is configured with the same seed list. The nodes that it reaches are the *acceptors*,
 which run single-decree Paxos to choose the cluster's ID and initial voters. `seed_census.py`
-identifies them and sizes the quorum so that any two quorums have a node in common, whatever each
-node's DNS responses are. A chosen value is therefore never lost.
+identifies them, so that any two proposers have an acceptor in common, whatever their DNS responses
+are. A chosen value is therefore never lost.
+
+The vote must be unanimous. A majority would be enough to choose one *new* cluster, but the seed
+that is silent may be the one that holds an existing cluster's data. Only a node without a cluster
+runs this protocol, so its vote also says that it is empty.
 
     proposer                               every acceptor
       Prepare(ballot) ───────────────────▶ persist the promise, then
       ◀────────── Promise(accepted value)
       Accept(ballot, cluster) ───────────▶ persist the value, then
       ◀───────────────────────── Accepted
-      chosen by a quorum: broadcast Chosen(cluster)
+      chosen by all: broadcast Chosen(cluster)
 
 Unless it discovers an existing cluster, the acceptor with the lowest address makes a proposal once
-a quorum has been reachable for `quiet` seconds. Each subsequent acceptor waits an additional
+all have been reachable for `quiet` seconds. Each subsequent acceptor waits an additional
 `RANK_DELAY`. These delays reduce the chance of dueling proposers, but aren't required for safety.
 An acceptor that has made a promise but never learns the result starts a new round with a higher
-ballot, so a proposer that crashes mid-round can't block the bootstrap.
+ballot, so the bootstrap resumes once a proposer that crashed mid-round is back.
 
 An acceptor that loses its disk returns as a different node, without its promises, so the seeds must
 keep their disks until the bootstrap completes.
@@ -63,13 +67,6 @@ class SeedList(msgspec.Struct, frozen=True, array_like=True):
     def __str__(self) -> str:
         entries = ", ".join(self.entries)
         return f"{entries} with bootstrap_expect={self.expected}" if self.expected else entries
-
-
-class AcceptorSet(msgspec.Struct, frozen=True):
-    """The live acceptors in the order in which they propose, and how many of them must agree."""
-
-    nodes: tuple[NodeId, ...] = ()
-    quorum: int = 1
 
 
 class PaxosBallot(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -131,7 +128,7 @@ class BootstrapReject(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 
 class BootstrapChosen(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """Announces the cluster that a quorum of the acceptors has chosen."""
+    """Announces the cluster that the acceptors have chosen."""
 
     cluster: InitialCluster
 
@@ -158,19 +155,11 @@ class BootstrapRoundStarted(msgspec.Struct, frozen=True):
 
 
 class BootstrapRoundLost(msgspec.Struct, frozen=True):
-    """Too few acceptors responded in time, or one had already promised a higher ballot."""
+    """An acceptor didn't respond in time, or had already promised a higher ballot."""
 
     ballot: PaxosBallot
     promises: int
     acceptances: int
-
-
-class AcceptorsDiffer(msgspec.Struct, frozen=True):
-    """Another node has a different seed list, so it can't bootstrap a cluster with this node."""
-
-    sender: NodeId
-    theirs: SeedList
-    ours: SeedList
 
 
 class AcceptorsChanged(msgspec.Struct, frozen=True):
@@ -210,8 +199,6 @@ class _PaxosRound(msgspec.Struct):
 
     ballot: PaxosBallot
     deadline: float
-    acceptors: AcceptorSet
-    """The acceptors when the round started. Only their responses count."""
     promises: dict[NodeId, _Promise]
     value: InitialCluster | None = None
     """The proposed value, or None while promises are still being collected."""
@@ -221,8 +208,8 @@ class _PaxosRound(msgspec.Struct):
 class Bootstrap:
     """The bootstrap state machine of one node.
 
-    A node votes whenever a proposer asks it to, but proposes only if it knows that it is an
-    acceptor. Other nodes just wait for the result.
+    A node votes and proposes only while it knows all acceptors, and is one of them. Other nodes
+    just wait for the result.
     """
 
     def __init__(
@@ -266,11 +253,11 @@ class Bootstrap:
         """The highest ballot seen so far."""
 
         # The proposer's state.
-        self._acceptors = AcceptorSet()
+        self._acceptors: tuple[NodeId, ...] = ()
         self._eligible: tuple[NodeId, ...] = ()
         """The live nodes that may become the new cluster's voters."""
-        self._quorum_since: float | None = None
-        """When a quorum of the acceptors became reachable, or None if there is none."""
+        self._complete_since: float | None = None
+        """Since when all acceptors have been reachable, or None if this node has to wait."""
         self._next_leap = now
         """The earliest time at which `_highest` may take another implausibly large step."""
         self._not_before = now
@@ -288,29 +275,32 @@ class Bootstrap:
             # seed list are ignored from now on.
             pass
         else:
-            # A majority of the previous acceptors may have chosen this value, so voting again could
-            # bootstrap a second cluster.
+            # The previous acceptors may have chosen this value, so voting again could bootstrap a
+            # second cluster.
             self._out.diagnostics.append(AcceptorsChanged(saved.seeds, self._seeds))
             self._may_vote = False
 
     # Requests.
 
     def update_reachable(
-        self, acceptors: AcceptorSet, eligible: Sequence[NodeId], now: float
+        self, acceptors: tuple[NodeId, ...], eligible: Sequence[NodeId], now: float
     ) -> None:
         """Update the reachable acceptors and the eligible voters. Cost: O(acceptors).
 
         Args:
-            acceptors: The live acceptors, including this node if it is one.
+            acceptors: All acceptors, in the order in which they propose. Empty while a seed is
+                missing, or anything else suggests that a cluster may exist.
             eligible: The live nodes that may become voters. If empty, only this node is eligible.
             now: The node's clock, in seconds.
         """
+        if self._round is not None and acceptors != self._acceptors:
+            self._abandon_round(now)
         self._acceptors = acceptors
         self._eligible = tuple(sorted(eligible)) or (self._me,)
-        if self._me not in acceptors.nodes or len(acceptors.nodes) < acceptors.quorum:
-            self._quorum_since = None
-        elif self._quorum_since is None:
-            self._quorum_since = now
+        if self._me not in acceptors:
+            self._complete_since = None
+        elif self._complete_since is None:
+            self._complete_since = now
 
     def cluster_discovered(self, cluster: InitialCluster, now: float) -> None:
         """Adopt a cluster discovered through gossip.
@@ -342,9 +332,7 @@ class Bootstrap:
         if sender == self._me:
             return  # A proposer records its own votes directly, without any messages.
         if not self._has_same_seeds(message):
-            # Quorums of different seed lists needn't overlap, so we must not take part.
-            if isinstance(message, BootstrapPrepare):  # The others only carry the list's digest.
-                self._out.diagnostics.append(AcceptorsDiffer(sender, message.seeds, self._seeds))
+            # The acceptors of different seed lists needn't overlap, so we must not take part.
             return
 
         highest_named = message.promised if isinstance(message, BootstrapReject) else message.ballot
@@ -408,6 +396,8 @@ class Bootstrap:
             if self._cluster.voters:
                 self._send(sender, BootstrapChosen(self._cluster))
             return
+        if self._me not in self._acceptors:
+            return  # We may know of a silent seed, or of a cluster, that the proposer doesn't.
 
         self._highest = max(self._highest, ballot)
         if ballot < self._state.promised:
@@ -462,10 +452,10 @@ class Bootstrap:
 
     def _proposal_time(self) -> float:
         """Return when this acceptor may propose, giving higher-ranked acceptors a head start."""
-        if self._quorum_since is None:
+        if self._complete_since is None:
             return inf
-        rank = self._acceptors.nodes.index(self._me)
-        return self._quorum_since + self._settings.quiet + RANK_DELAY * rank
+        rank = self._acceptors.index(self._me)
+        return self._complete_since + self._settings.quiet + RANK_DELAY * rank
 
     def _propose(self, now: float) -> None:
         ballot = PaxosBallot(self._highest.counter + 1, self._me)
@@ -473,17 +463,17 @@ class Bootstrap:
         self._promise(ballot)
         own_promise = _Promise(self._state.accepted, self._state.value)
         self._round = _PaxosRound(
-            ballot, now + self._round_timeout(), self._acceptors, promises={self._me: own_promise}
+            ballot, now + self._round_timeout(), promises={self._me: own_promise}
         )
         self._out.diagnostics.append(BootstrapRoundStarted(ballot))
         self._broadcast(BootstrapPrepare(ballot, self._seeds))
-        self._start_accept_phase()  # A sole acceptor is a quorum by itself.
+        self._start_accept_phase()  # A sole acceptor has nobody to wait for.
 
     def _promised(self, message: BootstrapPromise, sender: NodeId) -> None:
         round = self._round
         if round is None or round.ballot != message.ballot or round.value is not None:
             return
-        if sender not in round.acceptors.nodes:
+        if sender not in self._acceptors:
             return
         if (message.accepted == _NONE) != (message.value is None):
             return  # An accepted ballot always comes with its value.
@@ -493,14 +483,14 @@ class Bootstrap:
         self._start_accept_phase()
 
     def _start_accept_phase(self) -> None:
-        """Start phase 2 once a quorum of the acceptors has promised.
+        """Start phase 2 once all acceptors have promised.
 
         The proposer must propose the accepted value with the highest ballot, because that value may
         already have been chosen. If no value has been accepted, a new cluster is proposed.
         """
         round = self._round
         assert round is not None
-        if len(round.promises) < round.acceptors.quorum:
+        if len(round.promises) < len(self._acceptors):
             return
         latest = max(round.promises.values(), key=lambda promise: promise.accepted)
         if latest.value is None:
@@ -515,9 +505,9 @@ class Bootstrap:
         round = self._round
         if round is None or round.ballot != ballot or round.value is None:
             return
-        if sender in round.acceptors.nodes:
+        if sender in self._acceptors:
             round.acceptances[sender] = None
-        if len(round.acceptances) >= round.acceptors.quorum:
+        if len(round.acceptances) >= len(self._acceptors):
             self._finish(round.value, chosen_here=True)
 
     def _rejected(self, message: BootstrapReject, now: float) -> None:
@@ -538,12 +528,12 @@ class Bootstrap:
         )
 
     def _new_cluster(self, round: _PaxosRound) -> InitialCluster:
-        """Return a new cluster to propose, preferring voters that responded in this round.
+        """Return a new cluster to propose, preferring the acceptors as its voters.
 
         The cluster ID is derived from the ballot, so one ID never refers to two sets of voters.
         """
         eligible = set(self._eligible)
-        by_preference = dict.fromkeys((*round.promises, *self._acceptors.nodes, *self._eligible))
+        by_preference = dict.fromkeys((*round.promises, *self._eligible))
         candidates = [node_id for node_id in by_preference if node_id in eligible]
         count = voters_for(len(eligible), self._settings.voters)
         suffix = xxh3(self._cluster_id + encode(round.ballot)).to_bytes(8, "big")
@@ -575,7 +565,7 @@ class Bootstrap:
         return message.seed_digest == self._digest
 
     def _broadcast(self, message: BootstrapMessage) -> None:
-        for acceptor in self._acceptors.nodes:
+        for acceptor in self._acceptors:
             if acceptor != self._me:
                 self._send(acceptor, message)
 
@@ -596,8 +586,8 @@ class Bootstrap:
             assert round.ballot == state.promised
             assert round.ballot.proposer == self._me
             assert self._me in round.promises
-            assert len(round.acceptances) < round.acceptors.quorum
-            assert (round.value is not None) == (len(round.promises) >= round.acceptors.quorum)
+            assert len(round.acceptances) < len(self._acceptors)
+            assert (round.value is not None) == (len(round.promises) >= len(self._acceptors))
             assert round.value is None or state.accepted == round.ballot
 
 

@@ -1,42 +1,40 @@
-"""Decides which nodes may vote in a bootstrap, and how many of them make a quorum.
+"""Decides whether every seed has answered, and which nodes must therefore agree on a bootstrap.
 
-Paxos (`bootstrap.py`) chooses one cluster as long as any two quorums have a node in common. Nodes
-can't agree on the seeds' addresses, because DNS responses may be partial, stale or different for
-each resolver. They do agree on their configuration, so the size of a quorum comes from the
-`SeedList` alone, and DNS only nominates the nodes that may fill it.
+Silence isn't absence: a seed that doesn't resolve or respond may hold a cluster's data. There are
+no acceptors (`bootstrap.py`) until every entry of the list reaches a live node.
 
 A *seed node* is a node that some entry of the list reaches, according to any node's resolver. Nodes
 tell the seed nodes whom they reach (`SeedView`), which is how a host that resolves its own name to
 127.0.1.1 learns that it is a seed. Votes are counted by node ID, so a node has one vote however
 many entries and addresses lead to it, and its promises stay with it when names are swapped.
 
-    n entries            a quorum is more than n/2 seed nodes   safe with at most n seed nodes
-    bootstrap_expect=N   a quorum is at least N seed nodes      safe with fewer than 2N seed nodes
+DNS responses may be partial, stale or different for each resolver, so two groups could each believe
+that they are complete. The `SeedList` alone therefore sets a minimum number of acceptors:
 
-In both cases, two quorums together are larger than the set of seed nodes, so they overlap no matter
-which name led to which node. If entries are seen to be duplicates, exactly n/2 nodes also suffice,
-provided that they include the nodes that advertise the list's IP addresses. Such a quorum overlaps
-every majority because of its size, and every other such quorum in those nodes.
+    n entries            more than n/2 seed nodes   safe with at most n seed nodes
+    bootstrap_expect=N   at least N seed nodes      safe with fewer than 2N seed nodes
+
+Two such groups overlap no matter which name led to which node. Exactly n/2 nodes also suffice if
+they include those that advertise the list's IP addresses, because any other half includes them too.
+That allows for listing each node by both its name and its address.
 
 The bound on the number of seed nodes is the one assumption about DNS, and no protocol can do
 without it: two groups that resolve the same names to their own members, and never hear of each
 other, are indistinguishable from two separate deployments. Any evidence of more nodes is used:
 
-- Without `bootstrap_expect`, there is no quorum while a name reaches several nodes, while more than
-  n seed nodes are alive, or while at most half of the entries reach a node. A name nominates nobody
-  while it has a silent address beside a working one of the same family, which may be a second node.
-  A multi-homed node still nominates itself, because none of its own addresses is silent to it.
-- With it, a quorum includes every live seed node that the proposer knows of, and more than half of
-  the nodes that its DNS responses list. Any number of nodes is therefore safe if their responses
-  are complete, even across a partition, or if any two proposers see a live node in common.
+- Without `bootstrap_expect`, there are no acceptors while a name reaches several nodes, or while
+  more than n seed nodes are alive. A name nominates nobody while it has a silent address beside a
+  working one of the same family, which may be a second node. A multi-homed node still nominates
+  itself, because none of its own addresses is silent to it.
+- With it, each address that DNS lists stands for a node that must answer.
 """
 
 from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
-from microos._base.types import Address, NodeId, is_ip_address, parse_address
-from microos.raft.bootstrap import AcceptorSet, SeedList, SeedView
+from microos._base.types import Address, NodeId, is_ip_address, is_loopback_host, parse_address
+from microos.raft.bootstrap import SeedList, SeedView
 
 _REMEDY = "or set bootstrap_expect to the number of nodes"
 
@@ -63,18 +61,33 @@ class SeedCensus:
         self.view = SeedView(seeds, ())
         """The seed nodes that this node reaches by itself."""
         self.audience: Sequence[NodeId] = ()
-        """The nodes that need `view`: the acceptors, and those behind a name that is in doubt."""
-        self.acceptors = AcceptorSet()
+        """The nodes that need `view`: the seed nodes, and those behind a name that is in doubt."""
+        self.seed_nodes: tuple[NodeId, ...] = ()
+        """The live seed nodes, in an order that is the same on every node."""
+        self.unanswered: Sequence[str] = seeds.entries
+        """The entries, or their individual addresses, that don't lead to a live node."""
         self.problem = ""
         """Why the seed list can't bootstrap a cluster, or an empty string."""
 
+    @property
+    def acceptors(self) -> tuple[NodeId, ...]:
+        """The seed nodes if none can be missing, and otherwise nobody."""
+        if self.unanswered or self.problem or len(self.seed_nodes) < self._seeds.expected:
+            return ()
+        return self.seed_nodes
+
+    def seeds_of(self, node_id: NodeId) -> SeedList | None:
+        """Return the list that a peer is bootstrapping with, or None if it hasn't told us."""
+        view = self._views.get(node_id)
+        return None if view is None else view.seeds
+
     def receive(self, view: SeedView, sender: NodeId) -> None:
         """Replace a peer's view, which counts from the next `update` for as long as it is alive."""
-        if view.seeds == self._seeds and len(view.nodes) == len(view.seeds.entries):
+        if len(view.nodes) == len(view.seeds.entries):
             self._views[sender] = view
 
     def update(self, survey: SeedSurvey) -> None:
-        """Recompute `view`, `audience`, `acceptors` and `problem`."""
+        """Recompute `view`, `audience`, `seed_nodes`, `unanswered` and `problem`."""
         # Find the nodes that we reach ourselves.
         doubtful = self._doubtful_entries(survey)
         nominated = {
@@ -90,20 +103,19 @@ class SeedCensus:
         # They all get our view. So does the node behind a doubtful name, which may nominate itself.
         doubted_nodes = {node_id for entry in doubtful for node_id in _nodes_at(entry, survey)}
         self.audience = sorted(seed_nodes | doubted_nodes)
+        self.seed_nodes = tuple(sorted(seed_nodes, key=lambda node_id: survey.live[node_id]))
 
-        if self._seeds.expected:
-            quorum, self.problem = self._quorum_by_expectation(len(seed_nodes), survey)
-        else:
-            quorum, self.problem = self._quorum_by_entries(
-                node_count=len(seed_nodes),
-                filled_count=sum(1 for nodes in nodes_by_entry if nodes),
-                nominated=nominated,
-                doubtful=doubtful,
-                live=survey.live,
-            )
-        # The acceptors take turns at proposing, and sorting gives every node the same order.
-        by_address = sorted(seed_nodes, key=lambda node_id: survey.live[node_id])
-        self.acceptors = AcceptorSet(tuple(by_address), quorum)
+        unanswered = []
+        for entry, nodes in zip(self._seeds.entries, nodes_by_entry, strict=True):
+            if not nodes:
+                unanswered.append(entry)
+            elif self._seeds.expected:
+                unanswered += [f"{entry} at {each.host}" for each in _vacant(entry, survey)]
+        self.unanswered = unanswered
+
+        if not self._seeds.expected:
+            ambiguity = _ambiguity(nominated, len(seed_nodes))
+            self.problem = ambiguity or self._shortfall(doubtful, survey.live)
 
     def _doubtful_entries(self, survey: SeedSurvey) -> list[str]:
         """Return the entries that nominate nobody, because they may stand for a second node."""
@@ -114,7 +126,7 @@ class SeedCensus:
     def _combine_views(self, live: Mapping[NodeId, Address]) -> list[set[NodeId]]:
         """Return the live nodes that each entry reaches, according to us or any live peer."""
         self._views = {sender: view for sender, view in self._views.items() if sender in live}
-        views = [self.view, *self._views.values()]
+        views = [self.view, *(each for each in self._views.values() if each.seeds == self._seeds)]
         reached = []
         for position in range(len(self._seeds.entries)):
             nodes: set[NodeId] = set()
@@ -123,72 +135,42 @@ class SeedCensus:
             reached.append(live.keys() & nodes)
         return reached
 
-    def _quorum_by_expectation(self, node_count: int, survey: SeedSurvey) -> tuple[int, str]:
-        """Return the quorum size and the `problem` if `bootstrap_expect` is set."""
-        expected = self._seeds.expected
-        listed = self._listed(survey)
-        quorum = max(expected, node_count, listed // 2 + 1)
-        if expected <= node_count < quorum:
-            return quorum, _surplus(listed)
-        return quorum, ""
-
-    def _quorum_by_entries(
-        self,
-        node_count: int,
-        filled_count: int,
-        nominated: Mapping[str, Collection[NodeId]],
-        doubtful: Sequence[str],
-        live: Mapping[NodeId, Address],
-    ) -> tuple[int, str]:
-        """Return the quorum size and the `problem` if each entry should stand for one node.
-
-        Args:
-            node_count: The number of live seed nodes.
-            filled_count: The number of entries that reach at least one of them.
-            nominated: The nodes that each entry reaches from this node.
-            doubtful: The entries that nominate nobody, because they may stand for a second node.
-            live: The advertised address of every live node.
-        """
-        entry_count = len(self._seeds.entries)
-        majority = entry_count // 2 + 1
-
-        # If several entries reach the same node, there may be too few nodes for a majority. Exactly
-        # half then suffices, provided that it includes the nodes that are listed by IP address.
-        # Any other such half includes them too, so two quorums still can't be disjoint.
-        has_duplicates = filled_count > node_count
-        is_tie = 2 * node_count == entry_count and has_duplicates
-        if is_tie and self._are_listed_ips_live(live):
-            quorum = node_count
-        else:
-            quorum = majority
-
-        # While we can't rule out a second cluster, we block the vote by asking for more nodes than
-        # there are.
-        unattainable = max(quorum, node_count + 1)
-        ambiguity = _ambiguity(nominated, node_count)
-        if ambiguity:
-            return unattainable, ambiguity
-        if filled_count < majority or node_count < quorum:
-            are_all_filled = entry_count > 0 and filled_count == entry_count
-            return unattainable, _shortfall(doubtful, is_filled=are_all_filled)
-        return quorum, ""
+    def _shortfall(self, doubtful: Sequence[str], live: Mapping[NodeId, Address]) -> str:
+        """Explain why there are too few seed nodes, unless the others just haven't started yet."""
+        if in_doubt := [entry for entry in doubtful if entry in self.unanswered]:
+            return (
+                f"seeds: some addresses of {', '.join(in_doubt)} don't respond, and may belong to "
+                "other nodes; remove them from DNS, or use IP addresses as seeds"
+            )
+        if self.unanswered or not self._seeds.entries:
+            return ""
+        half = len(self._seeds.entries) / 2
+        count = len(self.seed_nodes)
+        if count > half or (count == half and self._are_listed_ips_live(live)):
+            return ""
+        return f"seeds: several seeds reach the same node; list each node once, {_REMEDY}"
 
     def _are_listed_ips_live(self, live: Mapping[NodeId, Address]) -> bool:
         """Return whether some entries are IP addresses, and live nodes advertise all of them."""
         literals = {parse_address(entry) for entry in self._seeds.entries if is_ip_address(entry)}
         return bool(literals) and literals <= set(live.values())
 
-    def _listed(self, survey: SeedSurvey) -> int:
-        """Estimate how many nodes the seeds stand for, including those that don't respond.
 
-        A dual-stack node is listed once in each address family, so they are counted separately.
-        """
-        families: dict[bool, set[NodeId | Address]] = {False: set(), True: set()}
-        for addresses in survey.addresses.values():
-            for address in addresses:
-                families[_is_ipv6(address)].add(survey.node_at.get(address, address))
-        unresolved = sum(entry not in survey.addresses for entry in self._seeds.entries)
-        return max(map(len, families.values())) + unresolved
+def _vacant(entry: str, survey: SeedSurvey) -> list[Address]:
+    """Return the addresses of a name that may each stand for a node that hasn't answered."""
+    # A dual-stack node is listed in both families, but may only listen in one. We go by the family
+    # that lists more nodes or, if they are equal, by the one that works better.
+    families: dict[bool, list[Address]] = {False: [], True: []}
+    for address in survey.addresses.get(entry, ()):
+        families[_is_ipv6(address)].append(address)
+
+    def preference(addresses: list[Address]) -> tuple[int, int]:
+        return len(addresses), sum(each in survey.node_at for each in addresses)
+
+    listed = max(families.values(), key=preference)
+    if len(listed) == 1 and is_loopback_host(listed[0].host):
+        return []  # That is how a host may see its own name, which its peers have resolved for it.
+    return [each for each in listed if each not in survey.node_at]
 
 
 def _nodes_at(entry: str, survey: SeedSurvey) -> tuple[NodeId, ...]:
@@ -218,24 +200,4 @@ def _ambiguity(reached: Mapping[str, Collection[NodeId]], count: int) -> str:
             f"seeds: the {len(reached)} seeds reach {count} nodes, because the nodes resolve them "
             f"differently; correct the DNS records, {_REMEDY}"
         )
-    return ""
-
-
-def _surplus(listed: int) -> str:
-    """Explain why the expected number of nodes isn't enough."""
-    return (
-        f"seeds: DNS lists {listed} nodes, and more than half of them must respond; start the "
-        "others, or remove stale and secondary addresses from DNS"
-    )
-
-
-def _shortfall(doubtful: Sequence[str], *, is_filled: bool) -> str:
-    """Explain why there are too few seed nodes, unless the others just haven't started yet."""
-    if doubtful:
-        return (
-            f"seeds: some addresses of {', '.join(doubtful)} don't respond, and may belong to "
-            "other nodes; remove them from DNS, or use IP addresses as seeds"
-        )
-    if is_filled:
-        return f"seeds: several seeds reach the same node; list each node once, {_REMEDY}"
     return ""

@@ -110,9 +110,10 @@ class Settings(Section, frozen=True, kw_only=True):
     """
 
     bootstrap: Literal["seeds", "solo", "join", "tokens"] = "seeds"
-    """How a new cluster is bootstrapped if none exists: by a majority of the seeds (`seeds`) or by
-    this node alone (`solo`). With `join`, this node never bootstraps a cluster. With `tokens`, this
-    node bootstraps alone, and other machines join with a `join_token` instead of a secret.
+    """How a new cluster is bootstrapped if none exists: once every seed has answered that it is
+    empty (`seeds`), or by this node alone (`solo`). With `join`, this node never bootstraps a
+    cluster. With `tokens`, this node bootstraps alone, and other machines join with a `join_token`
+    instead of a secret.
     """
 
     bootstrap_expect: Annotated[int, Meta(ge=0, le=_SEEDS_MAX)] = 0
@@ -122,7 +123,9 @@ class Settings(Section, frozen=True, kw_only=True):
     """
 
     cluster: str = DEFAULT_CLUSTER
-    """The cluster's label. Nodes with different labels ignore each other."""
+    """The cluster's label. Nodes with different labels ignore each other. A cluster keeps its label
+    for life, because encryption keys and the names in external engines are derived from it.
+    """
 
     secret: _Secret = None
     """The cluster secret, which encrypts and authenticates all traffic. Generate a secret with
@@ -654,7 +657,7 @@ def _validate_bind(settings: Settings) -> Iterator[str]:
         return
     yield from _validate_reachability(settings, bind)
 
-    # A node that other machines can reach needs a secret and a cluster label of its own.
+    # A node that other machines can reach needs a secret.
     if not bind.host:
         # The node will listen on the address that routes to its seeds, so a remote seed exposes it.
         remote_seeds = [seed for seed in peer_hosts(settings) if is_remote_ip(seed)]
@@ -684,18 +687,13 @@ def _validate_reachability(settings: Settings, bind: PortRange) -> Iterator[str]
 
 
 def _validate_exposure(settings: Settings, action: str, name: str = "bind") -> Iterator[str]:
-    # Other machines could intercept or forge unencrypted traffic, and unrelated nodes that use the
-    # default cluster label could join by accident.
+    # Other machines could intercept or forge unencrypted traffic. The secret also keeps unrelated
+    # nodes apart, so a cluster that outgrows its first machine can keep the default label.
     if settings.secret is None and not uses_tokens(settings):
         alternative = ", or bind to 127.0.0.1" if name == "bind" else ""
         yield (
             f"{name}: {action} requires a cluster secret; generate one with `microos keygen` and "
             f"set MICROOS_SECRET on every node{alternative}"
-        )
-    if settings.cluster == DEFAULT_CLUSTER and settings.join_token is None:
-        yield (
-            f"cluster: {action} requires a cluster label other than the default "
-            f"{DEFAULT_CLUSTER!r}; set `cluster` to a unique name"
         )
 
 

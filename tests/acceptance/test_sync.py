@@ -342,7 +342,7 @@ def test_a_full_restart_keeps_the_locks_of_live_owners_and_frees_the_others() ->
 
 
 @pytest.mark.seeds(1)
-def test_only_one_side_of_a_partition_bootstraps_and_accepts_writes(seed: int) -> None:
+def test_neither_side_of_a_partition_bootstraps_and_accepts_writes(seed: int) -> None:
     async def write(cluster: Cluster, number: int, done: list[int]) -> None:
         try:
             await cluster[number].config.set("side", number, timeout=20.0)
@@ -357,11 +357,10 @@ def test_only_one_side_of_a_partition_bootstraps_and_accepts_writes(seed: int) -
         async with trio.open_nursery() as nursery:
             for number in range(6):
                 nursery.start_soon(partial(write, cluster, number, done))
-        sides = {number // 3 for number in done}
         cluster.heal()
         await cluster.ready(60.0)
 
-        assert len(sides) <= 1
+        assert not done
         assert len({n.statistics().cluster for n in cluster.nodes}) == 1
 
     run_cluster(scenario, 6, seed=seed, seeds=5 if seed % 2 else 6)

@@ -656,27 +656,27 @@ def test_a_node_without_reachable_seeds_keeps_trying_and_reports_it() -> None:
         alone = cluster[0].statistics()
         assert not alone.ready
         assert "no cluster found yet" in alone.reason
-        assert all(seed in alone.reason for seed in cluster.seeds)
+        assert all(seed in alone.reason for seed in cluster.seeds[1:])
 
         cluster.start(1)
+        cluster.start(2)
         await cluster.ready()
         assert cluster[0].statistics().reason == ""
 
     run_cluster(scenario, 3, seed=15, first=1)
 
 
-def test_no_cluster_is_bootstrapped_before_a_majority_of_the_seed_names_resolve() -> None:
+def test_no_cluster_is_bootstrapped_before_all_seed_names_resolve() -> None:
     seeds = tuple(f"host{number}:{PORT}" for number in range(3))
 
     async def scenario(cluster: Cluster) -> None:
-        # Only the name of the first machine resolves.
         cluster.hub.names["host0"] = ("10.0.0.1",)
+        cluster.hub.names["host1"] = ("10.0.0.2",)
         for number in range(3):
             cluster.start(number, seeds=seeds)
         await cluster.sleep(30.0)
         assert not any(node.statistics().ready for node in cluster.nodes)
 
-        cluster.hub.names["host1"] = ("10.0.0.2",)
         cluster.hub.names["host2"] = ("10.0.0.3",)
         await cluster.ready(30.0)
         assert len({node.statistics().cluster for node in cluster.nodes}) == 1

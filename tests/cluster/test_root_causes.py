@@ -198,7 +198,7 @@ def test_a_disk_that_is_full_before_bootstrap_is_reported() -> None:
 
 
 @pytest.mark.operations
-@pytest.mark.seeds(1)
+@pytest.mark.seeds(2)
 def test_a_second_cluster_is_reported_by_both_or_not_created(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -210,6 +210,8 @@ def test_a_second_cluster_is_reported_by_both_or_not_created(seed: int) -> None:
             cluster.crash(number)
         # Two of three disks are replaced, and the machine with the third one boots first or last.
         boots_last = seed % 2 == 1
+        if boots_last:  # An operator gives up on it.
+            cluster.machines[1].changes["bootstrap"] = "solo"
         for number in (1, 2, 0) if boots_last else (0, 1, 2):
             await cluster.sleep(5.0 * boots_last * cluster.sim.random(f"{number}").random())
             if number == 0 and boots_last:

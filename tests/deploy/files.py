@@ -97,10 +97,21 @@ def compose_project(secret: str) -> dict[str, Any]:
 
 
 def chart(*options: str) -> dict[str, Any]:
-    """Render the chart with the guide's `helm upgrade` options and these, keyed by kind."""
+    """Render the chart, and key its manifests by kind. Of the ConfigMaps, the last one remains."""
+    return {each["kind"]: each for each in manifests(*options)}
+
+
+def manifests(*options: str) -> list[Any]:
+    """Render the chart with the guide's `helm upgrade` options and these."""
     [documented] = re.findall(r"(?m)^helm upgrade --install (.*)", PAGE.replace("\\\n", ""))
     output = run("helm", "template", *shlex.split(documented), *options)
-    return {each["kind"]: each for each in yaml.safe_load_all(output) if each}
+    return [each for each in yaml.safe_load_all(output) if each]
+
+
+def config_maps(*options: str) -> dict[str, dict[str, str]]:
+    """Return the data of the chart's ConfigMaps, by name."""
+    found = [each for each in manifests(*options) if each["kind"] == "ConfigMap"]
+    return {each["metadata"]["name"]: each["data"] for each in found}
 
 
 def load(path: str) -> Any:

@@ -189,6 +189,8 @@ class Kubernetes(Supervisor):
                     value = {"metadata.name": name, "status.podIP": ip}[path]
                 case {"valueFrom": {"secretKeyRef": reference}}:
                     value = {secret: self._secret}[reference["name"], reference["key"]]
+                case {"valueFrom": {"configMapKeyRef": reference}}:
+                    value = files.config_maps(*self._options)[reference["name"]][reference["key"]]
                 case _:
                     value = re.sub(r"\$\((\w+)\)", lambda used: found[used[1]], variable["value"])
             found[variable["name"]] = value

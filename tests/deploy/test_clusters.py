@@ -36,6 +36,13 @@ pytestmark = pytest.mark.system
 
 SECRET = format_key(os.urandom(32))
 
+PLACE_ORDER = """
+import http.client, json
+server = http.client.HTTPConnection("127.0.0.1:8000")
+server.request("POST", "/orders", '{"item": "book"}', {"Content-Type": "application/json"})
+print(json.load(server.getresponse())["left"])
+"""
+
 
 @pytest.fixture
 def lan(tmp_path: Path) -> Iterator[Lan]:
@@ -162,9 +169,9 @@ def check_quorum_recovery(supervisor: Supervisor, client: App, heading: str) -> 
         return json.loads(node.run("microos", *arguments, "--json", "--node", directory))
 
     def check_waiting() -> None:
-        reason = microos(lost[0], "status")["reason"]
-        if "waiting for 3 nodes" not in reason or "reach 2 so far" not in reason:
-            raise UnavailableError(reason)
+        status = microos(lost[0], "status")
+        if status["members_alive"] < 2 or "to create a new, empty cluster" not in status["reason"]:
+            raise UnavailableError(str(status))
 
     def check_voters() -> None:
         status = microos(survivor, "status")
@@ -314,3 +321,45 @@ def test_the_embedded_application_survives_a_rolling_restart(lan: Lan) -> None:
         counts.append(visit(nodes[index]))
 
     assert counts == [1, 2, 3, 4, 5, 6]
+
+
+def test_the_readme_application_grows_from_one_machine_to_three(lan: Lan) -> None:
+    (old, *new), _, _ = add_machines(lan)
+    readme = (DEPLOY.parent / "README.md").read_text(encoding="utf-8")
+    [application] = re.findall(r"(?s)```python\n(# shop.py.*?)```", readme)
+    [command] = re.findall(r"(?m)^MICROOS_DATA_DIR=data uvicorn [^#]+", readme)
+    directories = {host: volume(host, Spec.user) for host in (old, *new)}
+
+    def start(host: Host, script: str) -> Container:
+        host.run(f"cat > {directories[host]}/shop.py", application)
+        host.run(f"cat > {directories[host]}/secret", SECRET)
+        spec = Spec(
+            ["sh", "-ec", script],
+            volumes={"/srv": directories[host]},
+            directory="/srv",
+            health_commands=[request("127.0.0.1:8000", "/microos/health/ready")],
+        )
+        return Container(host, spec)
+
+    def order(machine: Container) -> int:
+        return int(machine.run("python", "-c", PLACE_ORDER))
+
+    def check_waiting() -> None:
+        status = json.loads(added[0].run("microos", "status", "--json", "--node", "./data"))
+        if f"waiting for {old.ip}:7946, which may hold" not in status["reason"]:
+            raise UnavailableError(status["reason"])
+
+    alone = start(old, f"exec env {command}")
+    alone.wait_healthy()
+    assert order(alone) == 99
+
+    added = [start(host, files.snippet("embedded")) for host in new]
+    until(check_waiting, "the new machines have met, and wait for the old one")
+    assert order(alone) == 98
+    alone.stop()
+    machines = [start(old, files.snippet("embedded")), *added]
+    check_formed(machines, "sh", "-ec", files.snippet("check"))
+    assert [order(each) for each in machines] == [97, 96, 95]
+
+    machines[0].stop()
+    assert order(machines[1]) == 94

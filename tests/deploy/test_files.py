@@ -161,7 +161,8 @@ def test_the_chart_renders_valid_manifests(values: dict[str, Any], tmp_path: Pat
     del manifests["ServiceMonitor"], manifests["PrometheusRule"]  # These are custom resources.
     kinds = {"ConfigMap", "NetworkPolicy", "PodDisruptionBudget", "Service", "StatefulSet"}
     assert set(manifests) == (kinds | {"Pod"} if "maintenance" in values else kinds)
-    for manifest in [*manifests.values(), files.load("helm/application.yaml")]:
+    built_in = [each for each in files.manifests(option) if each["kind"] in manifests]
+    for manifest in [*built_in, files.load("helm/application.yaml")]:
         kubernetes_validate.validate(manifest, kubernetes_validate.latest_version(), strict=True)
     assert all(rule["from"] for rule in manifests["NetworkPolicy"]["spec"]["ingress"])
 
@@ -171,6 +172,15 @@ def test_the_chart_renders_valid_manifests(values: dict[str, Any], tmp_path: Pat
 def test_the_chart_rejects_invalid_values(value: str) -> None:
     with pytest.raises(RuntimeError, match="schema"):
         files.chart("--set", value)
+
+
+@pytest.mark.srv
+def test_scaling_the_chart_restarts_no_pod_but_changes_how_many_a_bootstrap_needs() -> None:
+    scaled = ("--set", "replicas=7")
+    before = files.chart()["StatefulSet"]["spec"]["template"]
+
+    assert files.chart(*scaled)["StatefulSet"]["spec"]["template"] == before
+    assert files.config_maps(*scaled)["microos-bootstrap"] == {"expect": "7"}
 
 
 @pytest.mark.srv

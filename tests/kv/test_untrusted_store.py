@@ -372,12 +372,18 @@ def test_a_client_cannot_choose_versions_reach_replicas_or_harm_an_owner() -> No
 
 @pytest.mark.guarantee("untrusted-clients", "Writes")
 @pytest.mark.parametrize("operation", ["put", "incr", "incr that another owner denies"])
-def test_a_write_whose_response_is_lost_is_neither_repeated_nor_misreported(operation: str) -> None:
+@pytest.mark.seeds(1)
+def test_a_write_whose_response_is_lost_is_neither_repeated_nor_misreported(
+    operation: str, seed: int
+) -> None:
     async def scenario(cluster: Cluster) -> None:
         owners = cluster[0]._kernel.ring.current()[0].current(slot_of(seed_of("b"), b"k"))
         first = [node.id for node in cluster.nodes].index(owners[0].node_id)
         theirs, own = (cluster[n].kv.bucket("b", int, ttl=3600.0) for n in (first, 3))
+        # The first response makes the client dial a data connection. That connection's first call
+        # waits for a clock query, which the broken link would drop, so it must come before.
         await own.put("k", -1)
+        await cluster.sleep(1.0)
         assert await own.update("k", lambda n: n + 1, initial=0) == 0
         if "denies" in operation:
             for number in {0, 1, 2} - {first}:
@@ -400,7 +406,7 @@ def test_a_write_whose_response_is_lost_is_neither_repeated_nor_misreported(oper
                     await (own.put("k", 1) if operation == "put" else own.incr("k"))
         assert await theirs.get("k") == 10
 
-    run(scenario, seed=1)  # In some runs, the broken link also keeps the request from arriving.
+    run(scenario, seed=seed)
 
 
 FAULTS: dict[str, Callable[[Cluster], object]] = {

@@ -15,8 +15,6 @@ from microos.errors import RemoteProtocolError
 from microos.raft.bootstrap import (
     RANK_DELAY,
     AcceptorsChanged,
-    AcceptorsDiffer,
-    AcceptorSet,
     Bootstrap,
     BootstrapAccept,
     BootstrapChosen,
@@ -71,8 +69,9 @@ class Simulation:
 
     def update_reachable(self, acceptor: NodeId) -> None:
         seen = tuple(s for s in self.acceptors if s in self.reachable[acceptor] and s in self.up)
-        majority = len(self.acceptors) // 2 + 1
-        self.up[acceptor].update_reachable(AcceptorSet(seen, majority), seen, self.now)
+        # With different DNS responses, any majority may believe that it is complete.
+        is_enough = 2 * len(seen) > len(self.acceptors)
+        self.up[acceptor].update_reachable(seen if is_enough else (), seen, self.now)
 
     def update_all_reachable(self) -> None:
         for acceptor in list(self.up):
@@ -152,13 +151,18 @@ def test_the_chosen_cluster_is_the_first_snapshot_of_its_voters() -> None:
     assert cluster.mark() == SnapshotMark(Index(1), Term(1), configuration)
 
 
-def test_a_minority_of_acceptors_never_proposes() -> None:
+@pytest.mark.parametrize("is_running", [False, True])
+def test_one_acceptor_that_is_silent_or_in_doubt_prevents_a_bootstrap(is_running: bool) -> None:
     sim = Simulation(5)
-    for acceptor in FIVE[2:]:
-        del sim.up[acceptor]
     sim.update_all_reachable()
+    if is_running:
+        sim.up[FIVE[4]].update_reachable((), FIVE, sim.now)
+    else:
+        del sim.up[FIVE[4]]
 
-    assert [core.deadline for core in sim.up.values()] == [inf, inf]
+    sim.settle(sim.now + 30.0)
+
+    assert not sim.accepted
 
 
 def test_later_acceptors_wait_for_those_before_them() -> None:
@@ -170,7 +174,7 @@ def test_later_acceptors_wait_for_those_before_them() -> None:
     assert waits == [SETTINGS.quiet + RANK_DELAY * rank for rank in range(3)]
 
 
-def test_the_quiet_time_starts_when_a_majority_is_reachable() -> None:
+def test_the_quiet_time_starts_when_the_acceptors_are_known() -> None:
     sim = Simulation(3)
     first = sim.acceptors[0]
     sim.reachable[first] = {first}
@@ -267,6 +271,7 @@ def test_a_lower_ballot_is_rejected_with_the_promised_ballot() -> None:
 
 def test_acceptors_with_different_lists_ignore_each_other() -> None:
     core = bootstrap_of_three(FIVE[0])
+    core.update_reachable(FIVE[:3], [], 0.0)
 
     core.receive(BootstrapPrepare(PaxosBallot(1, FIVE[1]), FIVE_SEEDS), FIVE[1], 0.0)
     core.receive(
@@ -278,7 +283,6 @@ def test_acceptors_with_different_lists_ignore_each_other() -> None:
     effects = core.take()
     assert effects.messages == []
     assert effects.persist is None
-    assert effects.diagnostics == [AcceptorsDiffer(FIVE[1], FIVE_SEEDS, THREE_SEEDS)]
 
 
 def test_an_acceptor_that_accepted_under_another_list_does_not_propose() -> None:
@@ -288,7 +292,7 @@ def test_an_acceptor_that_accepted_under_another_list_does_not_propose() -> None
         FIVE[0],
         BootstrapState(FIVE_SEEDS, PaxosBallot(1, FIVE[0]), PaxosBallot(1, FIVE[0]), cluster),
     )
-    core.update_reachable(AcceptorSet(FIVE[:3], 2), [], 0.0)
+    core.update_reachable(FIVE[:3], [], 0.0)
 
     assert core.deadline == inf
     assert core.take().diagnostics == [AcceptorsChanged(FIVE_SEEDS, THREE_SEEDS)]
@@ -296,7 +300,7 @@ def test_an_acceptor_that_accepted_under_another_list_does_not_propose() -> None
 
 def test_a_node_that_is_not_an_acceptor_waits_for_the_result() -> None:
     core = bootstrap_of_three(FIVE[4])
-    core.update_reachable(AcceptorSet(FIVE[:3], 2), [], 0.0)
+    core.update_reachable(FIVE[:3], [], 0.0)
     assert core.deadline == inf
     cluster = single_node_cluster(NodeId("a"), bytes(16))
 
@@ -333,6 +337,7 @@ _invalid = [
 @pytest.mark.parametrize("message", _invalid)
 def test_an_invalid_message_has_no_effect(message: BootstrapMessage) -> None:
     core = bootstrap_of_three(FIVE[0])
+    core.update_reachable(FIVE[:3], [], 0.0)
 
     core.receive(message, FIVE[1], 0.0)
 

@@ -1,4 +1,4 @@
-"""Any two quorums overlap, whatever each node believes about the seeds."""
+"""Any two sets of acceptors overlap, whatever each node believes about the seeds."""
 
 from __future__ import annotations
 
@@ -41,9 +41,8 @@ def test_quorums_overlap_whatever_dns_and_peers_say(seed: int) -> None:
             census.update(SeedSurvey(addresses, {a: n for n, a in live.items()}, live))
 
             earlier.append((chance.choice([*live]), census))
-            quorums |= {
-                *map(frozenset, combinations(census.acceptors.nodes, census.acceptors.quorum))
-            }
+            if census.acceptors:
+                quorums.add(frozenset(census.acceptors))
         assert all(a & b for a, b in combinations(quorums, 2)), (seeds, quorums)
         found += len(quorums)
     assert found > 100
@@ -59,19 +58,19 @@ def test_a_name_with_a_silent_address_beside_a_working_one_nominates_nobody() ->
         SeedSurvey({"name:1": [working, silent]}, {working: node_id}, {node_id: working}, [silent])
     )
 
-    assert census.acceptors.nodes == ()
+    assert census.seed_nodes == ()
     assert "some addresses of name:1 don't respond" in census.problem
 
 
-@pytest.mark.parametrize(("live_count", "quorum"), [(1, 3), (4, 4)])
-def test_with_bootstrap_expect_a_quorum_has_all_live_nodes_and_most_of_those_listed(
-    live_count: int, quorum: int
-) -> None:
+@pytest.mark.parametrize("live_count", [1, 4, 5])
+def test_with_bootstrap_expect_every_node_that_dns_lists_must_answer(live_count: int) -> None:
+    unused = [Address(f"fd00::{number}", 1) for number in range(5)]
     listed = [Address(f"10.0.0.{number}", 1) for number in range(5)]
     live = {NodeId(f"n{number}"): listed[number] for number in range(live_count)}
     node_at = {address: node_id for node_id, address in live.items()}
     census = SeedCensus(SeedList(("name:1",), expected=1))
 
-    census.update(SeedSurvey({"name:1": listed}, node_at, live))
+    census.update(SeedSurvey({"name:1": unused + listed}, node_at, live))
 
-    assert census.acceptors.quorum == quorum
+    assert census.unanswered == [f"name:1 at {each.host}" for each in listed[live_count:]]
+    assert census.acceptors == (tuple(live) if live_count == 5 else ())

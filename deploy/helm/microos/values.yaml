@@ -5,7 +5,7 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# At least three, because the first three pods are the seeds. A deleted pod keeps its vote, so follow
+# At least three, so that one may fail. A deleted pod keeps its vote, so follow
 # docs/runbooks/scaling.md to lower this.
 replicas: 3
 

@@ -1,7 +1,7 @@
 """Drives the bootstrap core (`raft/bootstrap.py`), through which the seeds agree on one cluster.
 
 An acceptor persists its promise before it responds. The protocol's safety depends on this ordering
-and on overlapping quorums (`raft/seed_census.py`).
+and on overlapping sets of acceptors (`raft/seed_census.py`).
 """
 
 from __future__ import annotations
@@ -53,6 +53,7 @@ class Bootstrapper:
     Args:
         survey: Returns which nodes are currently at the seeds' addresses.
         eligible: Given the acceptors, returns the nodes that may become voters.
+        witnesses: Returns the names of the live nodes that know of an existing cluster.
     """
 
     def __init__(
@@ -63,6 +64,7 @@ class Bootstrapper:
         census: SeedCensus,
         survey: Callable[[], SeedSurvey],
         eligible: Callable[[Sequence[NodeId]], Sequence[NodeId]],
+        witnesses: Callable[[], Sequence[str]],
         send: Callable[[NodeId, Channel, bytes], object],
         on_diagnostic: Callable[[object], None],
     ) -> None:
@@ -72,6 +74,7 @@ class Bootstrapper:
         self.census = census
         self._survey = survey
         self._eligible = eligible
+        self._witnesses = witnesses
         self._send = send
         self._on_diagnostic = on_diagnostic
 
@@ -132,8 +135,8 @@ class Bootstrapper:
                     await self._awake.wait()
 
     def _feed_core(self, now: float) -> None:
-        acceptors = self.census.acceptors
-        self._core.update_reachable(acceptors, self._eligible(acceptors.nodes), now)
+        acceptors = () if self._witnesses() else self.census.acceptors
+        self._core.update_reachable(acceptors, self._eligible(acceptors), now)
         if self._found is not None:
             self._core.cluster_discovered(self._found, now)
         while self._inbox:
@@ -145,7 +148,7 @@ class Bootstrapper:
         """Do what the core asks for, and return the cluster once there is one."""
         effects = self._core.take()
         # Persist before responding. An acceptor that forgot a promise in a crash could help two
-        # proposers to a majority each, and they would create two clusters.
+        # proposers to succeed, and they would create two clusters.
         if effects.persist is not None:
             write = partial(write_small, self._runtime.disk, FILE, encode(effects.persist))
             await retry_while_full(self._clock, write, self._on_diagnostic)

@@ -1,11 +1,14 @@
 """Finds the cluster that a new node belongs to, or bootstraps one with the other seeds.
 
-    bootstrap=solo, no seeds, or this node is the only seed ─▶ create a single-node cluster
-    several seeds, or bootstrap_expect ─▶ bootstrap a cluster with the other seeds (bootstrap.py)
+    no seeds ─▶ create a single-node cluster
+    bootstrap=solo, or this node is the only seed ─▶ the same, unless a cluster turns up
+    several seeds, or bootstrap_expect ─▶ bootstrap a cluster with all other seeds (bootstrap.py)
     otherwise ─▶ wait for a member to announce its cluster
 
 Every member announces its cluster in a gossip user state. A node that receives such an announcement
-abandons any bootstrap in progress.
+abandons any bootstrap in progress. An observer has no log to offer, but is a *witness* that there
+is a cluster, which holds the bootstrap up. A client is not: it stores nothing, and follows its
+seeds into a new cluster.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ from microos.gossip.core import Gossip
 from microos.gossip.members import MemberState
 from microos.raft.entry import InitialCluster
 
+# A client resolves seeds too, but never bootstraps, so the protocol is only imported when needed.
 if TYPE_CHECKING:
     from microos._cluster.formation.bootstrap import Bootstrapper
     from microos.raft.bootstrap import SeedList
@@ -38,6 +42,8 @@ if TYPE_CHECKING:
 STATE_CLUSTER = 1
 """The gossip user state in which a member announces its `InitialCluster`, minus the voters."""
 
+POLL_INTERVAL = 0.1
+"""Seconds between two looks for an existing cluster, on a node that would bootstrap alone."""
 
 _decode_cluster: Decoder[InitialCluster] = Decoder(InitialCluster)
 
@@ -70,24 +76,29 @@ class ClusterFinder:
         self._settings = local.settings
         self._node = local.node_id
         self._address = local.address
+        self._may_bootstrap = not local.never_holds_log
         self._transport = transport
         self._members = members
         self.seeds = SeedResolver(local, members)
         members.on_change(self._members_changed)
         self.bootstrapper: Bootstrapper | None = None
         """The running bootstrapper, or None if no bootstrap is in progress."""
-        self._differing: dict[Address, SeedList] = {}
-        """Maps each seed whose seed list differs from ours to its list."""
 
     def problems(self) -> list[str]:
         """Return a description of each known configuration problem that blocks the bootstrap."""
-        problems = [
-            f"{sender} is configured with different seeds ({seeds}); configure the same seeds on "
-            "all nodes"
-            for sender, seeds in self._differing.items()
-        ]
-        if self.bootstrapper is not None and self.bootstrapper.census.problem:
-            problems.append(self.bootstrapper.census.problem)
+        if self.bootstrapper is None:
+            return []
+        census = self.bootstrapper.census
+        problems = []
+        for node_id, address in self._live().items():
+            seeds = census.seeds_of(node_id)
+            if node_id in census.seed_nodes and seeds not in (None, census.view.seeds):
+                problems.append(
+                    f"{address} is configured with different seeds ({seeds}); configure the same "
+                    "seeds on all nodes"
+                )
+        if census.problem:
+            problems.append(census.problem)
         return problems
 
     def waiting(self, *, seeds_ok: bool) -> str:
@@ -107,19 +118,51 @@ class ClusterFinder:
         if can_only_join:
             return f"waiting to join an existing cluster through the seeds {seeds}"
 
-        if self.bootstrapper is not None and settings.bootstrap_expect:
-            acceptors = self.bootstrapper.census.acceptors
-            return (
-                f"waiting for {acceptors.quorum} nodes with bootstrap_expect="
-                f"{settings.bootstrap_expect} at the seeds {seeds}, which reach "
-                f"{len(acceptors.nodes)} so far"
-            )
+        if self._may_bootstrap and (awaited := self._awaited()):
+            return f"{awaited}; {self._how_to_force()}"
         if seeds_ok and not self._is_seed():
             return (
                 f"waiting for the seeds {seeds} to bootstrap a cluster; this node is not a seed, "
                 "so check that all nodes use the same seed list"
             )
-        return f"waiting for a majority of the seeds {seeds}"
+        return f"waiting for the seeds {seeds}"
+
+    def _awaited(self) -> str:
+        """Say who holds up the bootstrap, or return an empty string if no one in particular."""
+        if witnesses := self._witnesses():
+            return f"waiting for a member of the cluster that is known to {', '.join(witnesses)}"
+        if self.bootstrapper is None:
+            return ""
+        census = self.bootstrapper.census
+        if census.unanswered:
+            return f"waiting for {', '.join(census.unanswered)}, which may hold a cluster's data"
+
+        expected = self._settings.bootstrap_expect
+        if len(census.seed_nodes) < expected:
+            return (
+                f"waiting for {expected} nodes (bootstrap_expect) at the seeds "
+                f"{', '.join(self._settings.seeds)}, which reach {len(census.seed_nodes)} so far"
+            )
+
+        peers = set(census.seed_nodes) - {self._node}
+        abstaining = [
+            member.name
+            for member in self._members.all()
+            if member.node_id in peers and census.seeds_of(member.node_id) is None
+        ]
+        if abstaining and self._is_seed():  # Other nodes aren't told who takes part.
+            return (
+                f"waiting for {', '.join(abstaining)} to take part, which needs the same `seeds`, "
+                "`bootstrap` and `bootstrap_expect`"
+            )
+        return ""
+
+    def _how_to_force(self) -> str:
+        also = " and without bootstrap_expect" if self._settings.bootstrap_expect else ""
+        return (
+            "to create a new, empty cluster without waiting, start exactly one node, once, with "
+            f"MICROOS_BOOTSTRAP=solo (--bootstrap solo){also}"
+        )
 
     def _is_seed(self) -> bool:
         """Return whether this node advertises a seed's address, or has been reached at one."""
@@ -127,7 +170,7 @@ class ClusterFinder:
             return True
         if self.bootstrapper is None:
             return False
-        return self._node in self.bootstrapper.census.acceptors.nodes
+        return self._node in self.bootstrapper.census.seed_nodes
 
     async def run(self, on_disk: Callable[[DiskFull | DiskWritable], None]) -> InitialCluster:
         """Find or bootstrap a cluster, and return it.
@@ -135,15 +178,8 @@ class ClusterFinder:
         Args:
             on_disk: Called when the disk fills up, and when it has free space again.
         """
-        # A client resolves seeds too, but never bootstraps and needn't load the protocol.
-        from microos.raft.bootstrap import single_node_cluster
-
-        # Without other seeds, there is nobody to agree with.
-        if self._settings.bootstrap == "solo" or not self._settings.seeds:
-            return single_node_cluster(self._node, self._runtime.entropy(16))
-        if self._is_only_seed():
-            log_event(self._runtime.observe, "warning", "bootstrap.single_node", seed=self._address)
-            return single_node_cluster(self._node, self._runtime.entropy(16))
+        if not self._settings.seeds or self._settings.bootstrap == "solo" or self._is_only_seed():
+            return await self._find_or_create_alone()
 
         # A node that may only join runs the bootstrapper too. Its seed list is then empty, so it
         # just waits until `_members_changed` finds a cluster.
@@ -156,11 +192,28 @@ class ClusterFinder:
             self.bootstrapper = None
             del self._transport.receivers[Channel.BOOTSTRAP]
 
+    async def _find_or_create_alone(self) -> InitialCluster:
+        """Create a cluster without anyone's agreement, unless an existing one turns up."""
+        from microos.raft.bootstrap import single_node_cluster
+
+        # This node may have lost its disk, in which case its former peers are dialing it.
+        clock = self._runtime.clock
+        quiet_until = clock.now() + (self._settings.raft.quiet if self._settings.seeds else 0.0)
+        is_only_seed = self._is_only_seed()
+        while clock.now() < quiet_until or (is_only_seed and self._witnesses()):
+            await clock.sleep_until(clock.now() + POLL_INTERVAL)
+            if existing := self._existing_cluster():
+                return existing
+
+        if is_only_seed:
+            log_event(self._runtime.observe, "warning", "bootstrap.single_node", seed=self._address)
+        return single_node_cluster(self._node, self._runtime.entropy(16))
+
     async def _create_bootstrapper(
         self, on_disk: Callable[[DiskFull | DiskWritable], None]
     ) -> Bootstrapper:
         """Return a bootstrapper that keeps the promises that this node made before a restart."""
-        from microos._cluster.formation.bootstrap import Bootstrapper, read_state  # See `run`.
+        from microos._cluster.formation.bootstrap import Bootstrapper, read_state
         from microos.raft.bootstrap import Bootstrap
         from microos.raft.seed_census import SeedCensus
 
@@ -181,6 +234,7 @@ class ClusterFinder:
             census=SeedCensus(seeds),
             survey=self._survey,
             eligible=self._eligible,
+            witnesses=self._witnesses,
             send=self._send,
             on_diagnostic=partial(self._on_diagnostic, on_disk),
         )
@@ -197,7 +251,7 @@ class ClusterFinder:
 
     def _seed_list(self) -> SeedList:
         """Return the seeds that may bootstrap a cluster. With none, this node can only join one."""
-        from microos.raft.bootstrap import SeedList  # See `run`.
+        from microos.raft.bootstrap import SeedList
 
         entries = self.seeds.entries
         expected = self._settings.bootstrap_expect
@@ -208,16 +262,10 @@ class ClusterFinder:
     def _on_diagnostic(
         self, on_disk: Callable[[DiskFull | DiskWritable], None], diagnostic: object
     ) -> None:
-        from microos.raft.bootstrap import AcceptorsDiffer  # See `run`.
-
         if isinstance(diagnostic, DiskFull | DiskWritable):
             on_disk(diagnostic)
-            return
-        if isinstance(diagnostic, AcceptorsDiffer):
-            sender = self._members.address_book.address_of(diagnostic.sender)
-            if sender is not None:
-                self._differing[sender] = diagnostic.theirs
-        self._runtime.observe("bootstrap", diagnostic)
+        else:
+            self._runtime.observe("bootstrap", diagnostic)
 
     def _send(self, node_id: NodeId, channel: Channel, body: bytes) -> None:
         if node_id != self._node:
@@ -244,7 +292,7 @@ class ClusterFinder:
 
     def _survey(self) -> SeedSurvey:
         """Match the seeds' addresses with the nodes that advertise them or responded at them."""
-        from microos.raft.seed_census import SeedSurvey  # See `run`.
+        from microos.raft.seed_census import SeedSurvey
 
         live = self._live()
         is_on_loopback = is_loopback(str(self._address))
@@ -274,12 +322,24 @@ class ClusterFinder:
         """End the bootstrap if a member already belongs to a cluster."""
         if self.bootstrapper is None:
             return
-        if announced := Counter(self._announced().values()):
-            # Choose the most frequently advertised cluster ID, because a faulty member may
-            # advertise an incorrect one.
-            [(cluster, _)] = announced.most_common(1)
-            self.bootstrapper.cluster_found(cluster)
+        if existing := self._existing_cluster():
+            self.bootstrapper.cluster_found(existing)
         self.bootstrapper.members_changed()
+
+    def _existing_cluster(self) -> InitialCluster | None:
+        """Return the cluster that most members announce, since a faulty one may name another."""
+        announced = Counter(self._announced().values())
+        return max(announced, key=announced.__getitem__, default=None)
+
+    def _witnesses(self) -> list[str]:
+        """Return the names of the running nodes that have told us that they are in a cluster."""
+        return sorted(
+            member.name
+            for member in self._members.all()
+            if member.boot in self._transport.peers_in_a_cluster
+            and member.state in (MemberState.ALIVE, MemberState.SUSPECT)
+            and not member.is_client
+        )
 
     def in_later_epoch(self, cluster: InitialCluster) -> list[NodeId]:
         """Return the live members that announce a later epoch of this cluster."""

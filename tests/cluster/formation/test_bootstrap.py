@@ -85,6 +85,7 @@ class Acceptors:
             census=SeedCensus(SEEDS),
             survey=lambda: SURVEY,
             eligible=lambda acceptors: NODES,
+            witnesses=lambda: (),
             send=send,
             on_diagnostic=lambda diagnostic: None,
         )
@@ -116,7 +117,7 @@ async def test_three_acceptors_create_one_cluster_and_remember_what_they_accepte
     assert len({cluster.id for cluster in found}) == 1
     kept = [await read_small(disk, FILE) for disk in acceptors.disks]
     values = [decode_state(data).value for data in kept if data is not None]
-    assert sum(value == found[0] for value in values) >= 2
+    assert sum(value == found[0] for value in values) == 3
     assert found[0].voters == NODES
 
 

@@ -40,27 +40,26 @@ def clusters(cluster: Cluster) -> set[str]:
     return {n.what.cluster for n in cluster.notes if isinstance(n.what, ClusterEstablished)}
 
 
-SETUPS: dict[str, tuple[int, Sequence[str], Zone]] = {
-    "one family is unreachable": (2, NAMES, lambda me, name: [f"fd00::{name[1]}", ip(name)]),
-    "a name is missing": (2, NAMES, lambda me, name: [ip(name)] * (name != "n2")),
+SETUPS: dict[str, tuple[Sequence[str], Zone]] = {
+    "one family is unreachable": (NAMES, lambda me, name: [f"fd00::{name[1]}", ip(name)]),
+    "one host lacks a name": (NAMES, lambda me, name: [ip(name)] * ((me, name) != (0, "n2"))),
     "own name is loopback": (
-        2,
         NAMES,
         lambda me, name: ["127.0.1.1" if name == f"n{me}" else ip(name)],
     ),
-    "two addresses per node": (2, NAMES, lambda me, name: [ip(name), f"10.0.1.{name[1]}"]),
-    "only forwarded addresses": (2, NAMES, lambda me, name: [f"10.0.1.{name[1]}"]),
-    "names are swapped": (3, NAMES, lambda me, name: [ip((int(name[1]) + me) % 3)]),
-    "names and literals": (3, (*NAMES, ip(0), ip(1), ip(2)), lambda me, name: [ip(name)]),
+    "two addresses per node": (NAMES, lambda me, name: [ip(name), f"10.0.1.{name[1]}"]),
+    "only forwarded addresses": (NAMES, lambda me, name: [f"10.0.1.{name[1]}"]),
+    "names are swapped": (NAMES, lambda me, name: [ip((int(name[1]) + me) % 3)]),
+    "names and literals": ((*NAMES, ip(0), ip(1), ip(2)), lambda me, name: [ip(name)]),
 }
 
 
 @pytest.mark.parametrize("setup", SETUPS)
-def test_a_majority_of_the_seeds_forms_a_cluster(setup: str) -> None:
-    running, hosts, zone = SETUPS[setup]
+def test_all_seeds_form_a_cluster(setup: str) -> None:
+    hosts, zone = SETUPS[setup]
 
     async def scenario(cluster: Cluster) -> None:
-        for number in range(running):
+        for number in range(3):
             cluster.hub.forwards[Address(f"10.0.1.{number}", PORT)] = Address(ip(number), PORT)
             start(cluster, number, hosts, zone)
         await cluster.ready()
@@ -117,8 +116,7 @@ def test_a_headless_service_with_twice_the_expected_nodes_does_not_split() -> No
             start(cluster, number, ["all"], lambda *_: [*map(ip, range(4))], bootstrap_expect=2)
         await cluster.sleep(10.0)
         assert not clusters(cluster)
-        assert "waiting for 3 nodes with bootstrap_expect=2" in cluster[0].statistics().reason
-        assert "DNS lists 4 nodes" in cluster[0].statistics().reason
+        assert f"waiting for all:{PORT} at {ip(2)}, all" in cluster[0].statistics().reason
 
         cluster.heal()
         await cluster.ready()

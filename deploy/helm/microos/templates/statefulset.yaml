@@ -42,11 +42,11 @@ spec:
                 fieldRef: {fieldPath: metadata.name}
             - {name: MICROOS_BIND, value: "{{ ternary "[$(POD_IP)]" "$(POD_IP)" .Values.ipv6 }}:7946"}
             - {name: MICROOS_CLUSTER, value: {{ .Values.cluster | quote }}}
-            # The seeds don't depend on `replicas`, so scaling restarts no pod.
-            - name: MICROOS_SEEDS
-              value: {{ $name }}-0.{{ $name }}:7946,{{ $name }}-1.{{ $name }}:7946,{{ $name }}-2.{{ $name }}:7946
-            # Two pods that have lost their volumes must not start a second cluster.
-            - {name: MICROOS_BOOTSTRAP_EXPECT, value: "3"}
+            # Every pod is a seed, so none can be left out of the decision to create a cluster.
+            - {name: MICROOS_SEEDS, value: "{{ $name }}:7946"}
+            - name: MICROOS_BOOTSTRAP_EXPECT
+              valueFrom:
+                configMapKeyRef: {name: {{ $name }}-bootstrap, key: expect}
             - name: MICROOS_SECRET
               valueFrom:
                 secretKeyRef:

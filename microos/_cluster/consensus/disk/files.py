@@ -114,8 +114,9 @@ class NodeFiles:
             await save_identity(runtime.disk, identity)
         if identity.label != label:
             raise StorageError(
-                f"the data directory belongs to cluster {identity.label!r}, not {label!r}; change "
-                "the cluster setting or use a different data directory",
+                f"the data directory belongs to cluster {identity.label!r}, not {label!r}; to keep "
+                f"its data, set MICROOS_CLUSTER={identity.label} on every node, or else use a "
+                "different data directory",
                 reason="foreign",
             )
         return cls(runtime, identity)
