@@ -380,10 +380,11 @@ def test_a_write_whose_response_is_lost_is_neither_repeated_nor_misreported(
         owners = cluster[0]._kernel.ring.current()[0].current(slot_of(seed_of("b"), b"k"))
         first = [node.id for node in cluster.nodes].index(owners[0].node_id)
         theirs, own = (cluster[n].kv.bucket("b", int, ttl=3600.0) for n in (first, 3))
-        # The first response makes the client dial a data connection. That connection's first call
-        # waits for a clock query, which the broken link would drop, so it must come before.
-        await own.put("k", -1)
-        await cluster.sleep(1.0)
+        # A connection's first call waits for a clock query, which the broken link would drop. One
+        # write readies the data path, the next dials its connection, and the update then uses it.
+        for _ in range(2):
+            await own.put("k", -1)
+            await cluster.sleep(0.5)
         assert await own.update("k", lambda n: n + 1, initial=0) == 0
         if "denies" in operation:
             for number in {0, 1, 2} - {first}:
