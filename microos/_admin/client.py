@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import os
 import socket
-import stat
 import threading
 import time
 from collections import deque
@@ -46,9 +45,10 @@ from microos._base.hashing import label_hash
 from microos._base.platform import ROOT, peer_user_id
 from microos._base.types import Address, parse_address
 from microos._net import wire
-from microos._net.local import has_workers, socket_in, sockets
+from microos._net.local import NAME, has_workers, socket_in, sockets
 from microos._net.network import bind_channel
 from microos._net.wire import Channel, FrameReader, WrongClusterError
+from microos._security.paths import why_untrusted
 from microos._security.user_credential import (
     ADMISSION_ADVICE,
     NO_PROOF,
@@ -410,6 +410,11 @@ def _connect_to_directory(directory: Path, timeout: float) -> socket.socket:
     """Connect to the node in a data directory, waiting while one of its workers takes over."""
     deadline = time.monotonic() + timeout
     while True:
+        # `socket_in` follows a symlink, after which nobody could tell who has made that.
+        if problem := why_untrusted(directory / NAME):
+            raise UnauthorizedError(
+                f"nothing was sent to the node in {directory}: {problem}", reason="unauthenticated"
+            )
         try:
             return _connect_locally(socket_in(directory), timeout)
         except UnavailableError as error:
@@ -483,12 +488,7 @@ def _is_trusted_owner(owner: int, path: Path) -> bool:
         return False
     # Root administers other users' nodes, and identifies them by their path. That means nothing if
     # the path leads through a place such as /tmp, where anyone could have claimed the name.
-    for route in (path.absolute(), path.resolve()):
-        for entry in (route, *route.parents):
-            is_in_shared_directory = entry.parent.stat().st_mode & stat.S_IWOTH
-            if is_in_shared_directory and entry.lstat().st_uid != ROOT:
-                return False
-    return True
+    return not why_untrusted(path)
 
 
 def _start_tls(plain: socket.socket, address: str, cluster: str, secret: str) -> TlsSocket:

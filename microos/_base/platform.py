@@ -165,6 +165,19 @@ def private_file(data: bytes) -> Iterator[str]:
             yield named.name
 
 
+def mount_point_of(path: Path) -> Path:
+    """Return the nearest mount point at or above an absolute path, without following symlinks."""
+    candidates = (path, *path.parents)
+    try:
+        lines = (PROC / "self/mounts").read_bytes().splitlines()
+    except OSError:
+        return next(filter(os.path.ismount, candidates))
+    # On Linux, `ismount` misses bind mounts, and accepts Btrfs subvolumes, which anyone can create.
+    escaped = [line.split(b" ")[1] for line in lines]
+    mounted = {each.decode("unicode_escape").encode("latin-1") for each in escaped}
+    return next((each for each in candidates if bytes(each) in mounted), Path("/"))
+
+
 def temporary_directories() -> list[Path]:
     """Return the temporary directories in which this user's processes can expect to meet."""
     own = Path(os.environ.get("TMPDIR") or "/tmp")

@@ -41,6 +41,7 @@ from microos._cli.importing import split_target
 from microos._cli.run import WORKERS_MAX, ServiceProcess
 from microos._cli.supervisor import Supervisor, Worker, WorkerLink, describe_exit, exit_soon
 from microos._net.local import DEV_ADDRESS_FILE
+from microos._security.paths import is_foreign, why_untrusted
 from microos.auth._new_secret import generate_secret
 from microos.errors import MicroosError, SettingsError, UnavailableError
 from microos.log._formats import NODE_LOGGER
@@ -155,7 +156,9 @@ def _check_options(options: argparse.Namespace) -> None:
 def find_project(start: Path) -> Path:
     """Return the nearest directory whose `pyproject.toml` configures `microos dev`."""
     for directory in (start, *start.parents):
-        if _read_table(directory / "pyproject.toml") is not None:
+        file = directory / "pyproject.toml"
+        if os.path.exists(file) and _read_table(file) is not None:
+            _require_own_project(file, start)
             return directory
     raise SettingsError(
         [
@@ -165,7 +168,24 @@ def find_project(start: Path) -> Path:
     )
 
 
+def _require_own_project(file: Path, start: Path) -> None:
+    """Raise `SettingsError` if the search from `start` has led to another user's project."""
+    project = file.parent
+    # Entering someone's directory is a choice, but nobody has chosen what the search finds.
+    for entry in (project, file, file.resolve()):
+        owner = entry.lstat().st_uid
+        if owner != start.stat().st_uid and is_foreign(entry):
+            problem = f"{entry} belongs to another user (UID {owner})"
+            remedy = f"add a [tool.microos.dev] table to a pyproject.toml of your own in {start}"
+            raise SettingsError([f"{problem}; {remedy}"])
+    for directory in (project, project / "src", project / DEV_ADDRESS_FILE.parent):
+        if problem := why_untrusted(directory):
+            raise SettingsError([problem])
+
+
 def _read_table(path: Path) -> Any:
+    if problem := why_untrusted(path):
+        raise SettingsError([problem])
     try:
         return tomllib.loads(path.read_text("utf-8"))["tool"]["microos"]["dev"]
     except (FileNotFoundError, KeyError, TypeError):

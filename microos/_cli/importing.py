@@ -8,9 +8,11 @@ import traceback
 from collections.abc import Callable
 from importlib import import_module
 from operator import attrgetter
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from microos._security.paths import why_untrusted
 from microos.errors import SettingsError
 
 LAUNCHERS = ("microos", "trio", "asyncio", "importlib", "contextlib", "concurrent")
@@ -78,7 +80,9 @@ def import_target(target: str, kind: str, is_valid: Callable[[Any], bool]) -> An
 
 def _import_module(name: str, target: str) -> ModuleType:
     directory = os.getcwd()
-    if directory not in sys.path:
+    # A planted file could stand in for the target, or for any module that it imports.
+    distrust = why_untrusted(Path(directory))
+    if not distrust and directory not in sys.path:
         sys.path.insert(0, directory)
     try:
         return import_module(name)
@@ -86,6 +90,9 @@ def _import_module(name: str, target: str) -> ModuleType:
         # The target is only wrong if the missing module is this one or one of its parent packages.
         # Any other is a failed import in the application, which deserves a traceback.
         if isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}."):
+            if distrust:
+                problem = f"cannot import from the working directory: {distrust}"
+                raise SettingsError([f"{target}: {problem}"]) from None
             problem = f"there is no module named {error.name!r} in {directory} or on Python's path"
             remedy = "check the spelling, change the directory, or install the package"
             raise SettingsError([f"{target}: {problem}; {remedy}"]) from None

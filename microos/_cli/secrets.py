@@ -10,6 +10,7 @@ import os
 import stat
 from pathlib import Path
 
+from microos._security.paths import why_untrusted
 from microos.errors import SettingsError
 
 SIZE_MAX = 4096
@@ -42,4 +43,6 @@ def read_secret(path: str) -> str:
                 f"{stat.S_IMODE(mode):04o}); run chmod 600 {path}"
             ]
         )
+    if problem := why_untrusted(Path(path)):
+        raise SettingsError([f"--secret-file: {problem}"])
     return data.decode("ascii", "replace").strip()

@@ -78,6 +78,8 @@ class TypedContract:
     """
 
     flags = APPLICATION
+    takes_secrets = False
+    """Whether the type of a parameter is known to contain a secret, such as a `SecretStr`."""
     positions: Mapping[str, float] | None = None
     """The position of each parameter that accepts a keyword, or None if the signature is unknown.
     Keyword-only parameters are at infinity.
@@ -168,6 +170,10 @@ class TypedContract:
         positional = [msgspec.Raw(write(each, name)) for each in arguments]
         named = {keyword: msgspec.Raw(write(each, name)) for keyword, each in keywords.items()}
         return encode(SentArguments(positional=positional, keywords=named, options=options))
+
+    def secrets_in(self, arguments: tuple[Any, ...], keywords: Mapping[str, Any]) -> list[Any]:
+        """Return the contents of the secrets in arguments that `encode_call` has accepted."""
+        return UNTYPED.secrets_in([*arguments, *keywords.values()])
 
     def encode_item(self, item: Any) -> bytes:
         """Encode one item of the caller's stream. Raises the same errors as `encode`."""
@@ -294,6 +300,7 @@ class Endpoint(TypedContract):
         self._indexes = {parameter.name: index for index, parameter in enumerate(parameters)}
         self._names = ",".join(self._indexes)
         self._codecs = [codec_of(parameter.kind, self.name) for parameter in parameters]
+        self.takes_secrets = any(codec.declares_secrets for codec in self._codecs)
         self._needs_defaults = bool(self.keyword_only) or any(each.field for each in parameters)
         """Whether the handler can't be left to fill in its own defaults."""
         self._prefixes = self._encode_prefixes()
@@ -406,6 +413,14 @@ class Endpoint(TypedContract):
             else:
                 sent.positional.append(part)
         return encode(sent)
+
+    def secrets_in(self, arguments: tuple[Any, ...], keywords: Mapping[str, Any]) -> list[Any]:
+        secrets = []
+        for codec, value in zip(self._codecs, arguments, strict=False):
+            secrets += codec.secrets_in(value)
+        for name, value in keywords.items():
+            secrets += self._codecs[self._indexes[name]].secrets_in(value)
+        return secrets
 
     # Callee side.
 

@@ -28,6 +28,7 @@ from microos._base.hashing import label_hash
 from microos._base.platform import SOCKET_PATH_MAX, peer_process_id
 from microos._base.test_runs import current_test_run
 from microos._base.types import DEFAULT_CLUSTER, DEFAULT_NODE
+from microos._security.paths import why_untrusted
 from microos._security.user_credential import is_private, make_private
 
 NAME = "control.sock"
@@ -217,7 +218,9 @@ def _dev_address() -> str:
     with suppress(OSError):
         for directory in (Path.cwd(), *Path.cwd().parents):
             with suppress(OSError, ValueError):
-                return (directory / DEV_ADDRESS_FILE).read_text()
+                file = directory / DEV_ADDRESS_FILE
+                if file.is_file() and not why_untrusted(file):
+                    return file.read_text()
     return ""
 
 

@@ -36,6 +36,7 @@ from microos._base.codec import Decoder, encode
 from microos._node.features import Features
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
 from microos.event._interest import ENTRY_MAX
+from microos.event._topic import INTERNAL_SUFFIX
 from microos.kv._queues import BucketQueues
 
 logger = logging.getLogger("microos.channels")
@@ -176,7 +177,7 @@ class Mailboxes:
     async def send_to_group(self, group: str, message: bytes) -> None:
         """Send a message to a group, without waiting for the processes of its members."""
         await self._bus.require_cluster(f"send to group {group}", self._options.timeout)
-        await self._bus.publish(self._topic("group", group), encode(message))
+        await self._bus.publish(self._topic("group", group), encode(message), is_internal=True)
 
     async def add(self, group: str, name: str) -> None:
         """Add a mailbox to a group, and wait until every sender knows."""
@@ -211,16 +212,17 @@ class Mailboxes:
             await self._bus.require_cluster(action, timeout)
         await self._listen()  # The replies arrive on this process's own topic.
 
-        replies = await self._exchange(self._topic("process", address), request, action, timeout)
+        replies = await self._exchange(address, request, action, timeout)
         for reply in replies:
             if reply.error:
                 raise RejectedError(f"cannot {action}: {reply.error}")
         return replies
 
     async def _exchange(
-        self, topic: str, request: MailboxRequest, action: str, timeout: float
+        self, address: str, request: MailboxRequest, action: str, timeout: float
     ) -> list[MailboxReply]:
-        """Publish a request, and wait until each of its receivers has replied or stopped."""
+        """Publish a request, and wait until each addressed process has replied or stopped."""
+        topic = self._topic("process", address)
         number = next(self._request_numbers)
         numbered_request = msgspec.structs.replace(request, sender=self.address, number=number)
         send_channel, receive_channel = trio.open_memory_channel[MailboxReply](inf)
@@ -229,7 +231,9 @@ class Mailboxes:
         deadline = self._clock.now() + timeout
         replies: list[MailboxReply] = []
         try:
-            expected = await self._bus.publish(topic, encode(numbered_request))
+            expected = await self._bus.publish(topic, encode(numbered_request), is_internal=True)
+            if address != EVERYONE:
+                expected = min(expected, 1)  # Any further subscriber is an eavesdropper.
             # A process that stops will never reply, so wake up regularly to recount the receivers.
             while len(replies) < min(expected, self._bus.count_receivers(topic)):
                 if self._clock.now() >= deadline:
@@ -252,7 +256,7 @@ class Mailboxes:
     def _topic(self, kind: str, name: str) -> str:
         # A name may have dots anywhere, which isn't true of a topic, but it has no colons.
         segments = ("channels", self._options.prefix, kind, name)
-        return ".".join(segment.replace(".", ":") for segment in segments)
+        return ".".join(segment.replace(".", ":") for segment in segments) + INTERNAL_SUFFIX
 
     # Serving requests.
 
@@ -312,7 +316,8 @@ class Mailboxes:
         async def send_reply() -> None:
             if once_known is not None:
                 await self._bus.wait_known(once_known)
-            await self._bus.publish(self._topic("process", request.sender), encode(reply))
+            topic = self._topic("process", request.sender)
+            await self._bus.publish(topic, encode(reply), is_internal=True)
 
         self._spawn(f"reply about channel {request.mailbox}", send_reply)
 

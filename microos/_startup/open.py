@@ -72,7 +72,7 @@ from microos._startup.isolation import without_application
 from microos._startup.supervision import keep_the_site_up
 from microos._storage.disk import Disk
 from microos._storage.memory import MemoryDisk
-from microos._storage.system import SystemDisk, borrow_directory, refuse_root_in_foreign_directory
+from microos._storage.system import SystemDisk, borrow_directory, claim_directory
 from microos._telemetry import sentry
 from microos._telemetry.identity import identify
 from microos._telemetry.log_record import DiagnosticConverter, log_event
@@ -538,7 +538,7 @@ async def _enter_directory(request: _OpenRequest) -> _Directory:
     """Lock the data directory, or join the workers that share it. The caller must release it."""
     settings = request.settings
     if settings.data_dir is not None:
-        refuse_root_in_foreign_directory(settings.data_dir)
+        claim_directory(settings.data_dir)
 
     # With join tokens, every node must be admitted individually, so worker processes can't share a
     # data directory.

@@ -30,6 +30,7 @@ import trio
 
 from microos._base import platform
 from microos._base.forks import close_in_children
+from microos._security.paths import why_untrusted
 from microos._storage.disk import Buffer
 from microos.errors import StorageError
 
@@ -142,7 +143,8 @@ class SystemDisk:
 
     def _open_blocking(self, name: str, create: bool) -> int:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
-        descriptor = os.open(_file_name(name), flags, 0o600, dir_fd=self._directory)
+        # With a symlink, the directory's owner could make root's `recover` overwrite any file.
+        descriptor = os.open(_file_name(name), flags | os.O_NOFOLLOW, 0o600, dir_fd=self._directory)
         self._open[descriptor] = None
         return descriptor
 
@@ -165,7 +167,7 @@ async def borrow_directory(path: Path) -> AsyncIterator[SystemDisk]:
     Raises:
         StorageError: If the directory is unusable, or stays locked for about a minute.
     """
-    refuse_root_in_foreign_directory(path)
+    claim_directory(path)
     for attempts_left in reversed(range(BORROW_ATTEMPTS)):
         try:
             disk = await SystemDisk.acquire(path)
@@ -299,7 +301,27 @@ class _DiskJob:
         return self._outcome.unwrap()
 
 
-def refuse_root_in_foreign_directory(path: Path) -> None:
+def claim_directory(path: Path) -> None:
+    """Create a node's data directory if it is missing, and check that it isn't another user's.
+
+    Whoever controls it decides which tasks the node runs, and which accounts it accepts.
+
+    Raises:
+        StorageError: With reason `failed`.
+    """
+    _require_trusted(path)
+    with suppress(OSError):  # `acquire` will say what is wrong with it.
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    _require_trusted(path)  # Someone else may have created it first.
+    _refuse_root_in_foreign_directory(path)
+
+
+def _require_trusted(path: Path) -> None:
+    if problem := why_untrusted(path):
+        raise StorageError(f"data directory {path}: {problem}", reason="failed", path=str(path))
+
+
+def _refuse_root_in_foreign_directory(path: Path) -> None:
     """Raise if root would leave files in a data directory that its usual user couldn't open.
 
     Raises:
@@ -349,7 +371,8 @@ def _lock(path: Path, directory: int) -> tuple[int, bool]:
     code.
     """
     try:
-        lock = os.open(LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600, dir_fd=directory)
+        flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
+        lock = os.open(LOCK, flags, 0o600, dir_fd=directory)
     except OSError as error:
         raise _unusable(path, error) from error
 

@@ -16,6 +16,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial
 from typing import Any
 
+from microos._base.exceptions import is_microos_module
+
 REPORTED_EVENTS = {"service.handler_failed", "task.attempt_failed", "task.attempt_overdue"}
 """The log events whose failures are also passed to `report`."""
 
@@ -31,19 +33,32 @@ def _sdk() -> Any:
     # Version 1 lacks this function, and so does a module that is still being imported.
     if sdk is None or not hasattr(sdk, "get_isolation_scope") or not sdk.is_initialized():
         return None
-    _ignore_logged_copies(sdk)
+    _filter_events(sdk)
     return sdk
 
 
 @cache
-def _ignore_logged_copies(sdk: Any) -> None:
+def _filter_events(sdk: Any) -> None:
     def process(event: Any, hint: Mapping[str, Any]) -> Any:
         message = getattr(hint.get("log_record"), "msg", None)
-        return None if getattr(message, "text", None) in REPORTED_EVENTS else event
+        if getattr(message, "text", None) in REPORTED_EVENTS:
+            return None
+        _remove_our_variables(event)
+        return event
 
     # This must precede the SDK's deduplication, which would remember the exception of the copy that
     # we drop, and then drop our event too.
     sdk.scope.global_event_processors.insert(0, process)
+
+
+def _remove_our_variables(event: Any) -> None:
+    """Our frames hold access tokens, and encoded arguments in which a `SecretStr` is readable."""
+    for section in ("exception", "threads"):
+        for entry in event.get(section, {}).get("values", ()):
+            stack = entry.get("stacktrace") or {}
+            for frame in stack.get("frames", ()):
+                if is_microos_module(frame.get("module") or ""):
+                    frame.pop("vars", None)
 
 
 def remember_scope() -> None:

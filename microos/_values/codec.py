@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
@@ -11,6 +12,7 @@ import msgspec
 from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order, type_name
 from microos._base.extras import missing_extra
 from microos._values.errors import SUPPORTED, InvalidValueError, SubstituteError, redact_error
+from microos._values.secrets import SecretFinder, is_secret_type
 from microos._values.shapes import PRIMITIVES, Shape, shape_of, shape_of_value
 from microos._values.tags import (
     MARKER,
@@ -121,6 +123,8 @@ class Codec(Generic[T]):
         self._has_models = any(shape.is_pydantic for shape in shapes)
         """Whether the type contains a pydantic model or a pydantic dataclass."""
         self.excluded_fields = _excluded_fields(shapes)
+        self.declares_secrets = any(is_secret_type(shape.cls) for shape in shapes)
+        self._may_hold_secrets = any(shape.kind in ("any", "custom") for shape in shapes)
 
         self._pydantic = _pydantic_validator(hint, self.shape)
         """The pydantic validator, or None if msgspec validates this type."""
@@ -189,6 +193,17 @@ class Codec(Generic[T]):
             return self._round_trip(value, format).data
         except InvalidValueError as error:
             raise self._wrong_type(where, value, error) from error
+
+    def secrets_in(self, value: Any) -> list[Any]:
+        """Return the contents of the secrets, such as a `SecretStr`, in a value that encodes."""
+        if not self._may_hold_secrets or "pydantic" not in sys.modules:
+            return []
+        finder = SecretFinder()
+        try:
+            finder.write(value, self.shape)
+        except RecursionError:
+            return [object()]  # Some may have been missed, and an unknown one masks everything.
+        return finder.found
 
     def render(self, value: T, where: str) -> bytes:
         """Validate a value and render it as ordinary, untagged JSON for an HTTP client.

@@ -22,6 +22,7 @@ import trio
 from microos._base import limits
 from microos._base.extras import missing_extra
 from microos._base.url_request import request_for
+from microos._security.paths import why_untrusted
 from microos.config._layers import SourceReader, encode_documents
 
 TIMEOUT = 10.0
@@ -45,6 +46,8 @@ class FileReader:
         status = self._path.stat()
         seen = (status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns)
         if seen != self._seen:
+            if problem := why_untrusted(self._path):
+                raise PermissionError(problem)
             with self._path.open("rb") as file:
                 # The extra byte lets `parse` notice a file that is too large.
                 data = file.read(limits.CONFIG_SOURCE_MAX + 1)

@@ -7,7 +7,7 @@
 | `order.**` | `order` and every topic below it |
 
 A wildcard pattern matches platform topics only if it starts with `microos.`, and matches dead
-letter topics only if it ends with `.dlq`.
+letter topics only if it ends with `.dlq`. It never matches an internal topic.
 
 Access to a dead letter topic also requires the same access to its source topic, because it contains
 that topic's events and `Events.retry` republishes them there. Rules don't apply to platform topics,
@@ -31,6 +31,11 @@ PLATFORM_PREFIX = "microos."
 DEAD_LETTER_SUFFIX = ".dlq"
 """Appended to a topic to form the name of its dead letter topic."""
 
+INTERNAL_SUFFIX = ".$internal"
+"""Ends the topics of our own protocols, which applications can neither publish nor subscribe to.
+
+Unlike platform topics, they carry the application's data, so the policy's rules apply to them.
+"""
 
 ATTEMPTS = 20
 """The default for `Service.on(attempts=...)`. With backoff, 20 attempts take about 14 minutes."""
@@ -73,9 +78,10 @@ def check_publishable(topic: str) -> None:
     """Validate that an application may use `topic` for publishing.
 
     Raises:
-        TypeError, ValueError: As for `check_topic`, or if `topic` is a platform topic.
+        TypeError, ValueError: As for `check_topic`, or if `topic` is reserved for microos.
     """
     check_topic(topic)
+    _reject_internal(topic)
     for prefix in RESERVED_PREFIXES:
         if topic.startswith(prefix):
             raise ValueError(
@@ -98,6 +104,7 @@ def check_patterns(patterns: Sequence[str]) -> None:
         )
     for pattern in patterns:
         _check_name(pattern)
+        _reject_internal(pattern)
         if pattern.rpartition(".")[2] in ("#", ">"):
             raise ValueError(f"invalid pattern {pattern!r}: use `**` to match all subtopics")
         if any("*" in word and word not in ("*", "**") for word in pattern.split(".")):
@@ -116,6 +123,8 @@ def require_read(access: Authorizer, patterns: Sequence[str]) -> None:
     for pattern in patterns:
         if "*" not in pattern or pattern.startswith(PLATFORM_PREFIX):
             _require_read(access, pattern)
+        if pattern.endswith(INTERNAL_SUFFIX):
+            require_write(access, pattern)  # Senders may wait for this subscriber's reply.
 
 
 def may_read(access: Authorizer, topic: str) -> bool:
@@ -194,6 +203,13 @@ def require_publishable(access: Authorizer, topic: str) -> None:
     require_write(access, topic)
 
 
+def _reject_internal(text: str) -> None:
+    if text.endswith(INTERNAL_SUFFIX):
+        raise ValueError(
+            f"cannot use {text!r}: the suffix {INTERNAL_SUFFIX!r} is reserved for internal use"
+        )
+
+
 def _check_name(text: str) -> None:
     require_str("topic", text)
     if not all(text.split(".")) or len(text) > limits.TOPIC_LENGTH:
@@ -209,6 +225,8 @@ def topic_matches(pattern: str, topic: str) -> bool:
     if not wildcard:
         return pattern == topic
     if not topic.startswith(before.rstrip(".")):  # A cheap test that rules out most topics.
+        return False
+    if topic.endswith(INTERNAL_SUFFIX):
         return False
     if topic.startswith(PLATFORM_PREFIX) and not pattern.startswith(PLATFORM_PREFIX):
         return False

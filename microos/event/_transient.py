@@ -63,9 +63,11 @@ from microos.event._message_sender import (
 )
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
+    INTERNAL_SUFFIX,
     PLATFORM_PREFIX,
     check_patterns,
     check_publishable,
+    check_topic,
     may_read,
     require_read,
     require_write,
@@ -174,12 +176,19 @@ class MessageBus:
 
     # Publishing.
 
-    async def publish(self, topic: str, data: bytes) -> int:
-        """Send a message, and return the number of subscribers and groups that it was sent to."""
+    async def publish(self, topic: str, data: bytes, *, is_internal: bool = False) -> int:
+        """Send a message, and return the number of subscribers and groups that it was sent to.
+
+        Args:
+            is_internal: Whether the sender is one of our own protocols, rather than an application.
+        """
         cached_receivers = self._directory.cache.get(topic)
-        # A cached topic has been validated before, so skip the check. Platform topics are the
-        # exception: forwarded events put them in the cache, but applications may not use them.
-        if cached_receivers is None or topic.startswith(PLATFORM_PREFIX):
+        # A cached topic has been validated before, so skip the check. Reserved topics are the
+        # exception: we put them in the cache ourselves, but applications may not use them.
+        is_reserved = topic.startswith(PLATFORM_PREFIX) or topic.endswith(INTERNAL_SUFFIX)
+        if is_internal:
+            check_topic(topic)
+        elif cached_receivers is None or is_reserved:
             check_publishable(topic)
         if self.access.guards_data:
             require_write(self.access, topic)

@@ -4,6 +4,9 @@ The application may be a WSGI project without the `http` extra, so this uses onl
 library. It is a thin transport: authentication (`_guard.py`), the operations (`_endpoint.py`) and
 the files (`_pages.py`) are those of the ASGI application. There are no health endpoints, metrics or
 OAuth.
+
+Any local user can connect. Until a connection has shown a token, it is therefore limited in size
+and in time, and has to give way to newer ones.
 """
 
 from __future__ import annotations
@@ -13,7 +16,10 @@ import socket
 import threading
 from contextlib import suppress
 from functools import partial
+from http.client import HTTPException
 from http.server import BaseHTTPRequestHandler
+from io import BufferedReader
+from math import inf
 from socketserver import ThreadingTCPServer
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl
@@ -21,6 +27,7 @@ from urllib.parse import parse_qsl
 import trio
 
 from microos._base.forks import close_in_children
+from microos._base.limits import KIB
 from microos._execution.portal.front_ends import front_ends_of
 from microos._node.internals import features_of
 from microos._node.node import Node
@@ -35,13 +42,23 @@ from microos.http._endpoint import (
     bindings,
 )
 from microos.http._guard import authenticate, check_scope, log_in_owner
+from microos.http._listener import BACKLOG
 from microos.http._pages import Console
 from microos.http._responses import HEADERS, REQUEST_ERRORS, RawResponse, error_response
 
 API = "/api/v1"
 
-CONNECTIONS_MAX = 64
+CONNECTIONS_MAX = 128
 """The number of connections, and so of threads, beyond which new ones are closed."""
+
+ANONYMOUS_MAX = 64
+"""The number of connections without a token beyond which the oldest of them is closed."""
+
+ANONYMOUS_TIMEOUT = 10.0
+"""Seconds that a connection without a token may last, however steadily it sends or reads."""
+
+HEAD_MAX = 64 * KIB
+"""The size of a request's line and headers, which include the cookies of all local servers."""
 
 SOCKET_TIMEOUT = 10.0
 """Seconds for which a client may stall."""
@@ -64,9 +81,36 @@ class _ApiRoute(NamedTuple):
     endpoint: OperationEndpoint
 
 
+class _AnonymousConnections:
+    """The connections that haven't shown a token, oldest first. This is thread-safe."""
+
+    def __init__(self) -> None:
+        self._deadlines: dict[socket.socket, float] = {}
+        self._lock = threading.Lock()
+
+    def add(self, connection: socket.socket, deadline: float) -> None:
+        with self._lock:
+            self._deadlines[connection] = deadline
+
+    def discard(self, connection: socket.socket) -> None:
+        with self._lock:
+            self._deadlines.pop(connection, None)
+
+    def evict(self, now: float) -> float:
+        """Disconnect those that are overdue or too many, and return the next deadline."""
+        with self._lock:
+            for connection, deadline in list(self._deadlines.items()):
+                if deadline > now and len(self._deadlines) <= ANONYMOUS_MAX:
+                    return deadline
+                del self._deadlines[connection]
+                with suppress(OSError):
+                    connection.shutdown(socket.SHUT_RDWR)  # Its thread wakes up, and closes it.
+        return inf
+
+
 class _ConsoleServer(ThreadingTCPServer):
     daemon_threads = True
-    request_queue_size = CONNECTIONS_MAX
+    request_queue_size = BACKLOG
 
     def __init__(self, node: Node) -> None:
         super().__init__(("127.0.0.1", 0), _RequestHandler)
@@ -79,31 +123,42 @@ class _ConsoleServer(ThreadingTCPServer):
             for each in bindings()
         ]
         self.is_closed = False
-        self._free = threading.Semaphore(CONNECTIONS_MAX)
+        self.anonymous = _AnonymousConnections()
+        self._connections: set[socket.socket] = set()
+        self._clock = features_of(node).kernel.runtime.clock
 
     async def accept_until_cancelled(self) -> None:
         try:
             while True:
-                await trio.lowlevel.wait_readable(self.socket)
-                try:
-                    self.process_request(*self.get_request())
-                except (OSError, RuntimeError):  # The process is out of descriptors or threads.
-                    await trio.sleep(0.5)
+                next_deadline = self.anonymous.evict(self._clock.now())
+                with self._clock.timeout_at(next_deadline):
+                    await trio.lowlevel.wait_readable(self.socket)
+                    try:
+                        self.process_request(*self.get_request())
+                    except (OSError, RuntimeError):  # The process is out of descriptors or threads.
+                        await trio.sleep(0.5)
         finally:
             self.is_closed = True
             self.socket.close()
+            self.anonymous.evict(inf)
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        if self._free.acquire(blocking=False):
-            super().process_request(request, client_address)
-        else:
+        if len(self._connections) >= CONNECTIONS_MAX:
             self.shutdown_request(request)
-
-    def process_request_thread(self, request: Any, client_address: Any) -> None:
+            return
+        self._connections.add(request)
+        self.anonymous.add(request, self._clock.now() + ANONYMOUS_TIMEOUT)
         try:
-            super().process_request_thread(request, client_address)
-        finally:
-            self._free.release()
+            super().process_request(request, client_address)
+        except RuntimeError:
+            self.shutdown_request(request)
+            raise
+
+    def shutdown_request(self, request: Any) -> None:
+        # This comes first, or `evict` could shut down whatever reuses the descriptor.
+        self.anonymous.discard(request)
+        self._connections.discard(request)
+        super().shutdown_request(request)
 
 
 def _pattern(path: str) -> re.Pattern[str]:
@@ -112,14 +167,31 @@ def _pattern(path: str) -> re.Pattern[str]:
     return re.compile(API + re.sub(r"{(\w+)}", r"(?P<\1>[^/]+)", path))
 
 
+class _RequestReader(BufferedReader):
+    """Limits a request's head, which is what is read by line. `http.server` would accept 6 MB."""
+
+    _room = HEAD_MAX
+
+    def readline(self, size: int | None = -1, /) -> bytes:
+        line = super().readline(self._room)
+        self._room -= len(line)
+        if not line.endswith(b"\n"):
+            raise HTTPException(f"the headers are incomplete, or exceed {HEAD_MAX} bytes")
+        return line
+
+
 class _RequestHandler(BaseHTTPRequestHandler):
     """Handles one request. HTTP/1.0 closes the connection after it, which also ends a stream."""
 
     server: _ConsoleServer
     timeout = SOCKET_TIMEOUT
 
+    def setup(self) -> None:
+        super().setup()
+        self.rfile = _RequestReader(self.rfile.detach())
+
     def handle(self) -> None:
-        with suppress(OSError), internal_work():  # The browser may have gone.
+        with suppress(OSError, HTTPException), internal_work():  # The browser may have gone.
             super().handle()
 
     def log_message(self, format: str, *arguments: Any) -> None:
@@ -171,6 +243,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
         """Authenticate the request, and only then read its body."""
         token = authenticate(self._scope(), lambda: self.server.node)
         check_scope(token, binding.operation.scope)
+        self.server.anonymous.discard(self.connection)
         return ApiRequest(
             method=self.command,
             path=path.removeprefix(API),

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, get_origin
 
 from microos._base.fields import TABLES, SourcedValue, flatten
+from microos._security.paths import why_untrusted
 
 DEFAULT_FILE = Path("microos.toml")
 """The default settings file, read from the working directory if it exists."""
@@ -33,6 +34,9 @@ def read_file(path: Path | str | None, errors: list[str]) -> dict[str, SourcedVa
     # `Path.is_file` would raise if we may not look into the working directory.
     if path is None and not os.path.isfile(file):
         return {}  # The default file is optional, unlike one that was asked for.
+    if problem := why_untrusted(file):
+        errors.append(f"settings file {file}: {problem}")
+        return {}
     import tomllib  # Keeps the command line fast where there is no settings file.
 
     try:

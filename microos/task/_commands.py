@@ -88,6 +88,7 @@ class FunctionSpec(msgspec.Struct, frozen=True, array_like=True):
     fingerprint: Annotated[str, msgspec.Meta(max_length=16)] = ""
     """A hash of the function's signature. It is empty only in the log entries of 0.4.0."""
     standing: Standing = Standing()
+    takes_secrets: bool = False
 
 
 class RegisterWorker(msgspec.Struct, frozen=True, array_like=True, tag=5):

@@ -15,6 +15,7 @@ from microos._base.backoff import Backoff
 from microos._cluster.calls.incoming import Handler
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.types import is_async, require_awaited
+from microos._values.secrets import add_label
 from microos._values.times import is_datetime_type
 from microos.discovery._eligibility import Standing
 from microos.errors import LimitError, RejectedError
@@ -169,6 +170,8 @@ class TaskEndpoint(Endpoint):
         assert running is not None
         try:
             data = super().result(value)
+            if secrets := self.result_codec.secrets_in(value):
+                data = add_label(data, secrets)
             if len(data) > limits.TASK_ENCODED_MAX:
                 raise LimitError(
                     f"the result ({len(data)} bytes) exceeds the limit of {limits.TASK_VALUE_MAX} "
@@ -237,6 +240,7 @@ class BoundTask(NamedTuple):
             rate=None if options.rate is None else float(options.rate),
             fingerprint=self.endpoint.fingerprint,
             standing=standing,
+            takes_secrets=self.endpoint.takes_secrets,
         )
 
 

@@ -19,6 +19,7 @@ from microos._base.codec import Decoder
 from microos._endpoints.endpoint import TypedContract
 from microos._execution.handle import Handle, in_caller, in_node
 from microos._values import UNTYPED
+from microos._values.secrets import MASK, SecretDigests, has_label, mask, split_label, without_label
 from microos._values.times import Duration, Instant
 from microos.errors import (
     MicroosError,
@@ -117,6 +118,8 @@ class TaskHandle(Handle, Generic[R]):
     async def details(self, *, timeout: float = TIMEOUT) -> TaskDetails:
         """Return the task's status, arguments, result and traceback, and each attempt's error.
 
+        Secrets in the arguments and the result, such as a `SecretStr`, are replaced by asterisks.
+
         Args:
             timeout: Seconds to wait for a response. Defaults to 5.
 
@@ -129,8 +132,8 @@ class TaskHandle(Handle, Generic[R]):
         assert task is not None
         return TaskDetails(
             status=found.status,
-            arguments=_arguments_by_name(task.payload),
-            result=_untyped(task.data) if task.state == "succeeded" else None,
+            arguments=_shown_arguments(task.payload, takes_secrets=found.takes_secrets),
+            result=_shown_result(task.data) if task.state == "succeeded" else None,
             traceback=task.traceback,
             history=[TaskAttempt(*each) for each in task.history],
             after=[id_of(key) for key in task.after],
@@ -170,7 +173,7 @@ class TaskHandle(Handle, Generic[R]):
         if outcome.state == "succeeded" and outcome.data:
             # Decoding can run application code, so it happens here rather than in the node's
             # thread.
-            result: R = (self._contract or UNTYPED).decode(outcome.data)
+            result: R = (self._contract or UNTYPED).decode(without_label(outcome.data))
             return result
         _raise_for(self.id, outcome)
 
@@ -370,6 +373,25 @@ def _decode_error(data: bytes) -> MicroosError:
         return frame_to_error(_decode_failure(data))
     except RemoteProtocolError as error:
         return error
+
+
+def _shown_arguments(stored: bytes, *, takes_secrets: bool) -> dict[str | int, Any]:
+    digests, body = split_label(stored)
+    if takes_secrets and not has_label(stored):
+        digests = None  # The sender didn't know the types, so any argument may be a secret.
+    return {name: _masked(value, digests) for name, value in _arguments_by_name(body).items()}
+
+
+def _shown_result(stored: bytes) -> Any:
+    digests, data = split_label(stored)
+    return _masked(_untyped(data), digests)
+
+
+def _masked(value: Any, digests: SecretDigests) -> Any:
+    try:
+        return mask(value, digests)
+    except RecursionError:
+        return MASK
 
 
 def _untyped(data: bytes) -> Any:

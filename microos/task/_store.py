@@ -40,6 +40,8 @@ class TaskLookup(msgspec.Struct, frozen=True, array_like=True):
 class FoundTask(msgspec.Struct, frozen=True, array_like=True):
     status: TaskStatus
     record: TaskRecord | None = None
+    takes_secrets: bool = False
+    """Whether a running worker declares a secret among the function's parameters."""
 
 
 class TaskStore:
@@ -217,7 +219,8 @@ class TaskStore:
         if task.state == "blocked":
             # The record isn't updated as its dependencies succeed (see `_dependencies.py`).
             task.after = tuple(self.state_machine.dependencies.state.unmet[key])
-        return FoundTask(status, task)
+        offers = self.state_machine.workers.offers.get(task.name, {})
+        return FoundTask(status, task, any(each.takes_secrets for each in offers.values()))
 
     def _key_of(self, reference: TaskReference) -> str | None:
         if reference.name is not None:

@@ -31,6 +31,7 @@ from microos._endpoints.endpoint import Endpoint, TypedContract
 from microos._endpoints.remote import DECLARATION, reject_coroutine, take_options
 from microos._execution.handle import Handle, any_thread, current_front_end, in_caller, in_node
 from microos._execution.portal.proxy import handle_of
+from microos._values.secrets import add_label, without_label
 from microos._values.times import Duration, Instant
 from microos.errors import (
     ConflictError,
@@ -176,7 +177,7 @@ class Tasks(Handle):
         """
         contract = _contract_of(task)
         options, assumed_options = take_options(contract, len(arguments), keywords, OPTION_NAMES)
-        encode_call = partial(contract.encode_call, arguments, keywords, assumed_options)
+        encode_call = partial(_encode_arguments, contract, arguments, keywords, assumed_options)
         return await self._enqueue_with(contract, encode_call, **options)
 
     @any_thread
@@ -537,7 +538,9 @@ class TaskEnqueuer(Handle):
             keywords: The function's keyword arguments. None of them is treated as an option.
         """
         contract = _contract_of(task)
-        return await self._enqueue(contract, partial(contract.encode_call, arguments, keywords))
+        return await self._enqueue(
+            contract, partial(_encode_arguments, contract, arguments, keywords)
+        )
 
 
 def _next_page_request(request: SelectTasks, page: TaskReading) -> SelectTasks:
@@ -580,7 +583,19 @@ def check_call(task: object, arguments: tuple[Any, ...], keywords: Mapping[str, 
     contract = _contract_of(task)
     rest = dict(keywords)
     _, assumed_options = take_options(contract, len(arguments), rest, OPTION_NAMES)
-    _check_arguments(contract, contract.encode_call(arguments, rest, assumed_options))
+    _check_arguments(contract, _encode_arguments(contract, arguments, rest, assumed_options))
+
+
+def _encode_arguments(
+    contract: TypedContract,
+    arguments: tuple[Any, ...],
+    keywords: Mapping[str, Any],
+    options: tuple[str, ...] = (),
+) -> bytes:
+    body = contract.encode_call(arguments, keywords, options)
+    secrets = contract.secrets_in(arguments, keywords)
+    # Even an empty label says something: that we knew which parameters to look at.
+    return add_label(body, secrets) if secrets or contract.takes_secrets else body
 
 
 def _check_arguments(contract: TypedContract, body: bytes) -> None:
@@ -593,7 +608,7 @@ def _check_arguments(contract: TypedContract, body: bytes) -> None:
         # Unlike a call, a task has nobody waiting to hear that its worker rejected it.
         try:
             # The override would apply the strictness of the task that may be enqueuing this one.
-            Endpoint.arguments(contract, body)
+            Endpoint.arguments(contract, without_label(body))
         except RejectedError as error:
             # The original would blame the request that this process may be serving.
             raise RejectedError(str(error), reason=error.reason, **error.facts) from None

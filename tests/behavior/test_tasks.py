@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, SecretStr
 
 import microos
 from microos import ConflictError, RejectedError, RemoteError, Service, UncertainError
@@ -156,3 +156,18 @@ async def test_a_cron_task_receives_its_tick(app: App) -> None:
 
     handle = node.tasks.get(f"reports.count@{ticks[0]:%Y-%m-%dT%H:%M:%SZ}")
     assert await handle.result(timeout=PATIENCE) is None
+
+
+async def test_a_task_and_its_caller_get_the_secrets_that_its_details_mask(app: App) -> None:
+    vault = Service("vault")
+
+    @vault.task
+    async def rotate(user: str, *, key: SecretStr) -> SecretStr:
+        return SecretStr(key.get_secret_value()[::-1])
+
+    node = await app.open(vault)
+    handle = await node.tasks.enqueue(rotate, "ann", key=SecretStr("abc"))
+
+    assert await handle.result(timeout=PATIENCE) == SecretStr("cba")
+    details = await handle.details()
+    assert (details.arguments, details.result) == ({"user": "ann", "key": "*" * 10}, "*" * 10)

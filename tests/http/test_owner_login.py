@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import logging
 import os
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +20,8 @@ from microos import blocking
 from microos._admin.client import ControlClient
 from microos._security.console_logins import CODE_TTL, SESSION_TTL, ConsoleLogins
 from microos.auth._new_secret import generate_secret
+from microos.http import _console_server
+from microos.testing import eventually
 from tests.proc.processes import TIMEOUT
 
 SECRET = generate_secret()
@@ -130,3 +134,54 @@ def test_an_application_without_the_http_extra_looks_healthy(tmp_path: Path) -> 
             overview = client.get("/api/v1/overview", headers=bearer(session)).json()["data"]
 
     assert (overview["health"], overview["alerts"]) == ("ok", [])
+
+
+def connect(address: str, sent: bytes) -> socket.socket:
+    host, _, port = address.partition(":")
+    connection = socket.create_connection((host, int(port)), TIMEOUT)
+    with suppress(ConnectionError):
+        connection.sendall(sent)
+    return connection
+
+
+def wait_disconnected(connection: socket.socket) -> None:
+    """Keep a connection busy until the server hangs up."""
+
+    def is_reset() -> bool:
+        try:
+            connection.send(b"x")
+        except ConnectionError:
+            return True
+        return False
+
+    eventually(is_reset, "the server hangs up", timeout=TIMEOUT)
+
+
+@pytest.mark.slow
+def test_anonymous_connections_are_limited_in_size_number_and_time(
+    node: blocking.Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_console_server, "ANONYMOUS_TIMEOUT", 10 * TIMEOUT)
+    monkeypatch.setattr(_console_server, "ANONYMOUS_MAX", 2)
+    access = ask(tmp_path)
+    address = access["address"]
+    start = b"GET / HTTP/1.0\r\nX: "
+    with connect(address, start + (b"x" * 30_000 + b"\r\nX: ") * 3) as large:
+        wait_disconnected(large)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(_console_server, "ANONYMOUS_TIMEOUT", 0.1)
+        with connect(address, start) as slow:
+            wait_disconnected(slow)
+
+    with ExitStack() as stack:
+        client = httpx.Client(base_url=f"http://{address}", timeout=TIMEOUT, trust_env=False)
+        stack.enter_context(client)
+        watch = client.stream("GET", "/api/v1/changes", headers=bearer(access["token"]))
+        changes = stack.enter_context(watch).raise_for_status().iter_lines()
+        crowd = [stack.enter_context(connect(address, start)) for _ in range(3)]
+        wait_disconnected(crowd[0])
+
+        assert client.get("/").status_code == 200
+        node.config.set("orders", 1)
+        assert any("config" in line for line in changes), "the owner stays connected"

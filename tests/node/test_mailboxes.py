@@ -7,9 +7,10 @@ import logging
 import pytest
 import trio
 
-from microos import Node
+from microos import Node, Service, UnauthorizedError
 from microos._node.internals import features_of
 from microos._node.mailboxes import Mailboxes, MailboxOptions
+from microos.auth import generate_secret
 from microos.errors import UnavailableError, UncertainError
 from tests.acceptance.test_subscriptions import ready_client
 from tests.sim.scenario import Cluster, run_cluster
@@ -69,7 +70,7 @@ def test_what_nobody_reads_or_discards_expires_and_is_freed(
 
         await trio.sleep(15)
         assert holds_nothing(owner) and holds_nothing(sender)
-        assert await cluster[1].publish("channels.test.group.room", None) == 0
+        assert sender._bus.count_receivers(sender._topic("group", "room")) == 0
 
     with caplog.at_level(logging.INFO, "microos.channels"):
         run_cluster(scenario, 2)
@@ -159,3 +160,47 @@ def test_a_message_within_one_process_does_not_overtake_an_earlier_one_to_a_grou
         assert await read(boxes, name) == [b"first", b"second", b"third"]
 
     run_cluster(scenario, 1)
+
+
+def test_applications_can_neither_see_nor_delay_nor_forge_the_layers_messages() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        owner, sender, node = mailboxes(cluster[0]), mailboxes(cluster[1]), cluster[1]
+        async with node.subscribe("**", "channels.**", "channels.test.*.*.*") as messages:
+            name = await owner.create("a")
+            await sender.add("room", name)
+            await sender.send_to_group("room", b"one")
+            await sender.send(name, b"two")
+            assert await read(owner, name) == [b"one", b"two"]
+            await sender.clear()
+
+            assert await node.publish("channels.news", None) == 1
+            assert (await anext(messages)).topic == "channels.news"
+
+        topic = owner._topic("process", owner.address)
+        with pytest.raises(ValueError, match="reserved"):
+            await node.publish(topic, None)
+        with pytest.raises(ValueError, match="reserved"):
+            node.subscribe(topic)
+        features_of(node).messages.listen(topic, lambda data: None)  # As a modified client could.
+        assert await sender.send(name, b"three")
+
+    run_cluster(scenario, 2)
+
+
+def test_a_process_that_may_not_reply_cannot_listen() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        auth = cluster[0].auth
+        await auth.accounts.create("root", scopes=["microos:admin"])
+        await auth.policy.allow("event.read/channels.**", source="site", scope="")
+        await auth.policy.allow("event.write/channels.test.**", source="site", scope="")
+        await auth.policy.set_mode("enforce")
+        allowed = mailboxes(cluster[0])
+        read_only = Mailboxes(features_of(cluster[0]), OPTIONS._replace(prefix="other"))
+
+        await allowed.add("room", await allowed.create("a"))
+        with pytest.raises(UnauthorizedError, match=r"event\.write"):
+            await read_only.create("a")
+
+    run_cluster(scenario, 1, services=lambda index: [Service("site")], secret=generate_secret())

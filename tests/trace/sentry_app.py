@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 import sentry_sdk
+from pydantic import SecretStr
 from sentry_sdk.integrations.logging import LoggingIntegration
 
 import microos
@@ -54,7 +55,7 @@ async def in_loop() -> None:
 
 
 @service.task(attempts=1)
-async def in_coroutine() -> None:
+async def in_coroutine(card: SecretStr) -> None:
     fail("coroutine")
 
 
@@ -72,12 +73,12 @@ def in_event(order: str) -> None:
 
 
 @service.task(attempts=1, executor="thread")
-def in_thread() -> None:
+def in_thread(card: SecretStr) -> None:
     fail("thread")
 
 
 @service.task(attempts=1)
-def in_child() -> None:
+def in_child(card: SecretStr) -> None:
     fail("child")
 
 
@@ -111,7 +112,8 @@ async def cause_failures() -> None:
         # The child dies right after it has reported a failure.
         tasks: list[Any] = [in_thread, in_coroutine, logs, in_child, crashes, hangs]
         for task in tasks:
-            handle = await node.tasks.enqueue(task)
+            arguments = [SecretStr(os.environ["CARD"])] if task.__name__.startswith("in_") else []
+            handle = await node.tasks.enqueue(task, *arguments)
             with suppress(microos.RemoteError):
                 await handle.result(timeout=PATIENCE)
         await asyncio.to_thread(event_failed.wait, PATIENCE)

@@ -49,10 +49,10 @@ def sentry() -> Iterator[tuple[str, list[Any]]]:
 
 @pytest.mark.parametrize("options", [("ON_IMPORT", "LOGS"), ()], ids=["everywhere", "parent"])
 def test_each_failure_is_reported_once(
-    sentry: tuple[str, list[Any]], options: tuple[str, ...]
+    sentry: tuple[str, list[Any]], options: tuple[str, ...], capfd: pytest.CaptureFixture[str]
 ) -> None:
     dsn, events = sentry
-    environment = {**os.environ, "DSN": dsn, **dict.fromkeys(options, "1")}
+    environment = {**os.environ, "DSN": dsn, "CARD": "hunter2", **dict.fromkeys(options, "1")}
     program = "from tests.trace.sentry_app import main; main()"
 
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, env=environment, check=True)
@@ -61,6 +61,9 @@ def test_each_failure_is_reported_once(
     expected = ["crashes", "hangs", *raised, *(["logs"] if "LOGS" in options else [])]
     names = [event["transaction"].removeprefix("shop.") for event in events]
     assert sorted(names) == sorted(expected)
+    assert [event["transaction"] for event in events if "hunter2" in str(event)] == []
+    log = capfd.readouterr().err
+    assert "task=shop.in_child" in log and "hunter2" not in log
     by_name = dict(zip(names, events, strict=True))
     assert "exited with status 3" in by_name["crashes"]["message"]
     assert "timed out after 0.1 s" in by_name["hangs"]["message"]

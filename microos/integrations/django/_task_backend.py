@@ -1,8 +1,8 @@
 """The backend for `django.tasks`, and for its backport `django_tasks`.
 
-Django identifies a task by its import path, and needs no worker to know it in advance. Each queue
-is therefore one microos task, which takes that path as an argument. This also makes priorities
-apply to the whole queue, as Django defines them, instead of to each function.
+Django identifies a task by its import path. Each queue is one microos task, which takes that path
+as an argument, so that priorities apply to the whole queue, as Django defines them. A stored path
+is only looked up, never imported, because importing a module runs it.
 
     send_mail.enqueue("ann")  ─▶  django.mysite.default(QueuedCall("mail.tasks.send_mail", ["ann"]))
 """
@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
-from inspect import iscoroutinefunction, signature
+from inspect import getattr_static, iscoroutinefunction, signature
 from traceback import format_exception
 from typing import Any, Self
 
@@ -27,7 +27,6 @@ from django.apps import apps
 from django.conf import settings
 from django.core import checks
 from django.utils import timezone
-from django.utils.module_loading import import_string
 
 from microos._base.exceptions import mark_as_request_error
 from microos._base.extras import missing_extra
@@ -39,7 +38,7 @@ from microos.integrations.django import _project
 from microos.service._service import Service
 from microos.task._current import current_task
 from microos.task._function import fingerprint_of, is_attempt_strict
-from microos.task._record import TaskDetails
+from microos.task._record import TaskDetails, service_of
 
 if django.VERSION >= (6, 0):
     from django.tasks import base, signals
@@ -97,7 +96,7 @@ class QueuedCall(msgspec.Struct):
     def load(self) -> Any:
         """Return the Django task, with the options that it was enqueued with."""
         return replace(
-            _import_task(self.path),
+            _declared_task(self.path),
             backend=self.backend,
             queue_name=self.queue_name,
             priority=self.priority,
@@ -159,7 +158,7 @@ class MicroosTaskBackend(BaseTaskBackend):  # type: ignore[misc]
         """Store a task, and return its `TaskResult`."""
         self.validate_task(task)
         # The worker only receives the path, so that has to lead back to this function.
-        if _import_task(task.module_path).func is not task.func:
+        if _declared_task(task.module_path).func is not task.func:
             raise InvalidTask(f"{task.module_path} is another task; give each its own name")
 
         call = QueuedCall(
@@ -203,6 +202,11 @@ class MicroosTaskBackend(BaseTaskBackend):  # type: ignore[misc]
             if error.reason != "unknown_task":
                 raise
             raise TaskResultDoesNotExist(result_id) from error
+        if service_of(details.status.name) != _project.service_name():
+            raise TaskResultDoesNotExist(result_id)  # Its argument merely looks like ours.
+
+        if _already_imported(call.path) is None:
+            _project.import_project()  # A shell or a script hasn't done so yet.
         result = call.result(call.load(), handle.id)
         _set(result, **_progress(details), errors=_errors(details))
         return result
@@ -221,15 +225,26 @@ def bind_call(task: Any, args: Any, kwargs: Any) -> Callable[[], object]:
     return partial(task.enqueue, *as_json(args), **as_json(kwargs))
 
 
-def _import_task(path: str) -> Any:
+def _declared_task(path: str) -> Any:
     """Return the task at an import path. Whoever can enqueue must not be able to run other code."""
-    try:
-        task = import_string(path)
-    except ImportError as error:
-        raise InvalidTask(f"cannot import the task {path}: {error}") from error
-    if not hasattr(type(task), "get_backend"):
+    task = _already_imported(path)
+    if task is None:
+        raise InvalidTask(
+            f"the task {path} is not declared in this process; define it in the `tasks` module of "
+            "an installed app, or import it there"
+        )
+    # Django's class and that of the backport share no base class.
+    if not (hasattr(type(task), "get_backend") and hasattr(type(task), "module_path")):
         raise InvalidTask(f"{path} is not a task; decorate the function with @task")
     return task
+
+
+def _already_imported(path: str) -> Any:
+    """Return the object at an import path, or None if getting it would take running any code."""
+    module_name, _, name = path.rpartition(".")
+    module = sys.modules.get(module_name)
+    # A module's `__getattr__` may import whatever it is asked for.
+    return None if module is None else getattr_static(module, name, None)
 
 
 def _set(result: Any, **fields: Any) -> None:
@@ -272,13 +287,21 @@ def _errors(details: TaskDetails) -> list[Any]:
         path = _exception_path(text, details.traceback)
         # Only the latest traceback is stored.
         has_traceback = path is not None and number == len(texts)
+        # Django imports this path, which an exception's message can forge.
+        if path is None or not _is_exception_class(_already_imported(path)):
+            path = "microos.errors.RemoteError"
         errors.append(
             base.TaskError(
-                exception_class_path=path or "microos.errors.RemoteError",
+                exception_class_path=path,
                 traceback=details.traceback if has_traceback else text,
             )
         )
     return errors
+
+
+def _is_exception_class(value: Any) -> bool:
+    # `isinstance` would evaluate Django's lazy objects.
+    return issubclass(type(value), type) and issubclass(value, BaseException)
 
 
 def _exception_path(error: str, traceback: str) -> str | None:
@@ -318,7 +341,7 @@ def _load_or_decline(call: QueuedCall) -> Any:
         return call.load()
     except InvalidTask as error:
         # If the path leads to something else, other code may have turned that into a task.
-        if isinstance(error.__cause__, ImportError) or is_attempt_strict():
+        if _already_imported(call.path) is None or is_attempt_strict():
             raise mark_as_request_error(RejectedError(str(error), reason="unknown_task")) from None
         raise
 

@@ -194,3 +194,8 @@ def note_twice(text):
 
 
 __all__ = ["node"]
+
+
+@task
+def complain(text):
+    raise ValueError(text)

@@ -100,6 +100,23 @@ class BackendChecks:
         with expect.assertRaisesRegex(microos.RemoteError, "subprocess.run is not a task"):
             handle.result(timeout=TIMEOUT)
 
+    def check_that_stored_paths_are_never_imported(self):
+        Path("upload.py").write_text("open('imported', 'w').close()")
+        stored = node.tasks.get(finished(tasks.describe.enqueue()).id).details().arguments[0]
+        forged = {**stored, "path": "upload.run"}
+
+        handle = node.tasks.enqueue(microos.remote("django.mysite.default", returns=None), forged)
+        eventually(lambda: "not declared" in handle.status().error, "it waits", timeout=TIMEOUT)
+        with expect.assertRaisesRegex(Exception, "not declared"):
+            tasks.describe.get_result(handle.id)
+        lookalike = node.tasks.enqueue(microos.remote("hooks.store", returns=None), stored)
+        with expect.assertRaisesRegex(Exception, lookalike.id):
+            tasks.describe.get_result(lookalike.id)
+        (error,) = finished(tasks.complain.enqueue("\nupload.ValueError: forged")).errors
+
+        expect.assertIs(error.exception_class, microos.RemoteError)
+        expect.assertFalse(Path("imported").exists())
+
 
 class ConnectionChecks:
     """The pool has two connections, so one that isn't returned soon exhausts it."""

@@ -1,0 +1,105 @@
+"""Decides whether a file or directory may determine what this process runs, or whom it trusts.
+
+Requiring that we own it, as git does, would break containers and deployments, where files often
+belong to the host's user or to a deploy user. Somebody has *given* that user the place, however.
+What we reject is a place that anyone could have *taken*, such as a name in /tmp. Linux applies the
+same rule to symlinks (`fs.protected_symlinks`).
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from microos._base import platform
+
+SYMLINKS_MAX = 40
+"""The number of symlinks in a path beyond which the kernel won't open it either."""
+
+
+def why_untrusted(path: Path) -> str:
+    """Return how another user could have planted a path, with the remedy, or an empty string.
+
+    This covers the directories and symlinks that lead to it and, if it is a directory that anyone
+    can write to, its entries. Whoever opens a missing or inaccessible path gets the usual error.
+    """
+    problem = _check_route(path)
+    if problem:
+        return problem
+
+    entries = []
+    with suppress(OSError):
+        if _is_world_writable(path.stat()):
+            entries = sorted(path.iterdir())
+    return next(filter(None, map(_check_route, entries)), "")
+
+
+def _check_route(path: Path) -> str:
+    with suppress(OSError):
+        for entry in _route_to(path):
+            status = entry.lstat()
+            parent = entry.parent.stat()
+            could_be_taken = _is_world_writable(parent) and status.st_uid != parent.st_uid
+            if could_be_taken and is_foreign(entry):
+                return (
+                    f"{entry} belongs to another user (UID {status.st_uid}), and anyone can create "
+                    f"files in {entry.parent}; use a private directory, or run this as that user"
+                )
+
+        target = Path(os.path.realpath(path))
+        if not _is_world_writable(target.stat()) or _is_in_open_volume(target):
+            return ""
+        # In a directory, each entry's owner shows who has made it. A file keeps no such trace.
+        if target.is_file() or is_foreign(target):
+            return f"any user can change {target}; check its contents, and run chmod o-w on it"
+    return ""
+
+
+def _route_to(path: Path) -> Iterator[Path]:
+    """Yield each directory entry that opening a path looks up, also on the way through symlinks."""
+    directory = Path("/")
+    names = list(path.absolute().parts)
+    symlinks = 0
+    while names and symlinks <= SYMLINKS_MAX:
+        entry = Path(os.path.normpath(directory / names.pop(0)))
+        yield entry
+        if entry.is_symlink():
+            names = [*entry.readlink().parts, *names]
+            symlinks += 1
+        else:
+            directory = entry
+
+
+def is_foreign(entry: Path) -> bool:
+    """Return whether an entry belongs to another unprivileged user, other than through a volume.
+
+    Args:
+        entry: An absolute path without symlinks, except for its last name.
+
+    Raises:
+        OSError: If it is missing or inaccessible.
+    """
+    owner = entry.lstat().st_uid
+    if owner in (os.geteuid(), platform.ROOT):
+        return False
+    # It takes root to mount something, which vouches for its owner.
+    owns_volume = owner == platform.mount_point_of(entry).stat().st_uid
+    return not (owns_volume or _is_in_open_volume(entry))
+
+
+def _is_in_open_volume(entry: Path) -> bool:
+    """Return whether a volume was mounted for all users of a container, as an `emptyDir` is."""
+    mount_point = platform.mount_point_of(entry)
+    if mount_point in (Path("/"), *platform.temporary_directories()):
+        return False
+    volume = mount_point.stat()
+    # The sticky bit marks a place like /dev/shm, except that an `emptyDir` in memory has it too.
+    is_public = volume.st_mode & stat.S_ISVTX and "KUBERNETES_SERVICE_HOST" not in os.environ
+    return _is_world_writable(volume) and not is_public
+
+
+def _is_world_writable(status: os.stat_result) -> bool:
+    return bool(status.st_mode & stat.S_IWOTH)

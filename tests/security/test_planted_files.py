@@ -1,0 +1,147 @@
+"""Files that another user could have planted decide nothing, whereas volumes keep working."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from microos import MicroosError, Settings, blocking
+from microos._admin.client import ControlClient
+from microos._base import platform
+from microos._cli.dev import find_project
+from microos._cli.importing import _import_module
+from microos._cli.secrets import read_secret
+from microos._security.paths import why_untrusted
+from microos._storage.system import LOCK, SystemDisk
+from microos.config._sources import FileReader
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="this needs root")
+
+OTHER = 65534
+DEV_TABLE = "[tool.microos.dev]\n"
+
+
+@pytest.fixture(autouse=True)
+def in_temporary_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+    mount(Path("/"), monkeypatch)
+
+
+def mount(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        platform,
+        "mount_point_of",
+        lambda path: volume if path.is_relative_to(volume) else Path("/"),
+    )
+
+
+def create(layout: str) -> None:
+    """Create entries such as `shared/ 1777, shared/file 644 other, link >shared`."""
+    for entry in layout.split(", "):
+        name, mode, *is_foreign = entry.split()
+        path = Path(name)
+        if mode.startswith(">"):
+            path.symlink_to(mode[1:])
+        else:
+            path.mkdir() if name.endswith("/") else path.write_text(DEV_TABLE)
+            path.chmod(int(mode, 8))
+        if is_foreign:
+            os.lchown(path, OTHER, OTHER)
+
+
+@pytest.mark.parametrize(
+    ("layout", "path"),
+    [
+        ("a/ 1777, a/b 644 other", "a/b"),
+        ("a/ 1777, a/b/ 755 other", "a/b/missing"),
+        ("a/ 1777, mine/ 700, a/b >../mine other", "a/b"),
+        ("a/ 1777, mine/ 700, a/b >../mine other, c >a/b", "c"),
+        ("a/ 777, a/b 644 other", "a"),
+        ("a/ 777 other", "a"),
+        ("a 666", "a"),
+    ],
+)
+def test_what_anyone_could_have_planted_is_untrusted(layout: str, path: str) -> None:
+    create(layout)
+
+    assert why_untrusted(Path(path))
+
+
+@pytest.mark.parametrize(
+    ("layout", "path", "volume"),
+    [
+        ("a/ 1777, a/b/ 700, a/c 644 other", "a/b", "/"),
+        ("a/ 700 other, a/b 600 other", "a/b", "/"),  # A service user's directory.
+        ("a/ 2775, a/b 660 other", "a/b", "/"),  # An `fsGroup`, after the UID has changed.
+        ("a/ 777", "a", "/"),
+        ("a/ 777, a/b 666 other", "a", "a"),  # An `emptyDir` that two containers share.
+        ("a/ 1777, a/b/ 755 other", "a/b", "a/b"),  # A bind mount in /tmp.
+        ("a/ 755 other, a/b/ 777 other", "a/b", "a"),
+        ("a >a", "a", "/"),
+    ],
+)
+def test_volumes_and_places_that_were_given_to_a_user_are_trusted(
+    layout: str, path: str, volume: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create(layout)
+    mount(Path(volume).absolute(), monkeypatch)
+
+    assert why_untrusted(Path(path)) == ""
+
+
+def open_node(directory: Path) -> None:
+    with blocking.open(settings=Settings.local(data_dir=directory)):
+        pass
+
+
+def send_command(directory: Path) -> None:
+    with ControlClient(str(directory), cluster="local", timeout=1) as control:
+        control.call("status")
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda here: Settings.load(),
+        lambda here: read_secret("microos.toml"),
+        lambda here: FileReader("microos.toml").read(),
+        lambda here: _import_module("planted", "planted:service"),
+        lambda here: find_project(here / "mine"),
+        lambda here: open_node(here / "data" / "node"),
+        lambda here: send_command(here / "data"),
+    ],
+)
+def test_nothing_uses_a_planted_path(
+    use: Callable[[Path], object], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "path", [each for each in sys.path if os.path.isabs(each)])
+    tmp_path.chmod(0o1777)
+    create("microos.toml 600 other, pyproject.toml 644 other, planted.py 644 other")
+    create("data/ 755 other, mine/ 700")
+
+    with pytest.raises((MicroosError, PermissionError), match="belongs to another user"):
+        use(tmp_path)
+
+    assert not os.listdir("data")
+
+
+def test_dev_runs_another_users_project_only_from_their_directory(tmp_path: Path) -> None:
+    create("a/ 755 other, a/pyproject.toml 644 other, a/mine/ 700, a/theirs/ 755 other")
+
+    assert find_project(tmp_path / "a/theirs") == tmp_path / "a"
+    with pytest.raises(MicroosError, match="belongs to another user"):
+        find_project(tmp_path / "a/mine")
+
+
+async def test_root_writes_through_no_symlink_in_a_data_directory(tmp_path: Path) -> None:
+    create(f"precious 600, data/ 700 other, data/{LOCK} >../precious other")
+
+    with pytest.raises(MicroosError):
+        await SystemDisk.acquire(tmp_path / "data")
+
+    assert (tmp_path / "precious").read_text() == DEV_TABLE
