@@ -165,6 +165,10 @@ def private_file(data: bytes) -> Iterator[str]:
             yield named.name
 
 
+def is_in_kubernetes() -> bool:
+    return "KUBERNETES_SERVICE_HOST" in os.environ
+
+
 def mount_point_of(path: Path) -> Path:
     """Return the nearest mount point at or above an absolute path, without following symlinks."""
     candidates = (path, *path.parents)

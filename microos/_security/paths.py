@@ -97,7 +97,7 @@ def _is_in_open_volume(entry: Path) -> bool:
         return False
     volume = mount_point.stat()
     # The sticky bit marks a place like /dev/shm, except that an `emptyDir` in memory has it too.
-    is_public = volume.st_mode & stat.S_ISVTX and "KUBERNETES_SERVICE_HOST" not in os.environ
+    is_public = volume.st_mode & stat.S_ISVTX and not platform.is_in_kubernetes()
     return _is_world_writable(volume) and not is_public
 
 

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any, get_origin
 
 from microos._base.fields import TABLES, SourcedValue, flatten
-from microos._security.paths import why_untrusted
 
 DEFAULT_FILE = Path("microos.toml")
 """The default settings file, read from the working directory if it exists."""
@@ -34,10 +33,13 @@ def read_file(path: Path | str | None, errors: list[str]) -> dict[str, SourcedVa
     # `Path.is_file` would raise if we may not look into the working directory.
     if path is None and not os.path.isfile(file):
         return {}  # The default file is optional, unlike one that was asked for.
+    import tomllib  # Keeps the command line fast where there is no settings file.
+
+    from microos._security.paths import why_untrusted
+
     if problem := why_untrusted(file):
         errors.append(f"settings file {file}: {problem}")
         return {}
-    import tomllib  # Keeps the command line fast where there is no settings file.
 
     try:
         values = flatten(tomllib.loads(file.read_text(encoding="utf-8")), str(file))

@@ -25,7 +25,11 @@ from django.utils.safestring import SafeString
 
 import microos
 from microos import blocking
+from microos._base.codec import encode
 from microos._execution.current_node import using_node
+from microos._execution.portal.event_loop import run_from_any_loop
+from microos._execution.portal.proxy import handle_of
+from microos._node.internals import features_of
 from microos._node.mailboxes import MESSAGE_MAX, Mailboxes
 from microos.integrations.channels import MicroosChannelLayer
 from microos.integrations.django._checks import check_backends
@@ -236,7 +240,9 @@ def test_a_group_has_one_subscription_in_a_process_however_many_channels_join(
         await other.group_send("room", END)
         assert await asyncio.gather(*map(owner.receive, channels)) == [END] * 1000
         topic = (await other._open())._topic("group", "room")
-        assert await asyncio.to_thread(nodes[1].publish, topic, b"") == 1
+        other = features_of(handle_of(nodes[1]))
+        publishing = other.messages.publish(topic, encode(b""), is_internal=True)
+        assert await run_from_any_loop(other.kernel.tasks.portal, publishing) == 1
 
     run(test)
 

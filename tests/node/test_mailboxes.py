@@ -7,7 +7,7 @@ import logging
 import pytest
 import trio
 
-from microos import Node, Service, UnauthorizedError
+from microos import Node, Service, Settings, UnauthorizedError
 from microos._node.internals import features_of
 from microos._node.mailboxes import Mailboxes, MailboxOptions
 from microos.auth import generate_secret
@@ -203,4 +203,5 @@ def test_a_process_that_may_not_reply_cannot_listen() -> None:
         with pytest.raises(UnauthorizedError, match=r"event\.write"):
             await read_only.create("a")
 
-    run_cluster(scenario, 1, services=lambda index: [Service("site")], secret=generate_secret())
+    settings = Settings.local(secret=generate_secret())
+    run_cluster(scenario, 1, services=lambda index: [Service("site")], settings=settings)
