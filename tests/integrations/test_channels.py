@@ -240,9 +240,9 @@ def test_a_group_has_one_subscription_in_a_process_however_many_channels_join(
         await other.group_send("room", END)
         assert await asyncio.gather(*map(owner.receive, channels)) == [END] * 1000
         topic = (await other._open())._topic("group", "room")
-        other = features_of(handle_of(nodes[1]))
-        publishing = other.messages.publish(topic, encode(b""), is_internal=True)
-        assert await run_from_any_loop(other.kernel.tasks.portal, publishing) == 1
+        features = features_of(handle_of(nodes[1]))
+        publishing = features.messages.publish(topic, encode(b""), is_internal=True)
+        assert await run_from_any_loop(features.kernel.tasks.portal, publishing) == 1
 
     run(test)
 
