@@ -35,6 +35,12 @@ def read_file(path: Path | str | None, errors: list[str]) -> dict[str, SourcedVa
         return {}  # The default file is optional, unlike one that was asked for.
     import tomllib  # Keeps the command line fast where there is no settings file.
 
+    from microos._security.paths import why_untrusted
+
+    if problem := why_untrusted(file):
+        errors.append(f"settings file {file}: {problem}")
+        return {}
+
     try:
         values = flatten(tomllib.loads(file.read_text(encoding="utf-8")), str(file))
         mode = file.stat().st_mode & 0o777
