@@ -221,6 +221,8 @@ LOCK_NAME_LENGTH = 256
 LOCKS_MAX = 1_000_000
 LOCK_WAITERS_MAX = 10_000
 LOCK_OWNERS_MAX = 10_000
+CLIENT_LOCKS_MAX = 16_384
+"""The number of locks that an untrusted machine holds or awaits. One entry may free them all."""
 LOCK_REASON_LENGTH = 1000
 FORCED_RELEASES = 1000
 """The number of forced lock releases that the cluster remembers, for the audit log."""
@@ -358,6 +360,13 @@ SUBSCRIPTION_SEGMENTS_MAX = 250_000
 share this limit.
 """
 
+CLIENT_TOPIC_SUBSCRIPTIONS_MAX = 4096
+"""The number of an untrusted machine's subscriptions that name the same topic."""
+CLIENT_WILDCARD_SEGMENTS_MAX = 512
+"""The number of segments, from the first wildcard on, that an untrusted machine makes others try.
+
+It applies to its subscriptions with the same prefix, and to each reader or group of durable events.
+"""
 TOPIC_CACHE_SIZE = 4096
 """The number of topics whose subscribers a publisher caches."""
 
@@ -400,6 +409,10 @@ CLIENT_GROUPS_MAX = 200
 EVENT_CONSUMERS_MAX = 1000
 """The maximum number of consumers per group."""
 
+CLIENT_CONSUMERS_MAX = 8192
+"""The number of an untrusted machine's consumers in all groups. One entry may remove them all."""
+CLIENT_TOPIC_QUOTAS_MAX = 1024
+"""The number of topics with a quota beyond which an untrusted client can't add any."""
 EVENT_ATTEMPTS_MAX = 65_536
 """The maximum number of delivery attempts that a handler can be configured with."""
 
@@ -452,6 +465,14 @@ TASK_ENCODED_MAX = TASK_VALUE_MAX + 4 * KIB
 TASK_ID_LENGTH = 256
 TASK_PRIORITY_MAX = 100
 TASK_DEPENDENCIES_MAX = 10_000
+TASK_ID_SEARCH_MAX = 65_536
+"""The maximum of a task's bare IDs from other services, multiplied by the services to search."""
+CLIENT_TASK_NAMES_MAX = 1024
+"""The number of functions that an untrusted machine may declare or have tasks of."""
+CLIENT_DECLARATIONS_MAX = 16_384
+"""The number of functions that an untrusted machine's workers declare, summed over the workers."""
+CLIENT_ATTEMPTS_MAX = 4096
+"""The number of tasks that an untrusted machine runs at once. One entry may take them all back."""
 TASK_PROGRESS_LENGTH = 200
 TASK_RATE_MIN = 1e-7
 TASK_RATE_MAX = 1e6
@@ -463,7 +484,7 @@ TASKS_LISTED_MAX = 500
 
 SCHEDULES_MAX = 1000
 SERVICE_SCHEDULES_MAX = 200
-"""How many of those schedules may belong to one service."""
+"""How many of those schedules may belong to one service, and to one untrusted machine."""
 
 CRON_EXPRESSION_LENGTH = 256
 CRON_MISSED_MAX = 1000

@@ -257,20 +257,20 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
 
     def _delete_account(self, command: DeleteAccount) -> AuthResult:
         name = self._account(command.name).name
+        self._end_logins_of(name)
         del self.accounts[name]
         self.last_invalidation = self.revision
-        self._end_logins_of(name)
         self._log(command, "delete account", name)
         return AuthCommandApplied()
 
     def _put(self, account: StoredAccount, *, version: int, ends_tokens: bool) -> None:
         valid_from = self.revision if ends_tokens else self.accounts[account.name].valid_from
+        if ends_tokens:
+            self._end_logins_of(account.name)
         self.accounts[account.name] = msgspec.structs.replace(
             account, version=version, valid_from=valid_from
         )
         self.last_invalidation = self.revision
-        if ends_tokens:
-            self._end_logins_of(account.name)
 
     def _account(self, name: str) -> StoredAccount:
         account = self.accounts.get(name)
@@ -503,6 +503,8 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         for code in list(self.codes.values()):
             if account in (code.account, code.client):
                 del self.codes[code.digest]
+        if account not in self.accounts:
+            return  # A new account has no logins, so a sign-up needn't search them all.
         # The access tokens of these logins are invalidated through `StoredAccount.valid_from`.
         for login in list(self.logins.values()):
             if account in (login.account, login.client):

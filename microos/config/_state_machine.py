@@ -192,11 +192,7 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         """Reject a change that would exceed a limit. Deleting or shrinking is always allowed."""
         if document is None:
             return  # The document is being deleted.
-        if len(document) > limits.DOCUMENT_MAX:
-            raise LimitError(
-                f"config document {name!r} would be {len(document)} bytes, which exceeds the "
-                f"limit of {limits.DOCUMENT_MAX} bytes; split it into smaller documents"
-            )
+        _check_size(name, document)
         if current is None and len(self._documents) >= limits.DOCUMENTS_MAX:
             raise LimitError(
                 f"config document {name!r} cannot be created: the limit of "
@@ -260,6 +256,9 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
     def authorize(self, command: ConfigCommand, access: Authorizer) -> None:
         require_write(access, command.namespace, command.name)
         _validate(command)
+        if not isinstance(command, DeleteDocument):
+            value = command.document if isinstance(command, PutDocument) else command.value
+            _check_size(command.name, value)
         self.check_client_write(command)
 
     def projection(self, access: Authorizer) -> _ConfigState:
@@ -409,6 +408,14 @@ def _validate(command: ConfigCommand) -> None:
         )
 
 
+def _check_size(name: str, document: bytes) -> None:
+    if len(document) > limits.DOCUMENT_MAX:
+        raise LimitError(
+            f"config document {name!r} would be {len(document)} bytes, which exceeds the "
+            f"limit of {limits.DOCUMENT_MAX} bytes; split it into smaller documents"
+        )
+
+
 def _check_version(
     command: ConfigCommand, current: StoredDocument | None, version: Version
 ) -> None:
@@ -460,8 +467,13 @@ def _set_field(current: StoredDocument | None, path: tuple[str, ...], value: Any
     mark_as_set(parent, last_field)
     parent[last_field] = value
 
-    # The value was valid by itself, but may be nested too deeply at this path.
-    return _canonical(encode_in_order(root))
+    # The value was valid by itself, but may be nested too deeply at this path. Checking the whole
+    # document instead would make a tiny patch as expensive as the largest write.
+    nested = value
+    for _ in path[1:]:
+        nested = [nested]
+    decode_plain(encode_in_order(nested))
+    return encode_in_order(root)
 
 
 def _require_map(parent: Any, parent_path: str, path: tuple[str, ...]) -> None:

@@ -59,12 +59,7 @@ from microos.event._group_commands import (
 )
 from microos.event._group_failures import FailuresSnapshot, GroupFailures, Intervention
 from microos.event._record import PARTITIONS
-from microos.event._topic import (
-    check_patterns,
-    rejecting_invalid_topics,
-    require_joinable,
-    require_read,
-)
+from microos.event._topic import check_client_patterns, require_read, require_subscribable
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import AdmissionChange, TypedStateMachine
 
@@ -218,7 +213,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 return GroupCommandApplied(has_created=is_new)
             case LeaveGroup():
                 consumer = (session, command.consumer)
-                self._remove(command.group, (consumer,), events)
+                self._remove(command.group, {consumer}, events)
                 return GroupCommandApplied()
             case CommitOffsets():
                 self._commit_offsets((session, command.consumer), command, events)
@@ -505,9 +500,9 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         events: list[object] = []
         removed = set(sessions)
         for name, group in self.groups.items():
-            consumers = tuple(
+            consumers = {
                 (session, number) for (session, number), _ in group.consumers if session in removed
-            )
+            }
             if consumers:
                 self._remove(name, consumers, events, crashed=True)
         return tuple(events)
@@ -515,7 +510,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
     def _remove(
         self,
         name: str,
-        removed: tuple[ConsumerId, ...],
+        removed: set[ConsumerId],
         events: list[object],
         *,
         crashed: bool = False,
@@ -530,7 +525,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             return
 
         # A consumer that was stopping had no more events to start, so it left none in doubt.
-        were_delivering = group.staying()
+        were_delivering = set(group.staying())
         for partition in group.partitions:
             if partition.owner not in removed:
                 continue
@@ -612,6 +607,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         match command:
             case JoinGroup():
                 self._authorize_join(command, access, resource)
+                self._require_room_for_consumer(command)
             case LeaveGroup():
                 pass  # This can only affect a consumer of the client's own session.
             case CommitOffsets():
@@ -634,13 +630,25 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
     @staticmethod
     def _authorize_join(join: JoinGroup, access: Authorizer, resource: str) -> None:
         """Require that a client may consume the topics, and is who it claims to be."""
-        with rejecting_invalid_topics():
-            check_patterns(join.patterns)
-        require_read(access, join.patterns)
-        require_joinable(access, join.patterns)
+        check_client_patterns(join.patterns)
+        require_subscribable(access, join.patterns)
         access.require_own_name(resource, join.node)
         if join.client_id != current_client() or not access.runs(join.service):
             access.reject(resource, "the consumer is attributed to another node or service")
+
+    def _require_room_for_consumer(self, join: JoinGroup) -> None:
+        machine_id = registered_id(join.client_id)
+        held = sum(
+            registered_id(state.client_id) == machine_id
+            for group in self.groups.values()
+            for _, state in group.consumers
+        )
+        if held >= limits.CLIENT_CONSUMERS_MAX:
+            raise LimitError(
+                f"cannot join consumer group {join.group!r}: an untrusted machine may run at most "
+                f"{limits.CLIENT_CONSUMERS_MAX} consumers; admit another machine",
+                reason="count",
+            )
 
     def authorize_deletion(self, name: str, access: Authorizer) -> None:
         """Raise `UnauthorizedError` unless the current actor may delete a group."""

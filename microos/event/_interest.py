@@ -52,8 +52,15 @@ from microos._security.access import on_behalf_of
 from microos._telemetry.log_record import log_event
 from microos.discovery._eligibility import Eligibility, Standing
 from microos.discovery._record import Subscription
-from microos.errors import LimitError, MicroosError, UnavailableError
+from microos.errors import (
+    LimitError,
+    MicroosError,
+    RemoteProtocolError,
+    UnauthorizedError,
+    UnavailableError,
+)
 from microos.event._pattern_index import PatternIndex
+from microos.event._topic import require_subscribable, wildcard_segments
 from microos.gossip.members import MEMBERS_MAX, GossipMember, MemberState
 
 ENDPOINT = "microos.subscriptions"
@@ -71,6 +78,9 @@ TIMEOUT = 5.0
 """Seconds after which an unacknowledged update is sent again."""
 
 RETRY_BACKOFF = Backoff(0.02, 1.0)
+
+DENIED_BACKOFF = Backoff(0.05, 5.0)
+"""The seconds after which a client offers the subscriptions again that it had no right to."""
 
 JOIN_POLL_INTERVAL = 0.02
 """Seconds between the checks of whether a node that has just started has found its cluster."""
@@ -140,6 +150,8 @@ class InterestAck(msgspec.Struct, frozen=True, array_like=True):
     introductions: Annotated[tuple[PeerId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     dead_introductions: Annotated[tuple[PeerId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     """Further peers that have been declared dead, but may only be frozen or partitioned."""
+    denied: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=UPDATE_SIZE)] = ()
+    """The additions that were ignored, because the untrusted sender may not read their topics."""
 
 
 _decode_update: Decoder[InterestUpdate] = Decoder(InterestUpdate)
@@ -224,6 +236,10 @@ class _InterestPeer:
         """How long it has kept us waiting for an acknowledgment, as `_count_silence` counts."""
         self.is_full = False
         """Whether it ignored some of our latest additions for lack of room."""
+        self.denied: dict[str, None] = {}
+        """The subscriptions that it has denied. A handler's must work once the right is granted."""
+        self.denials = 0
+        self.offer_again_at = inf
 
         # What it tells us.
         self.generation = 0
@@ -268,6 +284,8 @@ class _SubscriptionTable:
         self._index = PatternIndex[tuple[PeerId, str]]()
         self._sizes: Counter[NodeId] = Counter()
         """The size of each node's subscriptions. A machine's untrusted clients count as one."""
+        self._loads: Counter[tuple[NodeId, str]] = Counter()
+        """The sum of `_loads_of` over the subscriptions."""
 
     def of(self, id: PeerId) -> Mapping[str, Subscription]:
         return self._by_process.get(id, {})
@@ -279,10 +297,22 @@ class _SubscriptionTable:
         size = self._sizes[registered_id(id.node_id)] + _size_of(subscription)
         return size <= limits.SUBSCRIPTION_SEGMENTS_MAX
 
+    def is_crowded(self, id: PeerId, subscription: Subscription) -> bool:
+        """Return whether a subscription would make some topic too expensive to publish to."""
+        for (machine, prefix), load in _loads_of(id, subscription).items():
+            if prefix.endswith("*"):
+                limit = limits.CLIENT_WILDCARD_SEGMENTS_MAX
+            else:
+                limit = limits.CLIENT_TOPIC_SUBSCRIPTIONS_MAX
+            if self._loads[machine, prefix] + load > limit:
+                return True
+        return False
+
     def add(self, id: PeerId, subscription: Subscription) -> None:
         self.remove(id, [subscription.name])
         self._by_process.setdefault(id, {})[subscription.name] = subscription
         self._sizes[registered_id(id.node_id)] += _size_of(subscription)
+        self._loads.update(_loads_of(id, subscription))
         for pattern in subscription.patterns:
             self._index.add(pattern, (id, subscription.name))
             self._evict(pattern)
@@ -296,6 +326,10 @@ class _SubscriptionTable:
             if subscription is None:
                 continue
             self._sizes[machine] -= _size_of(subscription)
+            for key, load in _loads_of(id, subscription).items():
+                self._loads[key] -= load
+                if not self._loads[key]:
+                    del self._loads[key]
             for pattern in dict.fromkeys(subscription.patterns):
                 self._index.remove(pattern, (id, name))
                 self._evict(pattern)
@@ -357,8 +391,10 @@ class SubscriptionDirectory:
         eligibility.on_splits_changed(self.cache.clear)
         kernel.members.on_change(self._on_members_changed)
         kernel.calls.serve_inline(ENDPOINT, self._receive)
-        if not kernel.local.is_untrusted:
-            kernel.calls.serve_untrusted(ENDPOINT, self._receive_from_client, while_draining=True)
+        if kernel.local.is_untrusted:
+            kernel.access.on_change(self._on_policy_changed)
+        else:
+            kernel.gateway.serve(ENDPOINT, self._receive_from_client, while_draining=True)
 
     def _start(self) -> None:
         if not self._is_started:
@@ -375,6 +411,14 @@ class SubscriptionDirectory:
                 "subscriptions have reached the limit of "
                 f"{limits.SUBSCRIPTION_SEGMENTS_MAX} segments; spread them over more nodes, or "
                 "subscribe to a wildcard pattern such as `user.*` and filter in the application",
+                reason="count",
+            )
+        if self._table.is_crowded(self._id, subscription):
+            raise LimitError(
+                f"cannot subscribe to {subscription.patterns[0]!r}: an untrusted machine may have "
+                f"{limits.CLIENT_TOPIC_SUBSCRIPTIONS_MAX} subscriptions to one topic, and "
+                f"{limits.CLIENT_WILDCARD_SEGMENTS_MAX} segments in the wildcards after one "
+                "prefix; subscribe once, and distribute the messages in the application",
                 reason="count",
             )
 
@@ -472,10 +516,14 @@ class SubscriptionDirectory:
         # subscription gets its own.
         ungrouped: list[tuple[SubscriptionTarget, ...]] = []
         groups: dict[str, list[SubscriptionTarget]] = {}
+        standings: dict[tuple[PeerId, str], Standing] = {}
         for id, subscription in self._table.match(topic):
             if id != self._id and not self._peers[id].is_live:
                 continue  # Sending to a dead node would only slow down publishers.
-            target = self._target(id, subscription.name)
+            service, _, _ = subscription.name.rpartition(".")
+            if (id, service) not in standings:
+                standings[id, service] = self._standing(id, service)
+            target = SubscriptionTarget(id.node_id, subscription.name, standings[id, service])
             if subscription.group:
                 groups.setdefault(subscription.group, []).append(target)
             else:
@@ -490,15 +538,13 @@ class SubscriptionDirectory:
             self.cache[topic] = receivers
         return receivers
 
-    def _target(self, id: PeerId, name: str) -> SubscriptionTarget:
+    def _standing(self, id: PeerId, service: str) -> Standing:
         member = self._member(id)
-        service, _, _ = name.rpartition(".")
         is_critical = False
         if member is not None:
             health = health_of(member).for_service(service)
             is_critical = member.state is not MemberState.ALIVE or health == "critical"
-        standing = self._eligibility.standing_on(id.node_id, service, is_critical=is_critical)
-        return SubscriptionTarget(id.node_id, name, standing)
+        return self._eligibility.standing_on(id.node_id, service, is_critical=is_critical)
 
     # Waiting.
 
@@ -666,12 +712,30 @@ class SubscriptionDirectory:
     async def _send_updates(self, peer: _InterestPeer) -> None:
         """Send a peer this process's changes, one update at a time, until it is forgotten."""
         with on_behalf_of(None):
+            access = self._kernel.access
+            if self._kernel.local.is_untrusted and access.is_token_pending:
+                await access.authority.wait_for_token(TIMEOUT)  # Our rights depend on it.
             while not peer.is_forgotten:
+                if self._clock.now() >= peer.offer_again_at:
+                    self._offer_again(peer)
                 backlog = peer.backlog
                 if backlog.added or backlog.removed or self._clock.now() >= peer.refresh_at:
                     await self._deliver(peer, self._next_update(peer))
                 else:
-                    await self._wait_for_work(peer, peer.refresh_at)
+                    await self._wait_for_work(peer, min(peer.refresh_at, peer.offer_again_at))
+
+    def _offer_again(self, peer: _InterestPeer) -> None:
+        own = self._table.of(self._id)
+        peer.backlog.added |= {name: own[name] for name in peer.denied if name in own}
+        peer.denied.clear()
+        peer.offer_again_at = inf
+
+    def _on_policy_changed(self) -> None:
+        for peer in self._peers.values():
+            peer.denials = 0
+            if peer.denied:
+                self._offer_again(peer)
+                peer.has_work.set()
 
     async def _wait_for_work(self, peer: _InterestPeer, until: float) -> None:
         peer.has_work = trio.Event()
@@ -753,6 +817,11 @@ class SubscriptionDirectory:
             return
 
         self._track_room(peer, update, is_full=ack.status is InterestStatus.FULL)
+        if ack.denied and self._kernel.local.is_untrusted:
+            if not peer.denied:
+                peer.offer_again_at = self._clock.now() + DENIED_BACKOFF.delay(peer.denials)
+                peer.denials += 1
+            peer.denied |= dict.fromkeys(ack.denied)
         if update.wants_introductions:
             self._accept_introductions(peer, ack)
 
@@ -779,7 +848,8 @@ class SubscriptionDirectory:
     def _report_full(self, peer: _InterestPeer) -> None:
         reason = (
             "the subscriptions of this machine's clients exceed the limit of "
-            f"{limits.SUBSCRIPTION_SEGMENTS_MAX} pattern segments; spread them over more machines"
+            f"{limits.SUBSCRIPTION_SEGMENTS_MAX} pattern segments, or too many of them match "
+            "the same topics; spread them over more machines"
         )
         log_event(
             self._kernel.runtime.observe,
@@ -800,18 +870,32 @@ class SubscriptionDirectory:
         return encode(self._apply(update))
 
     async def _receive_from_client(self, call: IncomingCall) -> bytes:
-        """Apply or forward an untrusted client's update.
-
-        Subscribing needs no permission here, because every message is authorized when it is sent.
-        """
+        """Apply or forward an untrusted client's update, without what it may not subscribe to."""
         update = _decode_update(call.body)
-        update = msgspec.structs.replace(update, sender=PeerId(call.caller, update.sender.boot))
+        if sum(map(_size_of, update.added[:-1])) >= UPDATE_SIZE:
+            raise RemoteProtocolError("an update adds too many subscriptions at once")
+        allowed = []
+        denied = []
+        for subscription in update.added:
+            try:
+                require_subscribable(self._kernel.access, subscription.patterns)
+            except UnauthorizedError:
+                denied.append(subscription.name)
+            else:
+                allowed.append(subscription)
+        sender = PeerId(call.caller, update.sender.boot)
+        update = msgspec.structs.replace(update, sender=sender, added=tuple(allowed))
+
         node_id = update.receiver.node_id
-        if node_id == self._id.node_id:
-            return encode(self._apply(update))
-        deadline = min(call.deadline, self._clock.now() + TIMEOUT)
-        reply = await self._kernel.calls.attempt(node_id, ENDPOINT, encode(update), deadline)
-        return reply.body
+        with on_behalf_of(None):
+            if node_id == self._id.node_id:
+                ack = self._apply(update)
+            else:
+                deadline = min(call.deadline, self._clock.now() + TIMEOUT)
+                body = encode(update)
+                reply = await self._kernel.calls.attempt(node_id, ENDPOINT, body, deadline)
+                ack = _decode_ack(reply.body)
+        return encode(msgspec.structs.replace(ack, denied=tuple(denied)))
 
     def _apply(self, update: InterestUpdate) -> InterestAck:
         """Apply a peer's update, provided that it is the next one, and return the response."""
@@ -830,6 +914,8 @@ class SubscriptionDirectory:
         # updates. That includes update 0, which is why only a new generation clears the table.
         if update.number == peer.next_number:
             status = self._apply_changes(peer, update)
+        elif update.number == peer.next_number - 1:
+            status = self._add_all(peer, update.added)  # Some may have been denied the first time.
         if update.wants_introductions:
             return self._introduce(status, is_subscriber=update.is_subscriber)
         return InterestAck(status)
@@ -849,18 +935,27 @@ class SubscriptionDirectory:
         return InterestAck(status, tuple(live), tuple(dead))
 
     def _apply_changes(self, peer: _InterestPeer, update: InterestUpdate) -> InterestStatus:
-        status = InterestStatus.APPLIED
         peer.next_number += 1
         # Removals come first, because the update may add one of their names again.
         self._table.remove(peer.id, update.removed)
-        for subscription in update.added:
-            if self._table.has_room(peer.id, subscription):
-                self._table.add(peer.id, subscription)
-            else:
-                status = InterestStatus.FULL
+        status = self._add_all(peer, update.added)
         peer.is_subscriber = update.is_subscriber
         peer.has_told_all |= update.is_complete
         self._publish_waiters.unpark_all()
+        return status
+
+    def _add_all(self, peer: _InterestPeer, added: Iterable[Subscription]) -> InterestStatus:
+        status = InterestStatus.APPLIED
+        table = self._table
+        for subscription in added:
+            if table.of(peer.id).get(subscription.name) == subscription:
+                continue
+            if table.has_room(peer.id, subscription) and not table.is_crowded(
+                peer.id, subscription
+            ):
+                table.add(peer.id, subscription)
+            else:
+                status = InterestStatus.FULL
         return status
 
     def _start_over(self, peer: _InterestPeer, generation: int) -> None:
@@ -880,3 +975,16 @@ class SubscriptionDirectory:
 def _size_of(subscription: Subscription) -> int:
     """Count the segments of a subscription's patterns, each of which takes room in the index."""
     return max(1, sum(pattern.count(".") + 1 for pattern in subscription.patterns))
+
+
+def _loads_of(id: PeerId, subscription: Subscription) -> Counter[tuple[NodeId, str]]:
+    """Return what an untrusted subscription costs publishers, by its machine and by prefix.
+
+    A prefix ends with a pattern's first `*`. A publisher only tries the prefixes of its topic.
+    """
+    loads: Counter[tuple[NodeId, str]] = Counter()
+    if is_untrusted(id.node_id):
+        for pattern in subscription.patterns:
+            before, wildcard, _ = pattern.partition("*")
+            loads[registered_id(id.node_id), before + wildcard] += wildcard_segments(pattern) or 1
+    return loads

@@ -39,7 +39,7 @@ from microos.event._state_machine import (
     SetRetention,
 )
 from microos.event._store import READ, EventPage, ReadEventsRequest
-from microos.event._topic import check_patterns, may_read, rejecting_invalid_topics, require_read
+from microos.event._topic import check_client_patterns, may_read, require_read, require_subscribable
 from microos.raft.composite import StateMachineRestored
 
 DISK_RESERVE = 256 * limits.MIB
@@ -67,10 +67,10 @@ class _ReadableEvents(EventFilter, frozen=True, kw_only=True):
     position at which each page ends.
     """
 
-    is_readable: Callable[[str], bool]
+    is_wanted: Callable[[str], bool]
 
     def matches_topic(self, topic: str) -> bool:
-        return super().matches_topic(topic) and self.is_readable(topic)
+        return self.is_wanted(topic)
 
 
 class _SearchResults:
@@ -304,14 +304,14 @@ class EventLog:
         """Like `_serve_read`, but return only the events that the client may read."""
         kernel = self._kernel
         request = _decode_request(call.body)
-        with rejecting_invalid_topics():
-            check_patterns(request.event_filter.patterns)
+        check_client_patterns(request.event_filter.patterns)
 
         client = await kernel.gateway.authenticate(call)
         if client.token_error:
             # Filtering for an anonymous reader would make a consumer skip its events.
             kernel.access.reject("the event log", client.token_error)
-        require_read(kernel.access, request.event_filter.patterns)
+        require = require_read if request.after is None else require_subscribable
+        require(kernel.access, request.event_filter.patterns)
         readable = self._only_readable(request.event_filter)  # A wildcard may match other topics.
 
         # A long poll can outlast the permissions with which it began. A change of the rules
@@ -326,9 +326,12 @@ class EventLog:
 
     def _only_readable(self, event_filter: EventFilter) -> _ReadableEvents:
         """Narrow a filter down to the topics that the current actor may read."""
-        # The cache lasts for one request, in which many events have the same topic.
-        is_readable = cache(partial(may_read, self._kernel.access))
-        return _ReadableEvents(*msgspec.structs.astuple(event_filter), is_readable=is_readable)
+
+        def is_wanted(topic: str) -> bool:
+            return event_filter.matches_topic(topic) and may_read(self._kernel.access, topic)
+
+        # The cache lasts for one request. A long poll asks again after every publication.
+        return _ReadableEvents(*msgspec.structs.astuple(event_filter), is_wanted=cache(is_wanted))
 
     async def _respond(self, request: ReadEventsRequest, event_filter: EventFilter) -> EventPage:
         if request.after is not None:

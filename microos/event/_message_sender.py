@@ -23,7 +23,7 @@ import trio
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
-from microos._base.types import NodeId, is_untrusted
+from microos._base.types import NodeId, is_untrusted, registered_id
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.outgoing import Outcome
 from microos._cluster.kernel import Kernel
@@ -60,6 +60,9 @@ BATCH_BYTES = 64 * limits.KIB
 
 RECIPIENTS_MAX = 16_384
 """The number of subscriptions that one envelope may name, which bounds the work for a batch."""
+
+CLIENT_FALLBACKS_MAX = 16
+"""How often a delivery fails over within one untrusted machine, which may reject it on purpose."""
 
 YIELD_EVERY = 64
 """The number of messages after which a publisher yields to the application's other tasks."""
@@ -249,7 +252,13 @@ class MessageSender:
             rule = self._choose_rule(best)
             best = [t for t in best if t.standing.group == rule]
         target = self._random.choice(best)
-        return target, [t for t in targets if t is not target]
+        others = [t for t in targets if t is not target]
+        if len(others) > CLIENT_FALLBACKS_MAX and is_untrusted(target.node_id):
+            machine = registered_id(target.node_id)
+            siblings = [t for t in others if registered_id(t.node_id) == machine]
+            others = [t for t in others if registered_id(t.node_id) != machine]
+            others += siblings[-CLIENT_FALLBACKS_MAX:]  # The newest are the likeliest to be alive.
+        return target, others
 
     def _choose_rule(self, targets: Sequence[SubscriptionTarget]) -> str:
         weights = group_weights(target.standing for target in targets)

@@ -68,9 +68,9 @@ class PatternIndex(Generic[K]):
         # The trie knows nothing of the topics that wildcards skip, such as dead letters.
         keys: dict[K, None] = {}
         for branch in reached:
-            for key, pattern in branch.keys.items():
-                if topic_matches(pattern, topic):
-                    keys[key] = None
+            pattern = next(iter(branch.keys.values()), "")  # They all have the same one.
+            if pattern and topic_matches(pattern, topic):
+                keys |= dict.fromkeys(branch.keys)
         return list(keys)
 
 

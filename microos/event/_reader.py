@@ -31,7 +31,7 @@ from microos.event._store import (
 from microos.event._topic import (
     is_broker_topic,
     may_read,
-    require_read,
+    require_subscribable,
 )
 
 T = TypeVar("T")
@@ -76,7 +76,7 @@ class StoreReads:
     ) -> Sequence[StoredEvent]:
         """Like `read_after`, for a subscription to the broker."""
         while True:
-            require_read(self._access, event_filter.patterns)
+            require_subscribable(self._access, event_filter.patterns)
             with self._kernel.access_control.until_rules_change():
                 if events := self.readable(await subscription.read()):
                     return events
@@ -104,7 +104,7 @@ class StoreReads:
         state_machines = self._kernel.state_machines
         while True:
             # Check in every round, because the caller may have lost its permission while waiting.
-            require_read(self._access, event_filter.patterns)
+            require_subscribable(self._access, event_filter.patterns)
             if cursor.history_number != self.history_number:
                 cursor = self._rewound_to_fork(cursor)
 

@@ -16,7 +16,7 @@ greater of that index and the previous event's position plus one.
 Retention is based on the timestamps in the Raft log, so every node removes the same chunks.
 """
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Mapping
 from typing import Annotated
 
@@ -216,6 +216,10 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         """The total size in bytes of each topic's events in the open chunk."""
         self._size = sum(closed.size for closed in self.closed)
         """The total size of the closed chunks in bytes."""
+        self._closed_topics: Counter[str] = Counter()
+        """The same, broken down by topic."""
+        for closed in self.closed:
+            self._closed_topics.update(closed.topics)
         self._ids = IdWindow(state.ids)
         self.is_paused = state.is_paused
         """Whether new events are rejected because the leader's disk is nearly full."""
@@ -315,8 +319,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                 added[event.topic] = added.get(event.topic, 0) + size
         for topic, size in added.items():
             quota = self.retention.quotas[topic]
-            used = self._topics.get(topic, 0)
-            used += sum(closed.topics.get(topic, 0) for closed in self.closed)
+            used = self._topics.get(topic, 0) + self._closed_topics[topic]
             if used + size > quota:
                 raise LimitError(
                     f"topic {topic!r} would exceed its quota of {quota} bytes ({used} in use); "
@@ -356,6 +359,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         )
         self.closed.append(closed)
         self._size += closed.size
+        self._closed_topics.update(closed.topics)
         if self.keeps_files:
             self._unsaved[closed.file] = data
         self.cache(closed, chunk)
@@ -371,6 +375,10 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         ):
             closed = self.closed.popleft()
             self._size -= closed.size
+            for topic, size in closed.topics.items():
+                self._closed_topics[topic] -= size
+                if not self._closed_topics[topic]:
+                    del self._closed_topics[topic]
             events.append(ChunkRemoved(closed))
 
     # Untrusted clients.
@@ -388,6 +396,13 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                 access.require_scope("event.retention", "microos:event:read")
             case SetRetention():
                 command.authorize(access)
+                allowed = max(limits.CLIENT_TOPIC_QUOTAS_MAX, len(self.retention.quotas))
+                if len(self.retention._changed(command).quotas) > allowed:
+                    raise LimitError(
+                        f"an untrusted client can't give more than {allowed} topics a quota; "
+                        "remove unused quotas first",
+                        reason="count",
+                    )
             case _:
                 super().authorize(command, access)
 
@@ -461,6 +476,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         if len(self.open):
             assert last < self.open.bounds[0] <= self.open.bounds[1] == self.last
         assert self._size == sum(closed.size for closed in self.closed)
+        assert self._size == self._closed_topics.total()
         assert self.open.size == sum(self._topics.values())
         assert self._recent_size == sum(chunk.size for chunk in self.recent.values())
         self._ids.check()

@@ -14,8 +14,9 @@ that topic's events and `Events.retry` republishes them there. Rules don't apply
 so admin operations and untrusted clients need a scope to read them.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import lru_cache
 from typing import Literal
 
 import msgspec
@@ -23,7 +24,7 @@ import msgspec
 from microos._base import limits
 from microos._base.arguments import require_str
 from microos._security.access import ADMIN_READ, RESERVED_PREFIXES, Authorizer, actor
-from microos.errors import RejectedError, UnauthorizedError
+from microos.errors import LimitError, RejectedError, UnauthorizedError
 
 PLATFORM_PREFIX = "microos."
 """The prefix of platform topics, which are reserved for events published by microos itself."""
@@ -144,10 +145,12 @@ def awaits_token(access: Authorizer) -> bool:
     return access.guards_data and access.has_account and access.own is None and not actor.get()
 
 
-def require_joinable(access: Authorizer, patterns: Sequence[str]) -> None:
-    """Deny an untrusted client any consumer group if it may read no topic."""
-    if not any(pattern.startswith(PLATFORM_PREFIX) for pattern in patterns):
-        access.require_any("event.read")  # `require_read` accepts wildcards from anyone.
+def require_subscribable(access: Authorizer, patterns: Sequence[str]) -> None:
+    """Like `require_read`, but also deny wildcards to a caller that may read no topic at all."""
+    require_read(access, patterns)
+    has_wildcard = any("*" in each and not each.startswith(PLATFORM_PREFIX) for each in patterns)
+    if has_wildcard and access.guards_data:
+        access.require_any("event.read")
 
 
 def _require_read(access: Authorizer, topic: str) -> None:
@@ -187,6 +190,24 @@ def rejecting_invalid_topics() -> Iterator[None]:
         raise RejectedError(str(error)) from error
 
 
+def check_client_patterns(patterns: Sequence[str]) -> None:
+    """Reject an untrusted client's patterns if they are invalid, or too expensive to match."""
+    with rejecting_invalid_topics():
+        check_patterns(patterns)
+    if sum(map(wildcard_segments, patterns)) > limits.CLIENT_WILDCARD_SEGMENTS_MAX:
+        raise LimitError(
+            f"an untrusted client's patterns may have {limits.CLIENT_WILDCARD_SEGMENTS_MAX} "
+            "segments from their first wildcards on; use fewer or shorter patterns",
+            reason="count",
+        )
+
+
+def wildcard_segments(pattern: str) -> int:
+    """Count a pattern's segments from its first wildcard on."""
+    _, wildcard, rest = pattern.partition("*")
+    return rest.count(".") + 1 if wildcard else 0
+
+
 def require_publishable(access: Authorizer, topic: str) -> None:
     """Raise `RejectedError` unless an untrusted client may publish to a topic."""
     with rejecting_invalid_topics():
@@ -214,16 +235,32 @@ def topic_matches(pattern: str, topic: str) -> bool:
         return False
     if topic.endswith(DEAD_LETTER_SUFFIX) and not pattern.endswith(DEAD_LETTER_SUFFIX):
         return False
-    return _match(pattern.split("."), topic.split("."))
+    return _match(pattern, topic)
 
 
-def _match(pattern: Sequence[str], topic: Sequence[str]) -> bool:
-    # `ends[i]` is true if the pattern so far matches the first i segments of the topic.
-    ends = [True] + [False] * len(topic)
-    for word in pattern:
+def _match(pattern: str, topic: str) -> bool:
+    """Match in one pass, with the Shift-And algorithm (Baeza-Yates and Gonnet, CACM 1992)."""
+    prefix, _, _ = pattern.partition("*")
+    if not f"{topic}.".startswith(prefix):
+        return False
+    # Bit i of `ends` is set if the pattern so far matches the first i segments of the topic.
+    ends = 1 << prefix.count(".")
+    positions = _positions(topic)
+    for word in pattern.removeprefix(prefix).split("."):
         if word == "**":
-            first = ends.index(True) if True in ends else len(ends)
-            ends = [i >= first for i in range(len(ends))]
+            ends |= -ends  # This sets every bit above the lowest.
+        elif word == "*":
+            ends <<= 1
         else:
-            ends = [False] + [ends[i] and word in ("*", part) for i, part in enumerate(topic)]
-    return ends[-1]
+            ends = (ends & positions.get(word, 0)) << 1
+    length = topic.count(".") + 1
+    return bool(ends & (1 << length))
+
+
+@lru_cache(maxsize=1)  # det: a pure function, which is asked once for each pattern in a row
+def _positions(topic: str) -> Mapping[str, int]:
+    """Return a bit mask of where each segment occurs in a topic."""
+    positions: dict[str, int] = {}
+    for index, segment in enumerate(topic.split(".")):
+        positions[segment] = positions.get(segment, 0) | (1 << index)
+    return positions

@@ -68,6 +68,7 @@ from microos.event._topic import (
     check_publishable,
     may_read,
     require_read,
+    require_subscribable,
     require_write,
     topic_matches,
 )
@@ -432,7 +433,7 @@ class MessageBus:
             TypeError: If other nodes couldn't decode the subscription.
         """
         subscription = reader.subscription
-        require_read(self.access, subscription.patterns)
+        require_subscribable(self.access, subscription.patterns)
         # Peers would reject the whole update that carries a subscription that they can't decode.
         try:
             _decode_subscription(encode(subscription))

@@ -504,7 +504,7 @@ class Service:
             rate: The maximum number of attempts that start per second, on all instances combined.
                 By default there is no limit.
             max_crashes: How many times the process that runs the task may die before the task
-                fails. Defaults to 3.
+                fails. A worker that died just before it got the task counts too. Defaults to 3.
             max_interruptions: How many times the task may be interrupted by its worker's shutdown,
                 or by the loss of its child's parent, before it fails. Defaults to 5.
             executor: Where a `def` function runs. With `"process"`, the default, it must be

@@ -36,13 +36,13 @@ builds locks on watched keys, we keep the queue in the state machine.
 """
 
 import math
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from itertools import islice
 
 import msgspec
 
 from microos._base import limits
-from microos._base.types import FencingToken, SessionId, pack_position
+from microos._base.types import FencingToken, SessionId, pack_position, registered_id
 from microos._security.access import ADMIN_READ, Authorizer, actor, current_client
 from microos._security.audit import AuditSnapshot, AuditTrail
 from microos.errors import ConflictError, LimitError, OverloadedError, RejectedError
@@ -147,8 +147,10 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
     def __init__(self) -> None:
         self._locks: dict[_Key, _LockState] = {}
         """The locks that have at least one owner."""
-        self._claims_by_session: dict[SessionId, dict[tuple[_Key, int], None]] = {}
-        """The locks that each session holds or awaits, each with the owner number of the claim."""
+        self._claims_by_session: dict[SessionId, dict[tuple[_Key, int], str]] = {}
+        """Each session's claims, by key and owner number, with the machine that they count for."""
+        self._claims_by_machine: Counter[str] = Counter()
+        """How many those are for each untrusted machine, and under "" for the trusted nodes."""
         self._last_token = FencingToken(0)
         """The token of the most recent grant of any lock."""
         self._revoked: dict[_Owner, str] = {}
@@ -221,7 +223,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         # Every request joins the queue, because `_grant` takes the next owner from there.
         lock.waiters[claimant] = claim
         self._locks[key] = lock
-        self._index_claim(key, claimant)
+        self._index_claim(key, claim)
         if has_room:
             self._grant(key, stamp, events)
             return LockAcquired(lock.owners[claimant].token)
@@ -308,10 +310,11 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         events: list[object] = []
         changed: dict[_Key, None] = {}
         for session in sessions:
-            claims = self._claims_by_session.pop(session, {})
+            claims = self._claims_by_session.get(session, {})
             # A replica that has restored a snapshot has these in another order. Sort them, or the
             # replicas would hand out different fencing tokens below.
             for key, owner_number in sorted(claims):
+                self._unindex_claim(key, (session, owner_number))
                 lost = self._drop_claim(key, (session, owner_number))
                 events.append(lost)
                 changed[key] = None
@@ -375,14 +378,18 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         self._last_token = FencingToken(token)
         return self._last_token
 
-    def _index_claim(self, key: _Key, claimant: _Owner) -> None:
-        session, owner = claimant
-        self._claims_by_session.setdefault(session, {})[key, owner] = None
+    def _index_claim(self, key: _Key, claim: _LockClaim) -> None:
+        machine = registered_id(claim.client_id)
+        self._claims_by_session.setdefault(claim.session, {})[key, claim.owner] = machine
+        self._claims_by_machine[machine] += 1
 
     def _unindex_claim(self, key: _Key, claimant: _Owner) -> None:
         session, owner = claimant
         claims = self._claims_by_session[session]
-        del claims[key, owner]
+        machine = claims.pop((key, owner))
+        self._claims_by_machine[machine] -= 1
+        if not self._claims_by_machine[machine]:
+            del self._claims_by_machine[machine]
         if not claims:
             del self._claims_by_session[session]
 
@@ -462,10 +469,19 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         match command:
             case AcquireLock():
                 _authorize_acquire(command, access)
+                self._require_room(command)
             case ForceRelease():
                 _authorize_force_release(command, access)
             case ReleaseLock() | CancelAcquire():
                 pass  # A client may always give up the claims of its own session.
+
+    def _require_room(self, command: AcquireLock) -> None:
+        if self._claims_by_machine[registered_id(command.client_id)] >= limits.CLIENT_LOCKS_MAX:
+            raise LimitError(
+                f"cannot acquire lock {command.name!r}: an untrusted machine may hold or await at "
+                f"most {limits.CLIENT_LOCKS_MAX} locks; release unused locks first",
+                reason="count",
+            )
 
     def projection(self, access: Authorizer) -> _LockTableSnapshot:
         """Return the part of the state that the current client may see."""
@@ -525,6 +541,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         self.audit = AuditTrail(limits.FORCED_RELEASES, state.audit)
         self._revoked = dict(state.revoked)
         self._claims_by_session = {}
+        self._claims_by_machine = Counter()
         self._last_token = state.last_token
         for frozen in state.locks:
             key = (frozen.namespace, frozen.name)
@@ -533,8 +550,8 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
                 lock.owners[owner.session, owner.owner] = owner
             for waiter in frozen.waiters:
                 lock.waiters[waiter.session, waiter.owner] = waiter
-            for claimant in (*lock.owners, *lock.waiters):
-                self._index_claim(key, claimant)
+            for claim in (*frozen.owners, *frozen.waiters):
+                self._index_claim(key, claim)
         self._locks = locks  # Other threads must never see a partially loaded table.
 
     def check(self) -> None:
@@ -556,6 +573,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
                 assert (key, owner_number) in self._claims_by_session[session]
                 claim_count += 1
         assert claim_count == sum(len(claims) for claims in self._claims_by_session.values())
+        assert claim_count == self._claims_by_machine.total()
         assert all(self._claims_by_session.values())
 
 

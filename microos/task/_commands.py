@@ -195,6 +195,8 @@ class TaskBatch(msgspec.Struct, frozen=True, array_like=True, tag=1):
     ]
     time: UnixTime
     """The sender's clock. It dates what the batch causes, but never makes anything due."""
+    machine: str | None = None
+    """The sender's machine if it is untrusted, and otherwise empty. None in 0.4.0's entries."""
 
 
 # What the leader decides.
@@ -227,9 +229,20 @@ class SettleDelayedEvents(msgspec.Struct, frozen=True, array_like=True, tag=4):
 Command = TaskBatch | AdvanceTasks | AdvanceSchedule | SettleDelayedEvents
 
 Verdict = Literal[
-    "done", "ignored", "conflict", "full", "unknown_dependency", "cycle", "overlapped"
+    "done",
+    "ignored",
+    "conflict",
+    "full",
+    "unknown_dependency",
+    "cycle",
+    "overlapped",
+    "too_many_ids",
+    "deferred",
 ]
-"""The outcome of an operation."""
+"""The outcome of an operation. A `deferred` one had no effect, and must be submitted again."""
+
+OWN_MACHINE = "*"
+"""Stands in for the largest backlog if it is the sender's machine that has used up its share."""
 
 
 class TaskVerdicts(msgspec.Struct, frozen=True, array_like=True, tag=1):

@@ -25,6 +25,7 @@ from bisect import bisect_right, insort
 from collections.abc import Iterator
 from math import fsum
 
+from microos._base import limits
 from microos._base.backoff import Backoff
 from microos.task._commands import FunctionSpec
 from microos.task._record import Declines, TaskRecord
@@ -260,7 +261,7 @@ class Placement:
         record.is_worse = self._is_worse(session)
         record.rests = self._rests(session)
         slots = self._workers.declarations[self._name][session].concurrency
-        if record.is_worse and len(record.rests) < slots:
+        if record.is_worse and len(record.rests) < min(slots, limits.TASK_CONCURRENCY_MAX):
             insort(record.rests, self._now + min(REST_FACTOR * self._turn.duration, REST_MAX))
 
     def note_success(self, session: int, attempt: AssignedAttempt) -> None:

@@ -290,6 +290,8 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     was_handed_back: bool = False
     """Whether a worker has failed to start a child process for the next attempt."""
     routing: TaskRouting = _NO_ROUTING
+    machine: str = ""
+    """The untrusted machine whose share of the quota the task counts against, if any."""
 
     @property
     def lane(self) -> Lane:
@@ -322,19 +324,17 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
 decode_task: Decoder[TaskRecord] = Decoder(TaskRecord)
 
 _ARRAY_HEADER_SIZE = 3
-_HEADER_WITHOUT_ROUTING = encode([None] * (len(TaskRecord.__struct_fields__) - 1))[
-    :_ARRAY_HEADER_SIZE
-]
-_NO_ROUTING_SIZE = len(encode(_NO_ROUTING))
+_SHORT_HEADER = encode([None] * (len(TaskRecord.__struct_fields__) - 2))[:_ARRAY_HEADER_SIZE]
+_EMPTY_TAIL_SIZE = len(encode(_NO_ROUTING) + encode(""))
 
 
 def encode_task(task: TaskRecord) -> bytes:
-    """Encode a record, leaving out its last field, `routing`, if that is empty.
+    """Encode a record, leaving out its last fields, `routing` and `machine`, if both are empty.
 
     Sizes decide what fits the quota, so replaying a log of 0.4.0 must produce the same ones.
     """
     # Either result is a copy, which is half the size, because the encoder over-allocates.
     data = memoryview(encode(task))
-    if task.routing != _NO_ROUTING:
+    if task.machine or task.routing != _NO_ROUTING:
         return bytes(data)
-    return _HEADER_WITHOUT_ROUTING + data[_ARRAY_HEADER_SIZE:-_NO_ROUTING_SIZE]
+    return _SHORT_HEADER + data[_ARRAY_HEADER_SIZE:-_EMPTY_TAIL_SIZE]

@@ -243,10 +243,12 @@ class TaskResults:
     def _collect(self, request: AwaitTasks, keys: list[str]) -> dict[int, TaskRecord | None]:
         """Return the finished tasks by their position in the request, and None for unknown ones."""
         table = self._store.state_machine.tasks
+        # A request may name one large task many times.
+        tasks = {key: table.recall(key) for key in dict.fromkeys(keys)}
         ended: dict[int, TaskRecord | None] = {}
         size = 0
         for position, wanted in enumerate(request.tasks):
-            task = table.recall(keys[position])
+            task = tasks[keys[position]]
             # Only the name in the request has been authorized.
             if task is None or task.name != wanted.name:
                 ended[position] = None

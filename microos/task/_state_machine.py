@@ -13,6 +13,7 @@ Invariants:
 
 - After each command, no queued task is left that `_placement.py` has a worker for. A command that
   would cause too much work leaves the rest to the leader's next `AdvanceTasks` (`_timer.py`).
+- A command stops after about `WORK_MAX` steps, and its sender submits the rest again.
 - A task is assigned again only after its attempt has been reported, handed back or has lost its
   session. Only the attempt with the task's current fencing number can change it.
 - Only finished tasks are removed without being asked.
@@ -29,14 +30,15 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import encode_in_parts
-from microos._base.types import SessionId, pack_position
+from microos._base.types import SessionId, pack_position, registered_id
 from microos._security.access import Authorizer, current_client
-from microos.errors import RemoteProtocolError
+from microos.errors import LimitError, RemoteProtocolError
 from microos.event._record import decode_record
 from microos.event._state_machine import EventStateMachine, PublishEvents
 from microos.raft.entry import CommandStamp
-from microos.raft.state_machine import TypedStateMachine
+from microos.raft.state_machine import AdmissionChange, TypedStateMachine
 from microos.task._commands import (
+    OWN_MACHINE,
     AdvanceTasks,
     AttemptOutcome,
     ChangeTask,
@@ -82,6 +84,15 @@ NUMBER = 13
 STEPS_MAX = 1024
 """The number of tasks that one command may release or expire, so that it can't block the loop."""
 
+WORK_MAX = 16_384
+"""The steps after which a command defers its operations, and again its assignments.
+
+A small operation can touch much: a step is a dependency, a worker or a KiB of a stored task. Steps
+decide what an entry does, so counting them differently would change how old entries replay.
+"""
+
+ASSIGNMENT_STEPS = 8
+
 HISTORY_MAX = 32
 """The number of attempts that a task lists, which covers the default budgets."""
 
@@ -104,7 +115,7 @@ each new worker would never pass where workers are recycled.
 
 LANES_MAX = 64
 LANE_WAIT = 5.0
-"""Each command visits every lane, so a task that needs one too many waits this many seconds."""
+"""An assignment visits every lane, so a task that needs one too many waits this many seconds."""
 
 
 class TasksChanged(msgspec.Struct, frozen=True):
@@ -126,6 +137,8 @@ class _TaskSnapshot(msgspec.Struct, frozen=True, array_like=True):
     workers: WorkerTableState = msgspec.field(default_factory=WorkerTableState)
     dependencies: DependenciesState = msgspec.field(default_factory=DependenciesState)
     schedules: dict[str, ScheduleRecord] = {}
+    limits_work: bool = False
+    client_functions: dict[str, dict[str, None]] = {}
 
 
 class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
@@ -151,6 +164,15 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         self.workers = WorkerTable(state.workers)
         self.dependencies = Dependencies(state.dependencies)
         self.schedules = dict(state.schedules)
+        self._limits_work = state.limits_work
+        """False while the log has only entries of 0.4.0, which must replay without a limit."""
+        self._client_functions = dict(state.client_functions)
+        """The functions that each untrusted machine has named. Some may no longer be in use."""
+
+        self._machine = ""
+        """The untrusted machine that has sent the current command, if any."""
+        self._is_machine_full = False
+        self._steps = 0
         # What the current command has changed.
         self._finished: list[str] = []
         self._notified: dict[int, None] = {}
@@ -166,6 +188,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             workers=self.workers.state,
             dependencies=self.dependencies.state,
             schedules=self.schedules,
+            limits_work=self._limits_work,
+            client_functions=self._client_functions,
         )
 
     def snapshot_parts(self) -> Iterable[bytes]:
@@ -178,8 +202,11 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         elif isinstance(command, TaskBatch) and command.operations:
             for operation in command.operations:
                 _authorize_operation(operation, access)
+            _check_size(command)
         else:
-            super().authorize(command, access)
+            return super().authorize(command, access)
+        if command.machine != registered_id(current_client()):
+            access.reject("tasks", "the command is attributed to another machine")
 
     # Commands.
 
@@ -188,6 +215,9 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     ) -> TaskVerdicts:
         """Apply one command, and then assign whatever tasks it has made runnable."""
         self._begin(stamp)
+        if isinstance(command, TaskBatch | AdvanceSchedule) and command.machine is not None:
+            self._machine = command.machine
+            self._limits_work = True
 
         # Replicas must not read their own clocks, so the Unix time comes from the commands.
         verdicts: tuple[Verdict, ...] = ()
@@ -207,6 +237,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         changed = self._conclude()  # This is what assigns the tasks.
         events.append(changed)
 
+        if self._is_machine_full:
+            return TaskVerdicts(verdicts, OWN_MACHINE)
         # If the quota is used up, tell the caller which function has the largest backlog.
         largest = self.tasks.largest_backlog() if "full" in verdicts else ""
         return TaskVerdicts(verdicts, largest)
@@ -225,7 +257,17 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         for session in sessions:
             if session in workers:
                 self._lose_worker(session)
+        self.workers.forget_undeclared(self.uptime)
         return (self._conclude(),)
+
+    def on_admission_changed(self, change: AdmissionChange) -> tuple[object, ...]:
+        """Forget the machines that are gone. Their tasks were acknowledged, and so they stay."""
+        for machine in sorted(self._client_functions.keys() - change.admitted):
+            del self._client_functions[machine]
+        for name, schedule in self.schedules.items():
+            if schedule.machine and schedule.machine not in change.admitted:
+                self.schedules[name] = msgspec.structs.replace(schedule, is_orphan=True)
+        return ()
 
     def _begin(self, stamp: CommandStamp) -> None:
         """Bring the serial number and the uptime up to the log entry that is being applied."""
@@ -236,9 +278,19 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         else:
             # After a restore or a recovery, the sessions may belong to another history.
             self._epoch = stamp.epoch
-            for session in list(self.workers.state.workers):
+            sessions = list(self.workers.state.workers)
+            for session in sessions:
                 self._lose_worker(session, AttemptOutcome("interrupted", "the data was restored"))
+            if sessions:
+                self.workers.forget_undeclared(self.uptime)
         self._log_time = stamp.time
+        self._machine = ""
+        self._is_machine_full = False
+        self._steps = 0
+
+    @property
+    def _is_out_of_steps(self) -> bool:
+        return self._limits_work and self._steps >= WORK_MAX
 
     def _conclude(self) -> TasksChanged:
         """Do whatever the command has made possible, and return what has changed."""
@@ -261,7 +313,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         has_rejected_event = False
         for operation in operations:
             if not isinstance(operation, DelayEvent):
-                yield self._apply(operation, session)
+                yield "deferred" if self._is_out_of_steps else self._apply(operation, session)
                 continue
             # `publish_many` reports that a prefix was stored, so a small event must not slip in.
             verdict = "full" if has_rejected_event else self._delay_event(operation)
@@ -269,6 +321,11 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             yield verdict
 
     def _apply(self, operation: TaskOperation, session: SessionId) -> Verdict:
+        if isinstance(operation, RegisterWorker | PauseWorker):
+            self._steps += WORK_MAX  # Each may visit all of a worker's functions and attempts.
+        elif not isinstance(operation, DelayEvent):
+            self._steps += self.tasks.steps_to_read(task_key(operation.name, operation.id))
+
         match operation:
             case EnqueueTask():
                 return self._enqueue(operation)
@@ -281,7 +338,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             case RescheduleTask():
                 return self._reschedule(operation)
             case RegisterWorker():
-                self.workers.register(session, operation, self.uptime)
+                return self._register_worker(session, operation)
             case PauseWorker():
                 self._pause_worker(session, operation)
         return "done"
@@ -300,13 +357,11 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             if not may_replace:
                 return "ignored"
 
-        # Find the keys of the tasks that it has to wait for.
-        dependency_keys: list[str] = []
-        for reference in request.after:
-            dependency = self._resolve(reference, request.name)
-            if dependency is None:
-                return "unknown_dependency"
-            dependency_keys.append(dependency)
+        dependency_keys = self._resolve(request.after, request.name)
+        if isinstance(dependency_keys, str):
+            return dependency_keys
+        if dependency_keys and key in self.dependencies.dependents:
+            self._steps += STEPS_MAX  # Only then does it take a search to rule out a cycle.
         if self.dependencies.may_form_cycle(key, dependency_keys, STEPS_MAX):
             return "cycle"
 
@@ -321,31 +376,67 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             expires=request.expires,
             after=tuple(dependency_keys),
             routing=TaskRouting(request.region),
+            machine=self._machine,
         )
+        if not self._claim_functions([request.name]):
+            return "full"
         return self._admit(key, task)
 
-    def _resolve(self, reference: TaskReference, dependent: str) -> str | None:
-        """Return a dependency's key. A bare ID is looked up in the dependent's service first."""
-        key = task_key(reference.name or dependent, reference.id)
-        if self.tasks.recall(key) is not None:
-            return key
-        if reference.name:
-            return None
-        candidates = self.tasks.keys_with_id(reference.id)
-        return candidates[0] if len(candidates) == 1 else None
+    def _resolve(self, after: tuple[TaskReference, ...], dependent: str) -> list[str] | Verdict:
+        """Return the dependencies' keys. Bare IDs are tried in the dependent's service first."""
+        self._steps += len(after)
+        keys = {each: task_key(each.name or dependent, each.id) for each in after}
+        missing = [each for each, key in keys.items() if not self.tasks.knows(key)]
+        if missing:
+            services = self.tasks.services()
+            lookups = len(missing) * len(services)
+            self._steps += len(self.tasks.functions()) + lookups
+            if any(reference.name for reference in missing):
+                return "unknown_dependency"
+            if self._limits_work and lookups > limits.TASK_ID_SEARCH_MAX:
+                return "too_many_ids"
+            for reference in missing:
+                candidates = self.tasks.keys_with_id(reference.id, services)
+                if len(candidates) != 1:
+                    return "unknown_dependency"
+                keys[reference] = candidates[0]
+        return [keys[reference] for reference in after]
+
+    def _claim_functions(self, names: list[str]) -> bool:
+        """Count functions against the sender's machine, or return False if it has too many.
+
+        Timers, searches and metrics visit every function, so a client can't invent them freely.
+        """
+        if not self._machine:
+            return True
+        claimed = self._client_functions.setdefault(self._machine, {})
+        new = [name for name in names if name not in claimed]
+        if len(claimed) + len(new) > limits.CLIENT_TASK_NAMES_MAX:
+            self.workers.forget_undeclared(self.uptime)
+            in_use = self.tasks.functions().union(self.workers.state.turns, names)
+            self._steps += len(in_use)
+            for name in sorted(claimed.keys() - in_use):
+                del claimed[name]
+        if len(claimed) + len(new) > limits.CLIENT_TASK_NAMES_MAX:
+            self._is_machine_full = True
+            return False
+        claimed.update(dict.fromkeys(new))
+        return True
 
     def _admit(self, key: str, task: TaskRecord) -> Verdict:
-        """Store a new, replaced or retried task, if its function has room for it."""
+        """Store a new, replaced or retried task, if its function and machine have room for it."""
         task.serial = self._next_serial()
-        if not self.tasks.has_room(key, task):
+        if exceeded := self.tasks.exceeded_share(key, task):
+            self._is_machine_full |= bool(self._machine) and exceeded == "machine"
             return "full"
         self.dependencies.unblock(key)  # The task that this one replaces may have been blocked.
 
         unmet: list[str] = []
         problem: str | None = None  # Why the task can't run, if a dependency can no longer succeed.
+        self._steps += len(task.after)
+        states = {each: self._state_of(each) for each in dict.fromkeys(task.after)}
         for dependency_key in task.after:
-            dependency = self.tasks.recall(dependency_key)
-            state = None if dependency is None else dependency.state
+            state = states[dependency_key]
             if state == "succeeded":
                 continue
             # Even a dependency that has failed counts as unmet, so that a retry waits for it.
@@ -363,6 +454,11 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         else:
             self._schedule(key, task)
         return "done"
+
+    def _state_of(self, key: str) -> TaskState | None:
+        self._steps += self.tasks.steps_to_read(key)
+        task = self.tasks.recall(key)
+        return None if task is None else task.state
 
     def _schedule(self, key: str, task: TaskRecord) -> None:
         task.state = "queued" if task.due is None else "scheduled"
@@ -439,6 +535,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             attempts=task.attempts,
             history=task.history,
             routing=task.routing,
+            machine=self._machine or task.machine,
         )
         return self._admit(key, fresh)
 
@@ -461,22 +558,44 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def _assign_all(self) -> None:
         """Assign tasks until none can start. Functions take turns, one task at a time."""
         turns = self.workers.state.turns
-        waiting = {name for name in self.tasks.queues if name in self.workers.offers}
+        self.workers.unstall(self.tasks.changed_queues, self.uptime)
+        self._steps = 0
+
         # The function whose last assignment is the oldest is at the top of the heap.
-        order = [(turns[name].last_fence, name) for name in sorted(waiting)]
+        order = [(turns[name].last_fence, name) for name in sorted(self._assignable())]
         heapify(order)
-        while order:
+        passed: list[str] = []
+        while order and not self._is_out_of_steps:
             _, name = order[0]
             if self._assign_next(name):
                 heapreplace(order, (turns[name].last_fence, name))
             else:
                 heappop(order)
+                passed.append(name)
+        self.tasks.changed_queues.clear()
+
+        for name in passed:
+            if name in self.tasks.queues:
+                self.workers.state.stalled[name] = self._stalled_until(name)
+            if order:
+                # It goes to the back, or it could use up the steps of every command.
+                turns[name].last_fence = self._next_serial()
+
+    def _assignable(self) -> set[str]:
+        """Return the functions that may have a task which can start."""
+        waiting = self.tasks.queues.keys() & self.workers.offers.keys()
+        return waiting.difference(self.workers.state.stalled)
+
+    def _stalled_until(self, name: str) -> float:
+        times = [self.workers.allowed_at(name), *self._placement(name).trial_times()]
+        return min((time for time in times if time > self.uptime), default=inf)
 
     def _assign_next(self, name: str) -> bool:
         """Assign a function's next task, or return False if none of its tasks can start."""
+        offers = self.workers.offers[name].items()
+        self._steps += ASSIGNMENT_STEPS + len(offers)
         if self.workers.allowed_at(name) > self.uptime:
             return False
-        offers = self.workers.offers[name].items()
         if not any(self.workers.has_capacity(*offer, is_isolated=False) for offer in offers):
             return False  # This is the usual case with a backlog, so don't decode any task.
 
@@ -486,6 +605,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         placement = self._placement(name)
         for _, entry in sorted(heads):
             key = key_of(entry)
+            self._steps += self.tasks.steps_to_read(key) + len(offers)
             task = self.tasks[key]
             session = placement.place(task)
             if session is not None:
@@ -512,6 +632,15 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
     # Workers and their attempts.
 
+    def _register_worker(self, session: int, request: RegisterWorker) -> Verdict:
+        if self._machine and not self.workers.has_room_for(request, self._machine, session):
+            self._is_machine_full = True
+            return "full"
+        if not self._claim_functions([function.name for function in request.functions]):
+            return "full"
+        self.workers.register(session, request, self._machine, self.uptime)
+        return "done"
+
     def _pause_worker(self, session: int, request: PauseWorker) -> None:
         if not self.workers.pause(session, request.generation):
             return
@@ -527,7 +656,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             is_innocent = worker.is_paused or attempt.function.uses_process
             problem = f"the worker {worker.registration.node_name} exited or lost its lease"
             presumed = AttemptOutcome("interrupted" if is_innocent else "crashed", problem)
-            self._end_attempt(fence, outcome or presumed)
+            self._end_attempt(fence, outcome or presumed, is_worker_lost=True)
         self.workers.remove(session, self.uptime)
         self._notified[session] = None
 
@@ -548,7 +677,9 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         if has_been_assigned and task.state in WAITING and report.outcome.kind == "succeeded":
             self._succeed(key, task, report.outcome)
 
-    def _end_attempt(self, fence: int, outcome: AttemptOutcome) -> None:
+    def _end_attempt(
+        self, fence: int, outcome: AttemptOutcome, *, is_worker_lost: bool = False
+    ) -> None:
         """Free an attempt's capacity, and decide what becomes of its task."""
         attempt = self.workers.attempt(fence)
         assert attempt is not None
@@ -564,7 +695,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         is_declared = session in self.workers.declarations.get(task.name, ())
         is_legacy = not attempt.function.fingerprint  # 0.4.0's entries must replay as before.
         if is_declared and not is_legacy:
-            self._learn(task, session, attempt, outcome)
+            self._learn(task, session, attempt, outcome, is_worker_lost=is_worker_lost)
         match outcome.kind:
             case "succeeded":
                 self._succeed(key, task, outcome)
@@ -591,7 +722,13 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 self._record_failure(key, task, attempt.function, outcome)
 
     def _learn(
-        self, task: TaskRecord, session: int, attempt: AssignedAttempt, outcome: AttemptOutcome
+        self,
+        task: TaskRecord,
+        session: int,
+        attempt: AssignedAttempt,
+        outcome: AttemptOutcome,
+        *,
+        is_worker_lost: bool,
     ) -> None:
         """Note what an outcome says about the worker, and about where the task should go next."""
         placement = self._placement(task.name)
@@ -601,11 +738,14 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             placement.note_success(session, attempt)
         elif outcome.kind in ("failed", "crashed") or could_not_start:
             # A task that has failed before may be poisonous, and so says nothing about the worker.
-            if could_not_start or task.failures + task.crashes == 0:
+            is_telling = could_not_start or task.failures + task.crashes == 0
+            if is_telling and not is_worker_lost:
+                self._steps += len(self.workers.declarations[task.name])
                 placement.note_failure(session)
             others = [each for each in routing.failed_on if each != session]
             task.routing = TaskRouting(routing.region, (*others, session)[-FAILED_ON_MAX:])
         elif outcome.is_decline:
+            self._steps += len(self.workers.declarations[task.name])
             placement.note_decline(session)
             self.workers.refund_rate(task.name, task.fence)
             declines = self.workers.add_decline(
@@ -699,7 +839,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         else:
             task.state = "retrying"
             task.due = outcome.retry_at
-        if not self.tasks.has_room(key, task):
+        if self.tasks.exceeded_share(key, task):
             # An outage can make a whole backlog fail, whose errors must not outgrow the quota.
             task.error = task.error[:BRIEF_ERROR_LENGTH]
             task.traceback = ""
@@ -751,6 +891,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         task.retained_since = self.uptime
         self.tasks.put(key, task)
         self._finished.append(key)
+        self._steps += len(task.after) + len(self.dependencies.dependents.get(key, ()))
         if state == "succeeded":
             self.dependencies.succeeded(key)
         else:
@@ -778,7 +919,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     @property
     def has_unfinished_steps(self) -> bool:
         """Whether the last command has left work for the next one."""
-        return bool(self.dependencies.state.decided) or self.tasks.must_evict
+        return bool(self.dependencies.state.decided or self._assignable()) or self.tasks.must_evict
 
     @property
     def next_due(self) -> float:
@@ -788,12 +929,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     @property
     def next_allowed(self) -> float:
         """The uptime at which a rate limit or a wait in `_placement.py` next lets a task start."""
-        times: list[float] = []
-        for name in self.tasks.queues:
-            if name in self.workers.offers:
-                times.append(self.workers.allowed_at(name))
-                times += self._placement(name).trial_times()
-        return min((time for time in times if time > self.uptime), default=inf)
+        return min(self.workers.state.stalled.values(), default=inf)
 
     # Delayed events.
 
@@ -803,7 +939,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         except RemoteProtocolError:
             return "conflict"  # Raising would claim that the rest of the batch had no effect.
         key = event_key(event.topic, event.id)
-        if self.tasks.recall(key) is not None:
+        if self.tasks.knows(key):
             return "ignored"
         record = TaskRecord(
             name=event.topic,
@@ -811,6 +947,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             enqueued=request.due,  # `due` differs from this once the event has been postponed.
             due=request.due,
             has_own_id=request.has_own_id,
+            machine=self._machine,
         )
         return self._admit(key, record)
 
@@ -847,7 +984,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         if command.expected_cursor != cursor:
             return "ignored"
         if stored is None:
-            if not self._has_room_for_schedule(name):
+            if not self._make_room_for_schedule(name):
                 return "full"
             stored = ScheduleRecord(command.spec, command.cursor, command.next_tick)
 
@@ -857,6 +994,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             cursor=command.cursor,
             next_tick=command.next_tick,
             missed=stored.missed + command.missed,
+            machine=self._machine,
+            is_orphan=False,
         )
         run = command.run
         if run is None:
@@ -870,16 +1009,30 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
         run_id = self._unused_id(name, run)
         request = EnqueueTask(run_id, name, run.arguments, has_own_id=False, span=run.span)
-        if self._enqueue(request) == "full":
+        if self._enqueue(request) != "done":
             return "full"  # The cursor stays, so that the tick can be tried again.
         self.schedules[name] = msgspec.structs.replace(advanced, last_run=run_id)
         return "done"
 
-    def _has_room_for_schedule(self, name: str) -> bool:
-        if len(self.schedules) >= limits.SCHEDULES_MAX:
+    def _make_room_for_schedule(self, name: str) -> bool:
+        """Return whether a new schedule fits, if necessary in place of an orphan."""
+        schedules = self.schedules
+        own = [each for each in schedules.values() if each.machine == self._machine]
+        if self._machine and len(own) >= limits.SERVICE_SCHEDULES_MAX:
+            self._is_machine_full = True
             return False
-        siblings = [each for each in self.schedules if service_of(each) == service_of(name)]
-        return len(siblings) < limits.SERVICE_SCHEDULES_MAX
+
+        siblings = [each for each in schedules if service_of(each) == service_of(name)]
+        if len(siblings) >= limits.SERVICE_SCHEDULES_MAX:
+            rivals = siblings
+        elif len(schedules) >= limits.SCHEDULES_MAX:
+            rivals = list(schedules)
+        else:
+            return True
+        orphans = [each for each in rivals if schedules[each].is_orphan]
+        if orphans:
+            del schedules[min(orphans)]
+        return bool(orphans)
 
     def _is_unfinished(self, name: str, id: str) -> bool:
         task = self.tasks.get(task_key(name, id))
@@ -888,7 +1041,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def _unused_id(self, name: str, run: ScheduledRun) -> str:
         """Return an ID for a run, so that whoever has taken its usual one can't suppress a tick."""
         id = run.id
-        while self.tasks.recall(task_key(name, id)) is not None:
+        while self.tasks.knows(task_key(name, id)) and not self._is_out_of_steps:
+            self._steps += 1
             # The ID is shortened to leave room for `#` and a serial number of up to 19 digits.
             id = f"{run.id[: limits.TASK_ID_LENGTH - 20]}#{self._next_serial()}"
         return id
@@ -907,6 +1061,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         assert running == assigned
         blocked = {key for key, task in records.items() if task.state == "blocked"}
         assert blocked == self.dependencies.state.unmet.keys()
+        # This changes nothing unless it fails.
+        assert not any(map(self._assign_next, self.workers.state.stalled))
 
 
 def _undo_start(task: TaskRecord) -> None:
@@ -931,6 +1087,21 @@ def require_runs(access: Authorizer, name: str) -> None:
     """Raise `UnauthorizedError` unless the current actor may act as a function's service."""
     if not access.runs(service_of(name)):
         access.reject(f"task {name!r}", "only its own service may run it")
+
+
+def _check_size(batch: TaskBatch) -> None:
+    """Reject a batch that takes long to decode. `BatchWriter` then sends its requests singly."""
+    items = 0
+    for operation in batch.operations:
+        if isinstance(operation, EnqueueTask):
+            items += len(operation.after)
+        elif isinstance(operation, RegisterWorker):
+            items += len(operation.functions)
+    if items > 2 * WORK_MAX:
+        raise LimitError(
+            f"a command may list {2 * WORK_MAX} dependencies and functions, got {items}; split it",
+            reason="count",
+        )
 
 
 def _authorize_operation(operation: TaskOperation, access: Authorizer) -> None:

@@ -20,10 +20,11 @@ from microos._cluster.consensus.sessions.session import NodeSession
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._execution.handle import in_caller
-from microos.errors import ConflictError, RejectedError
-from microos.task._commands import TaskBatch, TaskOperation, TaskVerdicts
+from microos.errors import ConflictError, MicroosError, RejectedError, UncertainError
+from microos.task._commands import TaskBatch, TaskOperation, TaskVerdicts, Verdict
 from microos.task._record import WAITING, TaskRecord, TaskReference, TaskStatus, task_key
 from microos.task._state_machine import TasksChanged, TaskStateMachine
+from microos.task._submission import charged_machine
 
 POLL_WAIT = 10.0
 """Seconds after which a long poll returns even though nothing has happened."""
@@ -95,7 +96,25 @@ class TaskStore:
     ) -> TaskVerdicts:
         """Commit operations that fit into one log entry. Raises as `kernel.log.execute` does."""
         encoded = [encode(each) for each in operations]
-        return await self._batches.submit(operations, encoded, timeout, session)
+        deadline = self._clock.now() + timeout
+        verdicts: list[Verdict] = []
+        largest = ""
+        # A command that runs out of steps defers its last operations, but never its first.
+        while (done := len(verdicts)) < len(operations):
+            try:
+                result = await self._batches.submit(
+                    operations[done:], encoded[done:], timeout, session
+                )
+            except MicroosError as error:
+                if not done:
+                    raise
+                raise UncertainError(
+                    f"only {done} of {len(operations)} changes to tasks were acknowledged: {error}"
+                ) from error
+            verdicts += [each for each in result.verdicts if each != "deferred"]
+            largest = result.largest or largest
+            timeout = max(0.0, deadline - self._clock.now())
+        return TaskVerdicts(tuple(verdicts), largest)
 
     async def _commit(
         self, requests: list[Sequence[TaskOperation]], timeout: float, session: NodeSession | None
@@ -104,7 +123,7 @@ class TaskStore:
         operations = tuple(each for request in requests for each in request)
         result = await self.kernel.log.execute(
             TaskStateMachine,
-            TaskBatch(operations, self._clock.wall()),
+            TaskBatch(operations, self._clock.wall(), charged_machine(self.kernel)),
             timeout=timeout,
             session=session,
             # A worker whose disk is full keeps its lease, so it must be able to report as well.
@@ -222,7 +241,8 @@ class TaskStore:
     def _key_of(self, reference: TaskReference) -> str | None:
         if reference.name is not None:
             return task_key(reference.name, reference.id)
-        keys = self.state_machine.tasks.keys_with_id(reference.id)
+        tasks = self.state_machine.tasks
+        keys = tasks.keys_with_id(reference.id, tasks.services())
         if len(keys) > 1:
             raise ConflictError(
                 f"several services have a task with the ID {reference.id!r}; also name the task's "

@@ -1,6 +1,6 @@
 """Stores the records of tasks and delayed events, with their indexes and their quota.
 
-    waiting or running    never removed, and limited by `has_room`
+    waiting or running    never removed, and limited by `exceeded_share`
     finished              whole until `result_ttl`, or until its space is needed
     remembered            only its ID and outcome (`_finished_ids.py`), outside of the quota
 
@@ -11,10 +11,10 @@ garbage collector. An index entry is a big-endian sort key followed by the task'
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from math import inf
 from struct import Struct
-from typing import Any, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 import msgspec
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
@@ -44,6 +44,7 @@ SHARE_OF_FREE_SPACE = 7
 """A function's backlog may take this many times the space that it leaves free.
 
 One function alone can therefore use 7/8 of the quota, and there is always room for the next.
+The same goes for all that an untrusted machine submits, because it can invent functions.
 
 Source: Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches"
 (IEEE/ACM Transactions on Networking, 1998).
@@ -99,6 +100,8 @@ class TaskTable:
         """The part of `size` that belongs to unfinished tasks, and so can't be freed."""
         self.backlogs: Counter[str] = Counter()
         """`backlog_size`, broken down by function or topic."""
+        self._machine_backlogs: Counter[str] = Counter()
+        """The part of `backlog_size` that each untrusted machine has submitted."""
         self._completed_size = 0
         """The part of `size` that belongs to tasks that have succeeded or been cancelled."""
         self.counts: Counter[tuple[str, str]] = Counter()
@@ -106,6 +109,8 @@ class TaskTable:
 
         self.queues: dict[str, dict[Lane, Index]] = {}
         """The queued tasks by function and lane, next to run first."""
+        self.changed_queues: set[str] = set()
+        """The functions whose queues the current command has changed."""
         self.under_review: Index = SortedList()
         """The waiting tasks whose arguments didn't fit a worker, by their `review_at`."""
         self.delayed_tasks: Index = SortedList()
@@ -123,6 +128,7 @@ class TaskTable:
 
         for key, data in state.records.items():
             self._index(key, decode_task(data), data)
+        self.changed_queues.clear()
 
     def __len__(self) -> int:
         return len(self.state.records)
@@ -151,13 +157,27 @@ class TaskTable:
         task.state = "succeeded" if has_succeeded else "failed"
         return task
 
-    def keys_with_id(self, id: str) -> list[str]:
-        """Return the key of each service's task with this ID. Cost: O(functions)."""
-        names = [name for name, _ in self.counts]
-        names += self._own_ids.numbers
-        names += self._generated_ids.numbers
-        keys = sorted({f"{service_of(name)}\0{id}" for name in names if name})
-        return [key for key in keys if self.recall(key) is not None]
+    def knows(self, key: str) -> bool:
+        """Return whether `recall` would find a task, without decoding it."""
+        if key in self.state.records:
+            return True
+        return bool(self._own_ids.find(key) or self._generated_ids.find(key))
+
+    def steps_to_read(self, key: str) -> int:
+        return 1 + len(self.state.records.get(key, b"")) // limits.KIB
+
+    def functions(self) -> set[str]:
+        """Return the functions that have a stored or remembered task."""
+        names = {name for name, _ in self.counts}
+        return names.union(self._own_ids.numbers, self._generated_ids.numbers) - {""}
+
+    def services(self) -> list[str]:
+        return sorted(set(map(service_of, self.functions())))
+
+    def keys_with_id(self, id: str, services: Iterable[str]) -> list[str]:
+        """Return the key of each of these services' task with this ID."""
+        keys = [f"{service}\0{id}" for service in services]
+        return list(filter(self.knows, keys))
 
     def queued_since(self, name: str) -> float:
         """Return the Unix time at which a function's oldest queued task became runnable."""
@@ -206,16 +226,24 @@ class TaskTable:
 
     # The quota.
 
-    def has_room(self, key: str, task: TaskRecord) -> bool:
-        """Return whether an unfinished task may be stored, in place of the key's current one."""
-        growth = _cost(key, task, encode_task(task))
+    def exceeded_share(self, key: str, task: TaskRecord) -> Literal["machine", "function"] | None:
+        """Return whose share has no room for an unfinished task in place of the key's current one.
+
+        A change that needs no more space is allowed even if the share is already exceeded.
+        """
+        growth = machine_growth = _cost(key, task, encode_task(task))
         if (data := self.state.records.get(key)) is not None:
             before = decode_task(data)
             if before.state not in FINISHED:
                 growth -= _cost(key, before, data)
-        free = self.state.limits.quota - self.backlog_size - growth
-        # A change that needs no more space is allowed even if the function is over its share.
-        return growth <= 0 or self.backlogs[task.name] + growth <= SHARE_OF_FREE_SPACE * free
+                if before.machine == task.machine:
+                    machine_growth = growth
+        share = SHARE_OF_FREE_SPACE * (self.state.limits.quota - self.backlog_size - growth)
+        if task.machine and machine_growth > max(0, share - self._machine_backlogs[task.machine]):
+            return "machine"
+        if growth > max(0, share - self.backlogs[task.name]):
+            return "function"
+        return None
 
     def largest_backlog(self) -> str:
         return max(sorted(self.backlogs), key=self.backlogs.__getitem__, default="")
@@ -287,6 +315,7 @@ class TaskTable:
     def _index(self, key: str, task: TaskRecord, data: bytes) -> None:
         self._account(key, task, _cost(key, task, data), 1)
         if task.state == "queued":
+            self.changed_queues.add(task.name)
             lanes = self.queues.setdefault(task.name, {})
             if task.lane not in lanes:
                 lanes[task.lane] = SortedList()
@@ -298,6 +327,7 @@ class TaskTable:
         for index, entry in self._entries(key, task):
             index.remove(entry)
         if task.state == "queued":
+            self.changed_queues.add(task.name)
             lanes = self.queues[task.name]
             if not lanes[task.lane]:
                 del lanes[task.lane]
@@ -310,6 +340,8 @@ class TaskTable:
         if task.state not in FINISHED:
             self.backlog_size += size
             add_to(self.backlogs, task.name, size)
+            if task.machine:
+                add_to(self._machine_backlogs, task.machine, size)
         elif task.state != "failed":
             self._completed_size += size
         if not is_event_key(key):

@@ -566,6 +566,12 @@ def _enqueue_error(request: EnqueueTask, result: TaskVerdicts) -> MicroosError:
                 "several other services use; enqueue it first, and pass its handle",
                 reason="unknown_task",
             )
+        case "too_many_ids":
+            return LimitError(
+                f"{problem}: `after` has too many IDs to search the other services for; pass the "
+                "tasks' handles instead",
+                reason="count",
+            )
         case "cycle":
             return RejectedError(
                 f"{problem}: the dependencies of {request.id!r} form a cycle, or are too many to "

@@ -53,8 +53,12 @@ class RepeatedWarnings:
         now = self._runtime.clock.now()
         if now < self._warned_at.get(subject, -inf) + WARNING_INTERVAL:
             return False
+        self._warned_at.pop(subject, None)  # This keeps the oldest warning first.
         if len(self._warned_at) >= limits.ENDPOINTS_PER_SERVICE:
-            self._warned_at.clear()
+            oldest = next(iter(self._warned_at))
+            if now < self._warned_at[oldest] + WARNING_INTERVAL:
+                return False  # Forgetting it early would repeat every warning after each command.
+            del self._warned_at[oldest]
         self._warned_at[subject] = now
         return True
 
@@ -80,6 +84,8 @@ class TaskTimer:
         settings = kernel.settings.task
         self._limits = TaskLimits(settings.quota, settings.result_ttl, settings.remembered_ids)
         self._warnings = RepeatedWarnings(store)
+        self._unserved_warnings = RepeatedWarnings(store)
+        """Kept apart, so that invented names can't crowd out the other warnings."""
         self._is_new_leader = False
         self._alive: frozenset[tuple[NodeId, BootId]] = frozenset()
         """The processes that gossip considers alive."""
@@ -220,7 +226,7 @@ class TaskTimer:
             remaining = since + self._kernel.settings.monitor.consumer_delay - now
             if remaining > 0:
                 next_check = min(next_check, remaining)
-            elif self._warnings.is_due(name):
+            elif self._unserved_warnings.is_due(name):
                 reason = no_worker_message(name)
                 log_event(self._observe, "warning", "task.task_unknown", task=name, reason=reason)
         return next_check

@@ -23,12 +23,13 @@ from typing import Literal, NoReturn, Protocol
 import msgspec
 import trio
 
+from microos._base import limits
 from microos._base.task_pool import TaskPool
 from microos._cluster.consensus.sessions.session import NodeSession
 from microos._telemetry import sentry
 from microos._telemetry.log_record import log_event
 from microos.discovery._eligibility import Eligibility
-from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
+from microos.errors import LimitError, MicroosError, RejectedError, UnavailableError, UncertainError
 from microos.task._assignments import Assignment, AssignmentFeed, PollAssignments, WorkerNews
 from microos.task._attempt import (
     Attempt,
@@ -402,7 +403,14 @@ class TaskWorker:
         """Commit operations as one command, retrying until it is either applied or rejected."""
         while True:
             with suppress(UnavailableError, UncertainError):
-                await self._store.submit(operations, TIMEOUT, session)
+                result = await self._store.submit(operations, TIMEOUT, session)
+                if "full" in result.verdicts:
+                    raise LimitError(
+                        f"an untrusted machine may have {limits.CLIENT_PROCESSES_MAX} task workers "
+                        f"and {limits.CLIENT_TASK_NAMES_MAX} functions, with at most "
+                        f"{limits.CLIENT_DECLARATIONS_MAX} declarations; admit another machine",
+                        reason="count",
+                    )
                 return
             await self._sleep(RETRY_DELAY)
 

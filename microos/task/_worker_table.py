@@ -11,6 +11,7 @@ from math import ceil, inf
 
 import msgspec
 
+from microos._base import limits
 from microos.task._commands import FunctionSpec, RegisterWorker
 from microos.task._record import Declines, Number, TaskRecord
 from microos.task._table import add_to
@@ -64,6 +65,8 @@ class WorkerRecord(msgspec.Struct, array_like=True):
     last_fence: Number = 0
     track_records: dict[str, TrackRecord] = {}
     """By function."""
+    machine: str = ""
+    """The worker's machine, if that is untrusted."""
 
 
 class FunctionTurn(msgspec.Struct, array_like=True, gc=False):
@@ -97,6 +100,11 @@ class WorkerTableState(msgspec.Struct, array_like=True):
     workers: dict[int, WorkerRecord] = {}
     """By session."""
     turns: dict[str, FunctionTurn] = {}
+    stalled: dict[str, float] = {}
+    """The functions whose queued tasks can't start, with the uptime until which that will last.
+
+    Commands skip them. Whatever could let such a task start earlier must remove its function.
+    """
 
 
 class WorkerTable:
@@ -110,56 +118,76 @@ class WorkerTable:
         self._running_on: Counter[tuple[int, str]] = Counter()
         self._processes_on: Counter[int] = Counter()
         self._isolated_on: Counter[int] = Counter()
-        for session, worker in state.workers.items():
-            for fence, attempt in worker.attempts.items():
-                self.sessions[fence] = session
-                self._count(session, attempt, 1)
-        self._survey()
-
-    def _survey(self) -> None:
-        """Work out who offers what, after the set of active workers has changed."""
-        workers = self.state.workers
+        self._running_on_machine: Counter[str] = Counter()
         self.offers: dict[str, dict[int, FunctionSpec]] = {}
         """For each function, the active workers that declare it, oldest session first."""
         self.declarations: dict[str, dict[int, FunctionSpec]] = {}
         """The same, but including the paused workers, which may be back in a moment."""
-        for session in sorted(workers):
-            for function in workers[session].registration.functions:
-                self.declarations.setdefault(function.name, {})[session] = function
-                if not workers[session].is_paused:
-                    self.offers.setdefault(function.name, {})[session] = function
+        self._pools_on_host: Counter[str] = Counter()
+        """The number of active workers that start child processes, and so share a host's CPUs."""
+        self._freed: set[int] = set()
+        """The sessions of the workers on which the current command has ended an attempt."""
+        for session, worker in state.workers.items():
+            self._index(session)
+            for fence, attempt in worker.attempts.items():
+                self.sessions[fence] = session
+                self._count(session, attempt, 1)
 
-        active = [session for session in sorted(workers) if not workers[session].is_paused]
-        self._process_capacity = self._divide_cpus(active)
-        """How many child processes each worker may keep busy, by session."""
+    def _index(self, session: int) -> None:
+        worker = self.state.workers[session]
+        self._count_pool(worker, 1)
+        indexes = [self.declarations] if worker.is_paused else [self.declarations, self.offers]
+        for index in indexes:
+            for name, function in _by_name(worker.registration).items():
+                by_session = index.get(name, {}) | {session: function}
+                index[name] = dict(sorted(by_session.items()))
 
-    def _divide_cpus(self, sessions: list[int]) -> dict[int, int]:
-        """Share each machine's CPUs among those of its workers that start child processes."""
-        workers = self.state.workers
-        sessions_by_host: dict[str, list[int]] = {}
-        for session in sessions:
-            registration = workers[session].registration
-            if any(function.uses_process for function in registration.functions):
-                sessions_by_host.setdefault(registration.host, []).append(session)
+    def _unindex(self, session: int) -> None:
+        worker = self.state.workers[session]
+        self._count_pool(worker, -1)
+        indexes = [self.declarations] if worker.is_paused else [self.declarations, self.offers]
+        for index in indexes:
+            for name in _by_name(worker.registration):
+                del index[name][session]
+                if not index[name]:
+                    del index[name]
+        self.state.stalled.clear()
 
-        capacity: dict[int, int] = {}
-        for neighbors in sessions_by_host.values():
-            for session in neighbors:
-                registration = workers[session].registration
-                share = ceil(registration.cpus / len(neighbors))
-                # A worker that has set `task.processes` uses that number instead of its share.
-                capacity[session] = registration.processes or share
-        return capacity
+    def _count_pool(self, worker: WorkerRecord, change: int) -> None:
+        registration = worker.registration
+        if not worker.is_paused and any(each.uses_process for each in registration.functions):
+            add_to(self._pools_on_host, registration.host, change)
+
+    def _process_capacity(self, registration: RegisterWorker) -> int:
+        """Return `task.processes` if a worker has set it, and otherwise its share of the CPUs."""
+        share = ceil(registration.cpus / self._pools_on_host[registration.host])
+        return registration.processes or share
 
     # Workers.
 
-    def register(self, session: int, registration: RegisterWorker, now: float) -> None:
+    def has_room_for(self, registration: RegisterWorker, machine: str, session: int) -> bool:
+        """Return whether an untrusted machine may add or replace a worker. Cost: O(workers)."""
+        declared = [
+            len(worker.registration.functions)
+            for other, worker in self.state.workers.items()
+            if worker.machine == machine and other != session
+        ]
+        if len(declared) >= limits.CLIENT_PROCESSES_MAX:
+            return False
+        return sum(declared) + len(registration.functions) <= limits.CLIENT_DECLARATIONS_MAX
+
+    def register(
+        self, session: int, registration: RegisterWorker, machine: str, now: float
+    ) -> None:
         worker = self.state.workers.get(session)
         if worker is None:
-            self.state.workers[session] = WorkerRecord(registration)
+            self.state.workers[session] = WorkerRecord(registration, machine=machine)
+            self._index(session)
         elif registration.generation > worker.registration.generation:
+            self._unindex(session)
             worker.registration = registration
             worker.is_paused = False
+            self._index(session)
             names = {function.name for function in registration.functions}
             for name in sorted(worker.track_records.keys() - names):
                 del worker.track_records[name]
@@ -169,7 +197,7 @@ class WorkerTable:
                 # If a deployment has raised the rate, the wait for the old one is cut short.
                 longest_wait = max(BURST_DURATION, 1 / function.rate)
                 turn.rate_time = min(turn.rate_time, now + longest_wait)
-        self._survey()
+        self.state.stalled.clear()
 
     def pause(self, session: int, generation: int) -> bool:
         """Pause a worker, or return False if the request is outdated."""
@@ -183,16 +211,20 @@ class WorkerTable:
             worker.registration = msgspec.structs.replace(
                 worker.registration, generation=generation
             )
+        self._unindex(session)
         worker.is_paused = True
-        self._survey()
+        self._index(session)
         return True
 
     def remove(self, session: int, now: float) -> None:
         """Remove a worker whose attempts have all been released."""
+        self._unindex(session)
         for function in self.state.workers.pop(session).registration.functions:
             if function.fingerprint:
                 self.state.turns[function.name].note_departure(function.fingerprint, now)
-        self._survey()
+
+    def forget_undeclared(self, now: float) -> None:
+        """Drop the turns that are no longer needed. Cost: O(functions)."""
         # A rate limit must hold even if a function's only worker is replaced.
         self.state.turns = {
             name: turn
@@ -206,6 +238,8 @@ class WorkerTable:
         return tuple(session for session in sorted(workers) if workers[session].is_suspected)
 
     def set_suspected(self, sessions: tuple[int, ...]) -> None:
+        if sessions != self.suspected:
+            self.state.stalled.clear()
         suspected = set(sessions)
         for session, worker in self.state.workers.items():
             worker.is_suspected = session in suspected
@@ -260,6 +294,17 @@ class WorkerTable:
 
     # Capacity.
 
+    def unstall(self, changed_queues: set[str], now: float) -> None:
+        """Remove the functions from `stalled` that the current command may have helped."""
+        self.state.stalled = {
+            name: until
+            for name, until in self.state.stalled.items()
+            if until > now
+            and name not in changed_queues
+            and self.offers[name].keys().isdisjoint(self._freed)
+        }
+        self._freed.clear()
+
     def allowed_at(self, name: str) -> float:
         """Return when a function's cluster-wide limits next allow a start, on the uptime.
 
@@ -291,10 +336,16 @@ class WorkerTable:
         """
         if is_isolated and self._isolated_on[session]:
             return False
+        worker = self.state.workers[session]
+        if worker.machine and self._is_saturated(worker.machine):
+            return False
         processes = self._processes_on[session] + resting
-        if function.uses_process and processes >= self._process_capacity[session]:
+        if function.uses_process and processes >= self._process_capacity(worker.registration):
             return False
         return self._running_on[session, function.name] + resting < function.concurrency
+
+    def _is_saturated(self, machine: str) -> bool:
+        return self._running_on_machine[machine] >= limits.CLIENT_ATTEMPTS_MAX
 
     def assign(self, session: int, fence: int, attempt: AssignedAttempt, now: float) -> None:
         name = attempt.function.name
@@ -323,13 +374,21 @@ class WorkerTable:
 
     def release(self, fence: int) -> None:
         session = self.sessions.pop(fence)
-        attempt = self.state.workers[session].attempts.pop(fence)
+        worker = self.state.workers[session]
+        attempt = worker.attempts.pop(fence)
+        self._freed.add(session)
+        # The attempt has also counted against limits that hold up other workers.
+        self.state.stalled.pop(attempt.function.name, None)
+        if worker.machine and self._is_saturated(worker.machine):
+            self.state.stalled.clear()
         self._count(session, attempt, -1)
 
     def _count(self, session: int, attempt: AssignedAttempt, change: int) -> None:
         name = attempt.function.name
         add_to(self._running, name, change)
         add_to(self._running_on, (session, name), change)
+        if machine := self.state.workers[session].machine:
+            add_to(self._running_on_machine, machine, change)
         if attempt.function.uses_process:
             add_to(self._processes_on, session, change)
         if attempt.is_isolated:
@@ -337,3 +396,7 @@ class WorkerTable:
 
     def check(self) -> None:
         assert vars(WorkerTable(self.state)) == vars(self)
+
+
+def _by_name(registration: RegisterWorker) -> dict[str, FunctionSpec]:
+    return {function.name: function for function in registration.functions}

@@ -32,6 +32,7 @@ from typing import Any, get_args
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 import microos
 from microos import Node
@@ -39,6 +40,7 @@ from microos._admin.operations import operations
 from microos._admin.registry import AdminCaller, AdminOperation
 from microos._base.callbacks import do_nothing
 from microos._base.codec import encode
+from microos._base.types import registered_id
 from microos._cluster.gateway import TOKEN_MAX_AGE
 from microos._cluster.membership.ring_ownership import OwnershipStateMachine
 from microos._security.access import (
@@ -539,7 +541,7 @@ OPEN_ENDPOINTS = {
     "it shares its handler with microos.kv.coordinate": "microos.kv.forward",
     "every node needs it": """
         microos.barrier microos.freshness microos.health microos.members microos.ping
-        microos.subscriptions microos.vacancy
+        microos.vacancy
     """,
 }
 """The endpoints that never deny an untrusted client in the matrix, by the reason for that."""
@@ -549,7 +551,7 @@ OWN_SESSION_COMMANDS = "AnnounceClient ReleaseLock CancelAcquire LeaveGroup".spl
 
 
 def operate(node: Node, operation: Any) -> Any:
-    return submit(node, TaskStateMachine, TaskBatch((operation,), 0.0))
+    return submit(node, TaskStateMachine, TaskBatch((operation,), 0.0, registered_id(node.id)))
 
 
 FORGED_EVENT = encode(EventRecord("microos.node.joined", SECRET, "", 0, "web", b""))
@@ -557,7 +559,7 @@ SCHEDULE = AdvanceSchedule(
     f"shop.{SECRET}_job", None, ScheduleSpec("0 3 * * *", "UTC", "skip", 10.0), 0.0, 1e11
 )
 WORKER_REQUESTS: list[Attempt] = [
-    lambda node: submit(node, TaskStateMachine, SCHEDULE),
+    lambda node: submit(node, TaskStateMachine, replace(SCHEDULE, machine=registered_id(node.id))),
     lambda node: node._features.task_inspector.read_schedule(SCHEDULE.name, 2.0),
     lambda node: operate(node, RegisterWorker(1, node.id, node.name, (FunctionSpec(TASK.name),))),
     lambda node: operate(node, RegisterWorker(1, "another", node.name, ())),

@@ -234,7 +234,9 @@ def test_a_client_holds_groups_within_limits_and_only_until_it_is_revoked(
         spec = ScheduleSpec("0 3 * * *", "UTC", "skip", 10.0)
         for name, verdict in (("squatter.a", "done"), ("squatter.b", "full")):
             result = await attacker.submit(
-                squatter, TaskStateMachine, AdvanceSchedule(name, None, spec, 0.0, 1e11)
+                squatter,
+                TaskStateMachine,
+                AdvanceSchedule(name, None, spec, 0.0, 1e11, machine=registered_id(squatter.id)),
             )
             assert result.verdicts == (verdict,)
 

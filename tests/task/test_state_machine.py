@@ -47,6 +47,7 @@ class Driver:
     def __init__(self, quota: int = limits.MIB) -> None:
         self.state_machine = TaskStateMachine()
         self.time = 0.0
+        self.machine: str | None = ""
         self.limits = TaskLimits(quota, TTL)
         self.advance()
 
@@ -65,7 +66,7 @@ class Driver:
         return " ".join(verdicts)
 
     def apply(self, *operations: TaskOperation, session: int = 1) -> str:
-        return self.execute(TaskBatch(operations, self.time), session)
+        return self.execute(TaskBatch(operations, self.time, self.machine), session)
 
     def enqueue(self, id: str, *after: str, name: str = NAME, size: int = 0, **options: Any) -> str:
         references = tuple(map(TaskReference, after))

@@ -136,6 +136,7 @@ class ClientRoster(TypedStateMachine[AnnounceClient, None, _RosterState]):
         )
 
         self._put(session, member)
+        self._drop_old_tombstones()
         events.append(RosterChanged())
 
     def _require_quota(self, client_id: NodeId, record: bytes) -> None:
@@ -158,18 +159,22 @@ class ClientRoster(TypedStateMachine[AnnounceClient, None, _RosterState]):
     def on_sessions_ended(
         self, sessions: tuple[SessionId, ...], stamp: CommandStamp
     ) -> tuple[object, ...]:
+        ended = set(sessions)
         dead = [
             (session, member)
             for session, member in self._entries.values()
-            if session in sessions and member.state is MemberState.ALIVE
+            if session in ended and member.state is MemberState.ALIVE
         ]
         for session, member in dead:
             self._put(session, replace(member, state=MemberState.DEAD))
+        self._drop_old_tombstones()
         return (RosterChanged(),) if dead else ()
 
     def _put(self, session: SessionId, member: GossipMember) -> None:
         self._entries.pop(member.node_id, None)  # This moves the entry to the end.
         self._entries[member.node_id] = session, member
+
+    def _drop_old_tombstones(self) -> None:
         for node_id in self._tombstones()[:-TOMBSTONES_MAX]:
             del self._entries[node_id]
 

@@ -1,0 +1,619 @@
+"""No request is expensive for everyone.
+
+Each worst case builds a state of size `n`, and a command that may grow with it. The work is the
+number of lines of Python that applying it runs, and the work per byte of command must not grow.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import islice, product
+from typing import Any, Self, get_args
+
+import pytest
+from msgspec.structs import replace
+
+import microos
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.types import Address, BootId, Index, NodeId, SessionId, Term, registered_id
+from microos._cluster.membership.health import HealthAdvert
+from microos._cluster.membership.ring_ownership import OwnershipStateMachine
+from microos._cluster.membership.roster import AnnounceClient, ClientRoster
+from microos._security.access import ADMIN, Actor, AuditContext, Identity, on_behalf_of
+from microos._security.policy import Rule
+from microos.auth import _messages as auth
+from microos.auth._state_machine import AuthStateMachine
+from microos.config._messages import DeleteDocument, PatchDocument, PutDocument
+from microos.config._state_machine import ConfigStateMachine
+from microos.discovery._record import Subscription
+from microos.errors import LimitError, UnauthorizedError
+from microos.event import _group_commands as group
+from microos.event._chunk import EventFilter
+from microos.event._group_state_machine import GroupStateMachine
+from microos.event._record import EventRecord
+from microos.event._state_machine import EventStateMachine, PublishEvents, SetRetention
+from microos.kv import _durable_state_machine as kv
+from microos.monitor import _inventory as inventory
+from microos.raft import sessions
+from microos.raft.composite import CompositeStateMachine
+from microos.raft.entry import EntryKind, LogCommand, RaftEntry
+from microos.raft.state_machine import AdmissionChange
+from microos.ring.epochs import DecommissionOwners
+from microos.ring.ring import ReplicaOwner
+from microos.sync._messages import AcquireLock, CancelAcquire, ForceRelease, ReleaseLock
+from microos.sync._state_machine import LockStateMachine
+from microos.task import _commands as task
+from microos.task._audit import AuditTaskAction, TaskAuditStateMachine
+from microos.task._record import TaskReference
+from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleSpec
+from microos.task._state_machine import TaskStateMachine
+from tests.acceptance.test_admission import SETTINGS, form_cluster
+from tests.acceptance.test_untrusted_clients import join_client, run
+from tests.security import attacker
+from tests.security.test_access_matrix import is_for_members
+from tests.sim.scenario import Cluster, run_cluster
+
+SMALL = 20
+LARGE = 160
+SLACK = 1.5
+NAME = "shop.job"
+BOOT = BootId(1)
+BY = AuditContext(0, "root", "node")
+SPEC = ScheduleSpec("* * * * *", "UTC", "allow", 10.0)
+
+
+class LineCounter:
+    """Counts the lines that run in a `with` block, including each round of a comprehension."""
+
+    def __enter__(self) -> Self:
+        self.lines = 0
+        self._previous = sys.gettrace()
+        sys.settrace(self._trace)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        sys.settrace(self._previous)
+
+    def _trace(self, frame: object, event: str, argument: object) -> Any:
+        self.lines += event == "line"
+        return self._trace
+
+
+def commands_of(state_machine: Any) -> tuple[type, ...]:
+    commands = get_args(state_machine.__orig_bases__[0])[0]
+    return get_args(commands) or (commands,)
+
+
+class Log:
+    """Applies commands to the state machines that they belong to."""
+
+    def __init__(self) -> None:
+        self.tasks = TaskStateMachine()
+        self.locks = LockStateMachine()
+        self.auth = AuthStateMachine()
+        state_machines: list[Any] = [
+            *(self.tasks, self.locks, self.auth, ConfigStateMachine(), EventStateMachine()),
+            *(GroupStateMachine(), kv.DurableStateMachine(), kv.DurableNames(), ClientRoster()),
+            *(OwnershipStateMachine(), inventory.InventoryStateMachine(), TaskAuditStateMachine()),
+        ]
+        self._owners = {kind: each for each in state_machines for kind in commands_of(each)}
+        self.state = CompositeStateMachine(1, state_machines)
+        self.session = SessionId(0)
+        self.open_session()
+
+    def open_session(self) -> SessionId:
+        self.session = self.apply(sessions.OpenSession(9.0, NodeId("node"), BOOT)).session
+        return self.session
+
+    def apply(self, command: object) -> Any:
+        """Return a command's result. A rejection raises, because it would make any case cheap."""
+        owner = self._owners.get(type(command))
+        index = Index(self.state.applied + 1)
+        number = 0 if owner is None else owner.number
+        data = encode(LogCommand(number, self.session, index, index - 1, encode(command)))
+        entry = RaftEntry(index=index, term=Term(1), kind=EntryKind.COMMAND, time=0, data=data)
+        result = self.state.apply(entry).result or b""
+        return sessions.decode_system_result(result) if owner is None else owner.unwrap(result)
+
+    def fill(self, commands: Iterable[Any]) -> None:
+        for each in commands:
+            self.apply(batch(each) if isinstance(each, task.TaskOperation) else each)
+
+    def assign_everything(self) -> None:
+        while self.tasks.has_unfinished_steps:
+            self.apply(task.AdvanceTasks(0.0, task.TaskLimits()))
+
+
+def batch(*operations: task.TaskOperation, machine: str | None = "hostile") -> task.TaskBatch:
+    return task.TaskBatch(operations, 0.0, machine)
+
+
+def names(n: int) -> list[str]:
+    return [f"n{number:04}" for number in range(n)]
+
+
+def enqueue(id: str, name: str = NAME, after: Iterable[str] = ()) -> task.EnqueueTask:
+    return task.EnqueueTask(id, name, b"", after=tuple(map(TaskReference, after)), replace=True)
+
+
+def worker(*functions: str, generation: int = 1, concurrency: int = 4096) -> task.RegisterWorker:
+    specs = [task.FunctionSpec(each, concurrency, fingerprint="f") for each in functions]
+    return task.RegisterWorker(generation, "node", "node", tuple(specs))
+
+
+def event(topic: str) -> bytes:
+    return encode(EventRecord(topic, "", "id", 0, "shop", b""))
+
+
+def schedule(name: str, machine: str = "hostile") -> AdvanceSchedule:
+    run = ScheduledRun("run", b"", b"")
+    return AdvanceSchedule(name, None, SPEC, 0.0, 1e11, run=run, machine=machine)
+
+
+# Each of these fills the state, and returns the worst commands for it.
+
+
+def many_services(log: Log, n: int) -> list[Any]:
+    log.fill(enqueue(id, f"{id}.job") for id in names(n))
+    return [
+        batch(enqueue("last", after=names(n))),
+        batch(*[enqueue(f"after-{id}", after=[id]) for id in names(n)]),
+        batch(*[task.DelayEvent(event(topic), 9.0, True) for topic in names(n)]),
+    ]
+
+
+def many_dependencies(log: Log, n: int) -> list[Any]:
+    log.fill([*map(enqueue, names(n)), enqueue("hub", after=names(n))])
+    log.fill(enqueue(f"after-{id}", after=["hub"]) for id in names(n))
+    return [
+        batch(*[task.RescheduleTask("hub", NAME, 9.0)] * n),
+        batch(*[task.ChangeTask("hub", NAME, "cancel"), task.ChangeTask("hub", NAME, "retry")] * n),
+    ]
+
+
+def long_chain(log: Log, n: int) -> list[Any]:
+    ids = names(n)
+    log.fill(enqueue(id, after=ids[:number][-1:]) for number, id in enumerate(ids))
+    return [
+        batch(*[enqueue(ids[0], after=ids[-1:])] * n),
+        batch(task.ChangeTask(ids[0], NAME, "delete")),
+    ]
+
+
+def backlog(log: Log, n: int) -> list[Any]:
+    log.fill(map(enqueue, names(n)))
+    return [batch(worker(NAME))]
+
+
+def greedy_worker(log: Log, n: int) -> list[Any]:
+    log.fill([worker(NAME), *map(enqueue, names(n))])
+    return [batch(task.PauseWorker(1, 0)), sessions.CloseSessions((log.session,))]
+
+
+def many_workers(log: Log, n: int) -> list[Any]:
+    opened = []
+    for id in names(n):
+        opened.append(log.open_session())
+        log.apply(batch(worker(NAME, f"shop.{id}", concurrency=1), machine=id))
+    log.fill(map(enqueue, names(n)))
+    attempts = list(zip(names(n), log.tasks.workers.sessions, strict=True))
+    failed = task.AttemptOutcome("failed")
+    return [
+        batch(*[worker(NAME, generation=2 + number) for number in range(n)]),
+        batch(*[task.PauseWorker(1, 0)] * n),
+        batch(*[task.UpdateAttempt(id, NAME, fence, 0.5, "", False) for id, fence in attempts]),
+        batch(*[task.FinishAttempt(id, NAME, fence, failed) for id, fence in attempts]),
+        sessions.CloseSessions(tuple(opened)),
+    ]
+
+
+def declined_by_many_workers(log: Log, n: int) -> list[Any]:
+    log.fill([worker(NAME), enqueue("unfit")])
+    for _ in range(n):
+        log.open_session()
+        log.fill([worker(NAME)])
+    while fence := next(iter(log.tasks.workers.sessions), None):
+        log.fill([task.FinishAttempt("unfit", NAME, fence, task.AttemptOutcome("unfit"))])
+    return [batch(enqueue("bystander", "billing.charge"), machine="")]
+
+
+def many_schedules(log: Log, n: int) -> list[Any]:
+    log.fill(schedule(f"{name}.job") for name in names(n))
+    return [schedule(NAME, "another")]
+
+
+def many_locks(log: Log, n: int) -> list[Any]:
+    log.fill(AcquireLock("", name, 0, True) for name in names(n))
+    token = log.apply(AcquireLock("", "busy", 0, True)).token
+    log.fill(AcquireLock("", "busy", owner, True) for owner in range(n))
+    return [
+        AcquireLock("", "busy", n, True),
+        CancelAcquire("", "busy", 1),
+        ReleaseLock("", "busy", 0, token),
+        ForceRelease("", "busy", token, BY),
+    ]
+
+
+def large_config(log: Log, n: int) -> list[Any]:
+    document = encode(dict.fromkeys(names(n), 0))
+    log.fill(PutDocument("", name, document) for name in names(n))
+    return [
+        PutDocument("", "n0000", document),
+        PatchDocument("", "n0000", ("field",), encode(1)),
+        DeleteDocument("", "n0000", ("n0001",)),
+    ]
+
+
+def many_chunks(log: Log, n: int) -> list[Any]:
+    quotas = SetRetention(seconds=0, quotas=dict.fromkeys(names(n), 1 << 20))
+    log.fill([quotas, PublishEvents(tuple(event(f"old.{name}") for name in names(n)))])
+    return [quotas, PublishEvents(tuple(map(event, names(n))))]
+
+
+def many_groups(log: Log, n: int) -> list[Any]:
+    log.fill(group.JoinGroup(name, 0, 0) for name in names(n // 4))
+    log.apply(group.LeaveGroup("n0001", 0))
+    errors = tuple(group.FailedAttempt(position, 0, "t", "", 0.0) for position in range(n))
+    letters = tuple(group.NewDeadLetter(position, "t", position) for position in range(n))
+    progress = group.PartitionProgress(0, n, tuple(map(group.UnackedEvent, range(n))))
+    return [
+        group.CommitOffsets("n0000", 0, 1, (progress,), (), errors, letters),
+        group.ReportFailures("n0000", tuple(group.BrokerFailure(each, 1) for each in errors), ()),
+        group.DeleteGroup("n0001"),
+    ]
+
+
+def many_keys(log: Log, n: int) -> list[Any]:
+    keys = [f"bucket\0{name}".encode() for name in names(n)]
+    write = kv.DurableWrite(tuple((key, encode(0)) for key in keys))
+    log.fill([write, *map(kv.DeclareDurableBucket, names(n))])
+    return [write, kv.DurableIncrement(keys[0], 1, 0, False), kv.DeclareDurableBucket("new")]
+
+
+def many_accounts(log: Log, n: int) -> list[Any]:
+    for name in names(n):
+        log.apply(auth.CreateAccount(BY, auth.StoredAccount(name)))
+        log.apply(auth.AddRule(BY, Rule(f"{name}.*", True)))
+        log.auth.logins[name] = auth.StoredLogin(name, name, name, (), bytes(32), 9, 9)
+    return [
+        auth.CreateAccount(BY, auth.StoredAccount("new")),
+        auth.RemoveRule(BY, 1),
+        auth.SetPolicyMode(BY, "enforce"),
+    ]
+
+
+def announce(name: str) -> AnnounceClient:
+    address = Address("10.0.0.1", 1)
+    return AnnounceClient(NodeId(name), BOOT, name, address, "", b"", HealthAdvert(), False)
+
+
+def many_clients(log: Log, n: int) -> list[Any]:
+    opened = []
+    for name in names(n):
+        opened.append(log.open_session())
+        log.fill([announce(name), AcquireLock("", "busy", 0, True)])
+    return [sessions.OpenSession(9.0, NodeId("node"), BOOT, tuple(opened))]
+
+
+def long_records(log: Log, n: int) -> list[Any]:
+    audited = AuditTaskAction(0.0, "root", "node", "cancel", NAME, "")
+    services = tuple(inventory.ExpectedService(name, "", 0.0) for name in names(n))
+    log.fill([inventory.UpdateInventory(services), *[audited] * n])
+    owners = tuple(ReplicaOwner(NodeId(name), BOOT) for name in names(n))
+    return [audited, inventory.ForgetOutage("service", "n0000"), DecommissionOwners(owners)]
+
+
+def full_tables(log: Log, n: int) -> list[Any]:
+    """These small commands may make one pass over a table whose size has a limit of its own."""
+    many_accounts(log, n)
+    log.fill(map(announce, names(n)))
+    log.fill(group.JoinGroup("crowd", number, 0) for number in range(n))
+    log.fill(AcquireLock("", "shared", owner, True, limit=1000) for owner in range(n))
+    log.fill([enqueue("hub"), *[enqueue(id, f"{id}.job", ["hub"]) for id in names(SMALL)]])
+    log.fill(enqueue(id, after=["hub"]) for id in names(n))
+    return [
+        auth.UpdateAccount(BY, auth.StoredAccount("n0000", version=1), ends_tokens=True),
+        auth.DeleteAccount(BY, "n0000"),
+        auth.AddRule(BY, Rule("new.*", True)),
+        announce("new"),
+        group.JoinGroup("crowd", n, 0),
+        group.LeaveGroup("crowd", 0),
+        AcquireLock("", "shared", n, True, limit=1000),
+        batch(task.ChangeTask("hub", NAME, "cancel")),
+        sessions.CloseSessions((log.session,)),
+    ]
+
+
+Case = Callable[[Log, int], list[Any]]
+CASES: list[Case] = [
+    *(many_services, many_dependencies, long_chain, backlog, greedy_worker, many_workers),
+    *(declined_by_many_workers, many_schedules, many_locks, large_config, many_chunks),
+    *(many_groups, many_keys, many_accounts, many_clients, long_records, full_tables),
+]
+
+
+@pytest.fixture
+def low_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Scale the limits down along with the states, which would otherwise take minutes to build."""
+    monkeypatch.setattr("microos.task._state_machine.WORK_MAX", 8 * SMALL)
+    monkeypatch.setattr("microos.task._state_machine.STEPS_MAX", SMALL)
+    monkeypatch.setattr(limits, "TASK_ID_SEARCH_MAX", SMALL * SMALL)
+    monkeypatch.setattr(limits, "CLIENT_ATTEMPTS_MAX", SMALL)
+    monkeypatch.setattr(limits, "SERVICE_SCHEDULES_MAX", SMALL)
+    monkeypatch.setattr(limits, "CLIENT_WILDCARD_SEGMENTS_MAX", SMALL)
+    monkeypatch.setattr(limits, "CLIENT_TOPIC_SUBSCRIPTIONS_MAX", SMALL)
+
+
+def relative_work(case: Case, n: int) -> list[float]:
+    log = Log()
+    commands = case(log, n)
+    snapshot = log.state.snapshot()
+    work = []
+    for command in commands:
+        log.state.restore(snapshot)
+        with LineCounter() as counter:
+            log.apply(command)
+        work.append(counter.lines / (n if case is full_tables else len(encode(command))))
+    return work
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("low_limits")
+@pytest.mark.parametrize("case", CASES)
+def test_the_work_of_a_command_is_linear_in_its_size(case: Case) -> None:
+    pairs = zip(relative_work(case, SMALL), relative_work(case, LARGE), strict=True)
+    growth = [large / small for small, large in pairs]
+
+    assert max(growth) <= SLACK, growth
+
+
+@pytest.mark.sim
+def test_every_command_that_a_client_may_submit_has_a_worst_case() -> None:
+    covered: set[type] = set()
+    for case in CASES:
+        for command in case(Log(), 8):
+            covered.update(map(type, [command, *getattr(command, "operations", ())]))
+
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        kernel = cluster[0]._kernel
+        kinds = {*get_args(task.TaskOperation), *get_args(sessions.SystemCommand)}
+        kinds -= {sessions.ExpireSessions, sessions.CheckpointSession, sessions.RaiseClusterVersion}
+        with on_behalf_of(Actor(Identity("root", frozenset([ADMIN])), "shop", "client")):
+            for each in kernel.state_machines.all:
+                for kind in commands_of(each):
+                    if kind in covered or not is_for_members(each, kind, kernel.access):
+                        kinds.add(kind)
+        assert kinds == covered
+
+    run(scenario, 1)
+
+
+@pytest.mark.usefixtures("low_limits")
+@pytest.mark.parametrize("machine", ["", None])
+def test_the_leader_continues_the_assignments_except_in_a_log_of_0_4(machine: str | None) -> None:
+    log = Log()
+    log.apply(batch(*map(enqueue, names(50)), worker(NAME), machine=machine))
+    assert (len(log.tasks.workers.sessions) == 50) == (machine is None)
+
+    log.assign_everything()
+
+    assert len(log.tasks.workers.sessions) == 50
+
+
+def test_all_that_a_machine_submits_counts_against_one_share() -> None:
+    log = Log()
+    log.apply(task.AdvanceTasks(0.0, task.TaskLimits(quota=20_000)))
+    log.apply(batch(enqueue("old"), task.ChangeTask("old", NAME, "cancel"), machine=""))
+    log.fill(enqueue("t", f"s.{number}.f") for number in range(100))
+    log.state.restore(log.state.snapshot())
+
+    for command in (
+        batch(enqueue("new")),
+        batch(task.ChangeTask("old", NAME, "retry")),
+        batch(task.DelayEvent(event("topic"), 9.0, True)),
+        schedule(NAME),
+    ):
+        assert log.apply(command).verdicts == ("full",)
+        assert log.apply(replace(command, machine="another")).verdicts == ("done",)
+
+
+def test_a_revoked_machines_schedules_give_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "SCHEDULES_MAX", 1)
+    log = Log()
+    log.apply(schedule("squatter.job"))
+    assert log.apply(schedule(NAME, "")).verdicts == ("full",)
+
+    log.tasks.on_admission_changed(AdmissionChange(frozenset(), frozenset([NodeId("hostile")])))
+
+    assert log.apply(schedule(NAME, "")).verdicts == ("done",)
+
+
+@pytest.mark.parametrize(
+    "limit", ["CLIENT_PROCESSES_MAX", "CLIENT_DECLARATIONS_MAX", "CLIENT_TASK_NAMES_MAX"]
+)
+def test_a_machines_workers_are_limited(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, limit, 1)
+    log = Log()
+    for generation in (1, 2):
+        assert log.apply(batch(worker(NAME, generation=generation))).verdicts == ("done",)
+    log.open_session()
+
+    assert log.apply(batch(worker("shop.other"))).verdicts == ("full",)
+    assert log.apply(batch(worker("shop.other"), machine="another")).verdicts == ("done",)
+
+
+@pytest.mark.sim
+@pytest.mark.slow
+def test_limits_are_checked_before_a_command_is_committed(monkeypatch: pytest.MonkeyPatch) -> None:
+    for limit in ("CLIENT_LOCKS_MAX", "CLIENT_CONSUMERS_MAX", "CLIENT_TOPIC_QUOTAS_MAX"):
+        monkeypatch.setattr(limits, limit, 1)
+    monkeypatch.setattr("microos.task._state_machine.WORK_MAX", 1)
+
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await join_client(cluster, 1)
+        member, client = cluster[0], cluster[1]
+        secret = await member.auth.accounts.create("root", scopes=[ADMIN])
+        token = await member.auth.issue("root", secret)
+        await attacker.use_account(client, await member.auth.verify(token.access_token))
+        submit = partial(attacker.submit, client)
+        lock = AcquireLock("default", "a", 0, True, node=client.name, client_id=client.id)
+        join = group.JoinGroup("a", 0, 0, client.name, ("t",), service="shop", client_id=client.id)
+        with pytest.raises(LimitError, match="wildcards"):
+            await submit(GroupStateMachine, replace(join, patterns=("*." * 100 + "t",) * 6))
+        await submit(LockStateMachine, lock)
+        await submit(GroupStateMachine, join)
+        await cluster.sleep(5.0)
+        before = member._kernel.log.progress()
+
+        for state_machine, command in (
+            (LockStateMachine, replace(lock, name="b")),
+            (GroupStateMachine, replace(join, group="b")),
+            (EventStateMachine, SetRetention(quotas={"a": 1, "b": 1})),
+            (ConfigStateMachine, PutDocument("default", "a", encode(bytes(limits.DOCUMENT_MAX)))),
+            (TaskStateMachine, batch(enqueue("t", after="abc"), machine=registered_id(client.id))),
+        ):
+            with pytest.raises(LimitError):
+                await submit(state_machine, command)
+        for machine in (None, "", "another"):
+            with pytest.raises(UnauthorizedError, match="another machine"):
+                await submit(TaskStateMachine, batch(enqueue("t"), machine=machine))
+        assert member._kernel.log.progress() == before
+
+    run(scenario, 2)
+
+
+@pytest.mark.sim
+@pytest.mark.slow
+def test_deferred_deletions_complete_and_free_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("microos.task._state_machine.WORK_MAX", 2)
+    monkeypatch.setattr(limits, "CLIENT_TASK_NAMES_MAX", 1)
+    first, second = (microos.remote(name, returns=None) for name in ("shop.a", "shop.b"))
+
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await join_client(cluster, 1)
+        for _ in range(5):
+            await cluster[1].tasks.enqueue(first)
+        with pytest.raises(LimitError, match="this machine"):
+            await cluster[1].tasks.enqueue(second)
+
+        assert await cluster[0].tasks.delete_all(first, state="queued") == 5
+        await cluster[1].tasks.enqueue(second)
+
+    run(scenario, 2)
+
+
+# Subscriptions.
+
+
+def test_matching_a_pattern_is_linear() -> None:
+    def work(n: int) -> float:
+        with LineCounter() as counter:
+            assert not EventFilter(("**.a." * n + "b",)).matches_topic("a." * 2 * n + "a")
+        return counter.lines / n
+
+    assert work(48) <= work(6)
+
+
+def wildcards(n: int) -> list[str]:
+    return [".".join(each) for each in islice(product(["**", "*"], repeat=10), n)]
+
+
+async def enforce(cluster: Cluster, *readable: str) -> None:
+    policy = cluster[0].auth.policy
+    await cluster[0].auth.accounts.create("root", scopes=[ADMIN])
+    await policy.allow("event.read/*", source="nobody", scope="")
+    for topic in readable:
+        await policy.allow(f"event.read/{topic}", scope="")
+    await policy.set_mode("enforce")
+
+
+@pytest.mark.sim
+@pytest.mark.slow
+@pytest.mark.usefixtures("low_limits")
+@pytest.mark.parametrize("group_name", ["", "rejecting"])
+def test_forged_subscriptions_do_not_make_publishing_expensive(group_name: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await enforce(cluster, "news.*")
+        await join_client(cluster, 1)
+        directory = cluster[1]._features.messages._directory
+        work = []
+        for n in (SMALL, LARGE):
+            topic = f"news.{n}"
+            patterns = [*wildcards(n), *[topic, "news.*", "secret"] * n]
+            for number, pattern in enumerate(patterns):
+                directory.add(Subscription(f"{n}-{number}", (pattern,), group_name))
+            await cluster.sleep(0.5)
+            with LineCounter() as counter:
+                assert await cluster[0].publish(topic, 0)
+                await cluster[0].publish("secret", 0)
+            work.append(counter.lines)
+        assert work[1] <= SLACK * work[0]
+        with pytest.raises(LimitError, match="untrusted machine"):
+            async with cluster[1].subscribe("news.*"):
+                pass
+
+    run(scenario, 2)
+
+
+@pytest.mark.sim
+@pytest.mark.slow
+def test_subscribing_needs_a_right_and_a_handler_works_once_it_has_one() -> None:
+    received: list[int] = []
+    service = microos.Service("reader")
+
+    @service.on("news", "**")
+    async def on_news(value: int) -> None:
+        received.append(value)
+
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await enforce(cluster)
+        await join_client(cluster, 1)
+        member, client = cluster[0], cluster[1]
+        for node in (member, client):
+            with pytest.raises(UnauthorizedError):
+                async with node.subscribe("**"):
+                    pass
+
+        attacker.remove_checks(client)
+        async with client.subscribe("**"), client.subscribe("news"):
+            assert await member.publish("news", 1) == 0
+        for node in (member, client):
+            with pytest.raises(UnauthorizedError):
+                async with node.events.topic("**").subscribe() as events:
+                    await anext(events)
+
+        await cluster.sleep(20.0)
+        await member.auth.policy.allow("event.read/news", scope="")
+        await cluster.sleep(0.3)
+        assert await member.publish("news", 2) == 1
+        await cluster.wait_until(lambda: received == [2], 1.0)
+
+    run_cluster(scenario, 2, settings=SETTINGS, services=lambda n: [service] * n, first=0)
+
+
+@pytest.mark.sim
+def test_a_client_cannot_keep_a_message_failing_over() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await join_client(cluster, 1)
+        messages: Any = cluster[1]._features.messages
+        rejected: list[object] = []
+        messages._accept = lambda envelope, sender: rejected.append(envelope)
+        for name in names(LARGE):
+            messages._directory.add(Subscription(name, ("news",), "group"))
+        await cluster.sleep(0.5)
+
+        await cluster[0].publish("news", 0)
+        await cluster.sleep(2.0)
+
+        assert 1 < len(rejected) < SMALL
+
+    run(scenario, 2)
