@@ -16,7 +16,7 @@ import msgspec
 from microos._base.codec import Decoder, encode
 from microos.errors import RemoteProtocolError
 from microos.event._record import PARTITIONS, EventRecord, StoredEvent, decode_record, key_hash
-from microos.event._topic import PLATFORM_PREFIX, topic_matches
+from microos.event._topic import PLATFORM_PREFIX, matches_any
 
 ALL_PARTITIONS = (1 << PARTITIONS) - 1
 
@@ -41,7 +41,7 @@ class EventFilter(msgspec.Struct, frozen=True, array_like=True):
 
     def matches_topic(self, topic: str) -> bool:
         """Return whether any of the patterns matches `topic`."""
-        return any(topic_matches(pattern, topic) for pattern in self.patterns)
+        return matches_any(self.patterns, topic)
 
     @property
     def needs_record(self) -> bool:

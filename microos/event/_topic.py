@@ -16,7 +16,6 @@ so admin operations and untrusted clients need a scope to read them.
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import lru_cache
 from typing import Literal
 
 import msgspec
@@ -224,8 +223,14 @@ def _check_name(text: str) -> None:
         )
 
 
-def topic_matches(pattern: str, topic: str) -> bool:
-    """Return whether `topic` matches `pattern`."""
+def matches_any(patterns: Sequence[str], topic: str) -> bool:
+    """Like `topic_matches` for each pattern, but the topic is taken apart only once."""
+    positions = _positions(topic) if len(patterns) > 1 else None
+    return any(topic_matches(pattern, topic, positions) for pattern in patterns)
+
+
+def topic_matches(pattern: str, topic: str, positions: Mapping[str, int] | None = None) -> bool:
+    """Return whether `topic` matches `pattern`, given its `_positions` if they are known."""
     before, wildcard, _ = pattern.partition("*")
     if not wildcard:
         return pattern == topic
@@ -235,17 +240,16 @@ def topic_matches(pattern: str, topic: str) -> bool:
         return False
     if topic.endswith(DEAD_LETTER_SUFFIX) and not pattern.endswith(DEAD_LETTER_SUFFIX):
         return False
-    return _match(pattern, topic)
+    return _match(pattern, topic, positions or _positions(topic))
 
 
-def _match(pattern: str, topic: str) -> bool:
+def _match(pattern: str, topic: str, positions: Mapping[str, int]) -> bool:
     """Match in one pass, with the Shift-And algorithm (Baeza-Yates and Gonnet, CACM 1992)."""
     prefix, _, _ = pattern.partition("*")
     if not f"{topic}.".startswith(prefix):
         return False
     # Bit i of `ends` is set if the pattern so far matches the first i segments of the topic.
     ends = 1 << prefix.count(".")
-    positions = _positions(topic)
     for word in pattern.removeprefix(prefix).split("."):
         if word == "**":
             ends |= -ends  # This sets every bit above the lowest.
@@ -257,7 +261,6 @@ def _match(pattern: str, topic: str) -> bool:
     return bool(ends & (1 << length))
 
 
-@lru_cache(maxsize=1)  # det: a pure function, which is asked once for each pattern in a row
 def _positions(topic: str) -> Mapping[str, int]:
     """Return a bit mask of where each segment occurs in a topic."""
     positions: dict[str, int] = {}

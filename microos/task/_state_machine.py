@@ -87,7 +87,7 @@ STEPS_MAX = 1024
 WORK_MAX = 16_384
 """The steps after which a command defers its operations, and again its assignments.
 
-A small operation can touch much: a step is a dependency, a worker or a KiB of a stored task. Steps
+A small operation can touch much: a step is a dependency, a worker or part of a stored task. Steps
 decide what an entry does, so counting them differently would change how old entries replay.
 """
 

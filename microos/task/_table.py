@@ -60,6 +60,9 @@ the very command that stores it.
 REMOVALS_MAX = 4096
 """The number of finished tasks that one command may remove, so that it can't block the loop."""
 
+BYTES_PER_STEP = 256
+"""How much of a stored task a command can read in one step of its `WORK_MAX`."""
+
 DETAILS_DROPPED = "only its outcome was kept, to stay within `task.quota`"
 
 Index: TypeAlias = Any
@@ -164,7 +167,7 @@ class TaskTable:
         return bool(self._own_ids.find(key) or self._generated_ids.find(key))
 
     def steps_to_read(self, key: str) -> int:
-        return 1 + len(self.state.records.get(key, b"")) // limits.KIB
+        return 1 + len(self.state.records.get(key, b"")) // BYTES_PER_STEP
 
     def functions(self) -> set[str]:
         """Return the functions that have a stored or remembered task."""
