@@ -558,7 +558,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def _assign_all(self) -> None:
         """Assign tasks until none can start. Functions take turns, one task at a time."""
         turns = self.workers.state.turns
-        self.workers.unstall(self.tasks.changed_queues, self.uptime)
+        self.workers.review_stalled(self.tasks.changed_queues, self.uptime)
         self._steps = 0
 
         # The function whose last assignment is the oldest is at the top of the heap.

@@ -294,7 +294,7 @@ class WorkerTable:
 
     # Capacity.
 
-    def unstall(self, changed_queues: set[str], now: float) -> None:
+    def review_stalled(self, changed_queues: set[str], now: float) -> None:
         """Remove the functions from `stalled` that the current command may have helped."""
         self.state.stalled = {
             name: until

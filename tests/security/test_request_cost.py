@@ -106,7 +106,7 @@ class Log:
 
     def open_session(self) -> SessionId:
         self.session = self.apply(sessions.OpenSession(9.0, NodeId("node"), BOOT)).session
-        return self.session
+        return SessionId(self.session)
 
     def apply(self, command: object) -> Any:
         """Return a command's result. A rejection raises, because it would make any case cheap."""
