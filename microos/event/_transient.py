@@ -70,6 +70,7 @@ from microos.event._topic import (
     check_topic,
     may_read,
     require_read,
+    require_subscribable,
     require_write,
     topic_matches,
 )
@@ -441,7 +442,7 @@ class MessageBus:
             TypeError: If other nodes couldn't decode the subscription.
         """
         subscription = reader.subscription
-        require_read(self.access, subscription.patterns)
+        require_subscribable(self.access, subscription.patterns)
         # Peers would reject the whole update that carries a subscription that they can't decode.
         try:
             _decode_subscription(encode(subscription))
