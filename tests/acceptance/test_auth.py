@@ -438,6 +438,7 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service() -> None:
         within=120.0,
         services=services,
         first=2,
+        seeds=2,
         middleware=[forge],
     )
 
@@ -461,7 +462,7 @@ def test_a_user_cannot_borrow_the_permissions_of_a_service() -> None:
             assert isinstance(raised.value.__cause__, UnauthorizedError)
             assert raised.value.__cause__.reason == "unauthenticated"
 
-    run_cluster(scenario, 3, seed=9, first=2, settings=SETTINGS, services=services)
+    run_cluster(scenario, 3, seed=9, first=2, seeds=2, settings=SETTINGS, services=services)
 
 
 def test_forged_tokens_do_not_stall_a_partitioned_node() -> None:

@@ -279,7 +279,7 @@ def test_call_reports_unknown_service_open_breaker_and_missing_instances() -> No
             cluster.start(number)
         await scenario(cluster)
 
-    run_cluster(machines, 4, seed=8, first=0, services=work, middleware=[work.middleware])
+    run_cluster(machines, 4, seed=8, first=0, seeds=1, services=work, middleware=[work.middleware])
 
 
 @pytest.mark.guarantee("calls", "No usable instance")

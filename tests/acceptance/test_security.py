@@ -65,7 +65,9 @@ def test_clusters_with_different_labels_or_keys_never_merge(
         for numbers, crossed, settings in ((first, 3, ours), (second, 0, theirs)):
             seeds = tuple(f"{cluster.machines[number].ip}:7946" for number in (*numbers, crossed))
             for number in numbers:
-                cluster.start(number, seeds=seeds, **settings)
+                # The crossed seed never says that it is empty, so one node has to go ahead.
+                bootstrap = "solo" if number == numbers[0] else "seeds"
+                cluster.start(number, seeds=seeds, bootstrap=bootstrap, **settings)
         await cluster.wait_until(
             lambda: settled(cluster, first) and settled(cluster, second), 60.0, "two clusters"
         )
@@ -197,13 +199,11 @@ def test_config_secrets_are_reencrypted_before_the_old_cluster_secret_is_removed
 
 
 @pytest.mark.parametrize("bind", ["0.0.0.0:7946", "10.0.0.5:7946", "[::]:7946"])
-def test_binding_outside_loopback_requires_a_secret_and_a_cluster_label(bind: str) -> None:
+def test_binding_outside_loopback_requires_a_secret(bind: str) -> None:
     with pytest.raises(SettingsError, match=r"non-loopback address .* requires a cluster secret"):
         Settings.load(None, {}, bind=bind, cluster="shop")
 
-    Settings.load(None, {}, bind=bind, cluster="shop", secret=A, advertise="10.0.0.5:0")
-    with pytest.raises(SettingsError, match="the default 'local'; set `cluster`"):
-        Settings.load(None, {}, bind=bind, secret=A)
+    Settings.load(None, {}, bind=bind, secret=A, advertise="10.0.0.5:0")
 
 
 # Real processes.

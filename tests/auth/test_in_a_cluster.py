@@ -121,7 +121,7 @@ def test_concurrent_calls_share_one_renewal_of_the_services_token(hashes: list[s
         assert await reasons(*[call] * 100) == [""] * 100
         assert hashes == [secret]
 
-    run_cluster(scenario, 3, seed=3, settings=SETTINGS, services=services, first=2)
+    run_cluster(scenario, 3, seed=3, settings=SETTINGS, services=services, first=2, seeds=2)
 
 
 def test_no_token_is_issued_for_a_secret_that_is_replaced_concurrently(
@@ -159,7 +159,7 @@ def test_a_new_node_makes_no_access_decision_before_it_has_the_policy() -> None:
         with pytest.raises(UnauthorizedError):
             await node.auth.policy._access.admit("s2.plain", "s0", "", scope=None, public=False)
 
-    run_cluster(scenario, 3, seed=5, settings=SETTINGS, services=services, first=2)
+    run_cluster(scenario, 3, seed=5, settings=SETTINGS, services=services, first=2, seeds=2)
 
 
 def test_a_running_stream_ends_when_its_token_is_revoked() -> None:

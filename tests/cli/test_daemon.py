@@ -70,7 +70,7 @@ def test_all_invalid_settings_are_listed(capsys: pytest.CaptureFixture[str]) -> 
 
     lines = capsys.readouterr().err.splitlines()
     assert caught.value.code == 2
-    assert len(lines) == 3
+    assert len(lines) == 2
     assert all(line.startswith("microos-node: ") for line in lines)
 
 

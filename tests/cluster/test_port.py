@@ -157,20 +157,16 @@ def test_member_that_restarts_on_loopback_does_not_rejoin(seeds: tuple[str, ...]
     run_cluster(scenario, 3)
 
 
-@pytest.mark.parametrize(
-    ("changes", "remedy"),
-    [({"secret": None}, "set MICROOS_SECRET"), ({**SECURE, "cluster": "local"}, "set `cluster`")],
-)
-def test_node_says_what_keeps_it_on_loopback(changes: dict[str, Any], remedy: str) -> None:
+def test_node_says_what_keeps_it_on_loopback() -> None:
     async def resolve(name: str) -> list[str]:
         return ["10.0.0.2"]
 
     async def scenario(cluster: Cluster) -> None:
         cluster.hub.resolvers["n0"] = resolve
-        cluster.start(0, advertise="127.0.0.1", seeds=("n1:7946",), **changes)
+        cluster.start(0, advertise="127.0.0.1", seeds=("n1:7946",), secret=None)
         await cluster.sleep(10)
 
-        assert remedy in cluster[0].statistics().reason
+        assert "set MICROOS_SECRET" in cluster[0].statistics().reason
         assert "same node" not in cluster[0].statistics().reason
 
     run_cluster(scenario, 2, first=0)

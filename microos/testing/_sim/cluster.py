@@ -196,7 +196,8 @@ class Cluster(AccountAccess):
             seed: The random seed that determines the run. Defaults to 0.
             settings: The settings for every node. Names and addresses are assigned automatically.
                 Defaults to `Settings.local()`.
-            seeds: The number of seed machines, counting from machine 0. Defaults to 3.
+            seeds: The number of seed machines, counting from machine 0. The cluster forms once all
+                of them run. Defaults to 3.
             fault_profile: The network's latency, loss and corruption. By default, latency is about
                 a millisecond and no packets are lost.
             sync_ns: The mean fsync latency in nanoseconds. Defaults to one millisecond.

@@ -102,9 +102,7 @@ def test_nodes_that_have_only_each_other_as_seeds_report_it() -> None:
             if is_logged(each.what, "node.not_ready")
         ]
         assert len(logged) == 3
-        assert all(
-            "this node is not a seed, so check that all nodes use the same" in w for w in logged
-        )
+        assert all("configure the same seeds on all nodes" in w for w in logged)
 
     run_cluster(scenario, 3, seed=3, first=0)
 
