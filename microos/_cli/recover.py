@@ -1,4 +1,4 @@
-"""`microos-node recover`, which recovers a cluster that has permanently lost its quorum."""
+"""`microos-node recover`, which recovers a cluster from a lost quorum or from damaged files."""
 
 from __future__ import annotations
 
@@ -28,6 +28,9 @@ Raft log prevents nodes from starting. Stop the surviving nodes and compare
 their logs with --dry-run. Then recover the node with the highest term and
 index, and start it. The other surviving nodes automatically discard their logs
 and rejoin the cluster.
+
+If the files of a single machine are damaged, this salvages everything before
+the damage, says what is lost, and keeps the original files.
 """
 
 EXAMPLES = """\
@@ -113,6 +116,12 @@ def _ask_for_confirmation() -> None:
 def _describe_log(report: RecoveryReport) -> Iterator[str]:
     yield f"cluster {report.cluster}, epoch {report.epoch}, voters {', '.join(report.voters)}"
     yield f"This node's log ends at term {report.term}, index {report.index}."
+    if report.damage:
+        yield f"Damage: {report.damage}."
+        known = f" (at least {report.lost})" if report.lost else ", if there were any,"
+        yield f"Everything up to that index is salvaged. Later entries{known} are lost."
+    for events in report.lost_events:
+        yield f"Lost, unless another survivor has a copy: {events}."
     if report.unconfirmed:
         yield (
             f"The last {report.unconfirmed} log entries are retained, although they may be "
@@ -130,9 +139,11 @@ def _describe_log(report: RecoveryReport) -> Iterator[str]:
 
 def _describe_next_steps(report: RecoveryReport) -> Iterator[str]:
     yield f"Recovered; this node will bootstrap epoch {report.epoch + 1}. Start it now."
-    yield "For each node that won't return, run `microos ring force-remove ID`."
-    yield "`microos ring show` lists the IDs of all replica owners. The former members were:"
-    yield from (f"  {node_id}  {name}" for node_id, name in report.others)
+    if report.others or len(report.voters) > 1:
+        yield "For each node that won't return, run `microos ring force-remove ID`."
+        yield "`microos ring show` lists the IDs of all replica owners. The former members were:"
+        yield from (f"  {node_id}  {name}" for node_id, name in report.others)
+    yield "`microos doctor` reports the recovery until you run `microos forget history`."
     yield f"The old log was saved as epoch-{report.epoch}-*; delete it once the cluster is healthy."
 
 

@@ -21,6 +21,7 @@ from microos._base.types import (
 from microos._cluster.admission.credentials import (
     MemberCredentials,
     OpenKeyStore,
+    has_credentials,
     obtain_credentials,
 )
 from microos._cluster.consensus.disk.files import NodeFiles, OpenLog
@@ -122,6 +123,7 @@ async def open_local_node(
     listen_locally: Callable[[Address], StreamListener | None] | None = None,
     key_store: OpenKeyStore | None = None,
     role: str = "",
+    files: NodeFiles | None = None,
 ) -> LocalNode:
     """Load a node's files and open its sockets, which `Kernel.close` releases.
 
@@ -131,6 +133,7 @@ async def open_local_node(
             called with the node's address as soon as the port is bound.
         key_store: Opens the directory with the credential that the clients on this machine share.
         role: The start of a generated name. Defaults to `service`.
+        files: The files of a node that won't be started, whose log then stays closed.
 
     Raises:
         UnavailableError: If every port in `bind` is in use.
@@ -138,8 +141,12 @@ async def open_local_node(
         UnauthorizedError: If the join token is rejected.
     """
     # Load what the previous run has left behind.
-    files = await NodeFiles.load(runtime, settings.cluster)
-    recovered_log = await files.recover()
+    recovered_log = None
+    if files is None:
+        files = await NodeFiles.load(runtime, settings.cluster)
+        # With join tokens, the other members only accept this node's key under its current ID.
+        is_registered = await has_credentials(runtime.disk)
+        recovered_log = await files.recover(may_change_id=not is_registered)
     remembered = await files.remembered()
     has_saved_keys = recovered_log is not None and await _has_saved_keys(runtime)
 

@@ -189,7 +189,8 @@ class NodeReadiness:
         if local.files.quarantined:
             return (
                 "rejoining the cluster after the Raft log was quarantined: "
-                f"{local.files.quarantined}"
+                f"{local.files.quarantined}; if most voters have lost their data, stop the nodes "
+                "and run `microos-node recover`"
             )
         return f"still joining the Raft group: {'; '.join([*problems, group.reason()])}"
 

@@ -172,7 +172,9 @@ async def _event_files(events: EventLog, room: int) -> list[bytes]:
     files = []
     for closed in list(events.state_machine.closed):  # The list can change while we are loading.
         chunk = await events.load(closed)
-        if chunk is not None:
+        if chunk is None:
+            events.require_evicted(closed)
+        else:
             file = encode(EventFile(closed.file, chunk.encode()))
             files.append(file)
             room -= len(file)

@@ -104,6 +104,7 @@ class Features:
     health_reports: HealthReports
     health_endpoints: HealthEndpoints
     host: ServiceHost
+    inventory: Inventory
     lease_ages: LeaseAges
     log_levels: LevelOverrides
     messages: MessageBus
@@ -207,7 +208,9 @@ def build_features(
 
     # Health, which comes last because it reads most of the other features.
     inventory = Inventory(kernel, catalog)
-    health_reports = HealthReports(kernel, discovery, inventory, checks, routing, kv)
+    health_reports = HealthReports(
+        kernel, discovery, inventory, checks, routing, kv, event_parts.log
+    )
     sources = HealthSources(
         kernel=kernel,
         auth=auth,
@@ -253,6 +256,7 @@ def build_features(
         health_reports=health_reports,
         health_endpoints=HealthEndpoints(kernel, health_reports),
         host=host,
+        inventory=inventory,
         lease_ages=lease_ages,
         log_levels=log_levels,
         messages=messages,

@@ -36,6 +36,9 @@ class DiskFile(Protocol):
                 disk.
         """
 
+    def write_hint(self, data: bytes) -> None:
+        """Overwrite the start of the file in the background, ignoring any error."""
+
     async def sync(self) -> None: ...
     async def size(self) -> int: ...
 

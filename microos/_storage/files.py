@@ -46,6 +46,14 @@ TEMPORARY_SUFFIX = ".new"
 
 IDENTITY = "identity"
 QUARANTINE = "quarantine"
+FIRST_STATE = "first-state"
+"""The file that holds a new epoch's initial snapshot, until the Raft log has its own copy."""
+
+RECOVERY_ADVICE = (
+    "if other machines hold the cluster's data, use an empty data directory to start as a new "
+    "node; otherwise, run `microos-node recover` to salvage what is intact"
+)
+
 SMALL_MAX = 4 * limits.MIB
 FORMAT = 3
 
@@ -108,8 +116,8 @@ async def load_identity(disk: Disk) -> DirectoryIdentity | None:
         identity = _decode_identity(data)
     except RemoteProtocolError as error:
         raise CorruptionError(
-            f"the file {IDENTITY} does not contain a valid node identity: {error}; restore the "
-            "file, or use an empty data directory to start as a new node",
+            f"the file {IDENTITY} does not contain a valid node identity: {error}; "
+            f"{RECOVERY_ADVICE}",
             file=IDENTITY,
         ) from error
 
@@ -129,8 +137,8 @@ async def _require_no_log(disk: Disk) -> None:
         names = await disk.names()
     if any(map(is_part_of_log, names)):
         raise CorruptionError(
-            f"the data directory contains a Raft log, but the file {IDENTITY} is missing; restore "
-            "the file, or use an empty data directory to start as a new node",
+            f"the data directory contains a Raft log, but the file {IDENTITY} is missing; "
+            f"{RECOVERY_ADVICE}",
             file=IDENTITY,
         )
 
@@ -164,8 +172,8 @@ async def read_small(disk: Disk, name: str) -> bytes | None:
     content = data[HEAD_SIZE:]
     if data[:HEAD_SIZE] != _header_for(content):
         raise CorruptionError(
-            f"the file {name} ({len(data)} bytes) is corrupt (checksum mismatch); restore the "
-            "file, or use an empty data directory to start as a new node",
+            f"the file {name} ({len(data)} bytes) is corrupt (checksum mismatch); "
+            f"{RECOVERY_ADVICE}",
             file=name,
             offset=0,
         )
@@ -268,7 +276,7 @@ async def quarantine(disk: Disk) -> int:
     Raises:
         StorageError: With reason `full` or `failed`.
     """
-    number = await _quarantine_number(disk)
+    number = await _interrupted_quarantine(disk) or await _highest_quarantine(disk) + 1
     # The marker comes first. Otherwise, a crash could leave the old identity with an empty log.
     await write_small(disk, QUARANTINE, encode(number))
     with wrap_os_errors(QUARANTINE):
@@ -285,17 +293,25 @@ async def is_quarantined(disk: Disk) -> bool:
         return QUARANTINE in await disk.names()
 
 
-async def _quarantine_number(disk: Disk) -> int:
-    """Return the number of the interrupted quarantine, or else the next unused number."""
+async def last_quarantine(disk: Disk) -> int:
+    """Return the number of the latest quarantine, finished or not, or 0 if there is none."""
+    return await _interrupted_quarantine(disk) or await _highest_quarantine(disk)
+
+
+async def _interrupted_quarantine(disk: Disk) -> int | None:
     with suppress(CorruptionError, RemoteProtocolError):
         saved = await read_small(disk, QUARANTINE)
         if saved is not None:
             return _decode_number(saved)
+    return None
+
+
+async def _highest_quarantine(disk: Disk) -> int:
     with wrap_os_errors(QUARANTINE):
         names = await disk.names()
     parts = [name.split("-")[1] for name in names if name.startswith(f"{QUARANTINE}-")]
     numbers = [int(part) for part in parts if part.isascii() and part.isdigit()]
-    return max(numbers, default=0) + 1
+    return max(numbers, default=0)
 
 
 @contextmanager
@@ -315,7 +331,7 @@ def storage_error(error: OSError, what: str) -> StorageError:
     if error.errno in (errno.EMFILE, errno.ENFILE):
         # As with a full disk, nothing was written and a retry may succeed.
         return StorageError(
-            f"cannot write {what}: too many open files; increase the file descriptor limit "
+            f"cannot open {what}: too many open files; increase the file descriptor limit "
             "(`ulimit -n`)",
             reason="full",
             file=what,

@@ -261,6 +261,12 @@ class MemoryFile:
         if sync:
             await self.sync()
 
+    def write_hint(self, data: bytes) -> None:
+        # A hint that overtakes all unsynced writes is the one most likely to claim too much.
+        if not self._closed and self._handle._memory_disk._owner is self._handle:
+            self._inode.apply(_WriteOp(0, data))
+            self._inode.sync()
+
     async def sync(self) -> None:
         try:
             await self._begin_operation("sync")

@@ -39,11 +39,13 @@ The salt invalidates leftover records from other segments. Each record header ha
 recovery can trust the length field even if the payload is invalid. The nonzero last byte shows
 whether the end of the record was written.
 
-Corruption that zeroes a whole sector of the last batch is indistinguishable from a torn write.
+A segment has its full size before it is used, so no crash can make the file end within the log.
+Corruption that zeroes the end of the log does look like a torn write, unless `log_end.py` knows
+better.
 """
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from itertools import pairwise
 
@@ -56,6 +58,7 @@ MAGIC = b"MICROWAL"
 VERSION = 1
 HEADER_SIZE = 64
 HEAD_SIZE = 16
+SEAL_SIZE = 32
 SECTOR = 512
 END = b"\xa5"
 LAST = 1
@@ -126,6 +129,8 @@ class SegmentContents(msgspec.Struct, frozen=True):
     """The offset just past the last nonzero byte. Exceeds `end` if the tail is torn or corrupt."""
     corrupt_at: int | None
     """The offset of the first corrupt record, or None. A torn write doesn't count as corruption."""
+    is_cut_off: bool
+    """Whether the file ends within a record, or lacks the room that is kept for a seal."""
 
 
 def encode_header(identity: DirectoryIdentity, sequence: int, previous: int) -> bytes:
@@ -202,7 +207,44 @@ def read_segment(data: bytes, salt: int) -> SegmentContents:
         next_number = len(batches) + 1
         if not _is_torn(data, records_end, data_end, next_number, salt):
             corrupt_at = records_end
-    return SegmentContents(tuple(batches), end=batches_end, used=data_end, corrupt_at=corrupt_at)
+
+    next_size = _size(_length(data, records_end, salt) or 0)
+    is_cut_off = records_end + max(next_size, SEAL_SIZE) > len(data)
+    return SegmentContents(
+        tuple(batches), end=batches_end, used=data_end, corrupt_at=corrupt_at, is_cut_off=is_cut_off
+    )
+
+
+def intact_records(data: bytes, identity: DirectoryIdentity) -> list[WalRecord | None]:
+    """Return a damaged segment's valid records, with None wherever some may be missing."""
+    if len(data) < HEADER_SIZE:
+        return [None]
+    # If the header is damaged, either its CRC or the rest may have survived. That of a log's first
+    # segment can also be rebuilt.
+    for salt in (salt_of(data), crc32(data[:60]), salt_of(encode_header(identity, 1, 0))):
+        records = list(_scan(data, salt))
+        if any(records):
+            return records
+    return [None]
+
+
+def _scan(data: bytes, salt: int) -> Iterator[WalRecord | None]:
+    used = len(data.rstrip(b"\0"))
+    offset = HEADER_SIZE
+    record = None
+    is_at_boundary = True
+    while offset < used:
+        parsed = _record(data, offset, salt)
+        record = None if parsed is None else parsed[0]
+        # Arbitrary bytes often pass a header's short CRC, so that alone only counts at a boundary.
+        length = None
+        if record is not None or is_at_boundary:
+            yield record
+            length = _length(data, offset, salt)
+        is_at_boundary = length is not None
+        offset += 8 if length is None else _size(length)
+    if record is None or record.kind != RecordKind.SEAL:
+        yield None
 
 
 def _read_batches(data: bytes, salt: int) -> tuple[list[WalBatch], int]:

@@ -17,6 +17,7 @@ import msgspec
 from microos._base.codec import Decoder, encode
 from microos._base.types import Index, NodeId
 from microos._storage.files import CorruptionError, DirectoryIdentity
+from microos._storage.log_end import LogEnd
 from microos._storage.records import (
     HEADER_SIZE,
     RecordKind,
@@ -161,6 +162,17 @@ def recover(segments: Mapping[str, bytes], identity: DirectoryIdentity) -> Recov
     return state.finish(tail)
 
 
+def check_end(tail: WalTail | None, durable: LogEnd) -> None:
+    """Raise `CorruptionError` if the log ends before a position that it is known to have synced."""
+    name = segment_name(durable.sequence)
+    end = LogEnd() if tail is None else LogEnd(tail.sequence, tail.end)
+    if end.sequence < durable.sequence:
+        raise CorruptionError(f"the write-ahead log is corrupt: {name} is missing", file=name)
+    if end < durable:
+        missing = durable.offset - end.offset
+        raise _corruption_error(name, end.offset, f"another {missing} bytes of records")
+
+
 def _valid_segments(files: Mapping[str, bytes], identity: DirectoryIdentity) -> Iterator[_Segment]:
     """Parse and yield the segments in order, and raise at the first one that is invalid."""
     names = sorted(files)
@@ -189,7 +201,10 @@ def _parse_segment(name: str, header: SegmentHeader, data: bytes) -> _Segment:
     # been synced.
     if not contents.batches:
         raise _corruption_error(name, HEADER_SIZE, "an intact record")
-    return _Segment(name, header, contents, _seal_crc(header, contents))
+    seal_crc = _seal_crc(header, contents)
+    if seal_crc is None and contents.is_cut_off:
+        raise _corruption_error(name, len(data), "the rest of a truncated file")
+    return _Segment(name, header, contents, seal_crc)
 
 
 def _check_sealed(segment: _Segment) -> None:

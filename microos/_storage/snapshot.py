@@ -121,6 +121,14 @@ def decode_snapshot(data: bytes, name: str = "snapshot") -> tuple[SnapshotMark, 
     return mark, tuple(payloads[1:])
 
 
+def check_snapshot(data: bytes, mark: SnapshotMark) -> None:
+    """Raise `CorruptionError` if a snapshot file is damaged, without copying its chunks."""
+    name = snapshot_name(mark)
+    _parse_header(data, name)
+    file_hash, _ = _parse_trailer(data, name)
+    _check_file_hash(data, file_hash, name)
+
+
 async def write_snapshot(disk: Disk, mark: SnapshotMark, chunks: Iterable[bytes]) -> str:
     """Write a snapshot file durably, and return its name.
 
@@ -243,8 +251,8 @@ def _parse_header(data: bytes, name: str) -> int:
     return int(index)
 
 
-def _parse_chunks(data: bytes, name: str) -> list[bytes]:
-    """Validate the chunks against the trailer, and return their payloads."""
+def _parse_trailer(data: bytes, name: str) -> tuple[int, int]:
+    """Validate the trailer, and return the file's hash and the number of chunks."""
     trailer_start = len(data) - TRAILER_SIZE
     trailer = data[trailer_start : -_CRC.size]
     if data[-_CRC.size :] != _CRC.pack(crc32(trailer)):
@@ -252,7 +260,13 @@ def _parse_chunks(data: bytes, name: str) -> list[bytes]:
     file_size, file_hash, magic, chunk_count = _TRAILER.unpack(trailer)
     if magic != DONE or file_size != len(data):
         raise _corruption_error(name, trailer_start, f"a file of {file_size} bytes")
+    return file_hash, chunk_count
 
+
+def _parse_chunks(data: bytes, name: str) -> list[bytes]:
+    """Validate the chunks against the trailer, and return their payloads."""
+    file_hash, chunk_count = _parse_trailer(data, name)
+    trailer_start = len(data) - TRAILER_SIZE
     payloads: list[bytes] = []
     offset = HEAD_SIZE
     while offset < trailer_start:
@@ -265,9 +279,14 @@ def _parse_chunks(data: bytes, name: str) -> list[bytes]:
         raise _corruption_error(name, trailer_start, f"{chunk_count} chunks up to the trailer")
 
     # The chunk checksums don't cover the padding, so the file has a checksum of its own.
+    _check_file_hash(data, file_hash, name)
+    return payloads
+
+
+def _check_file_hash(data: bytes, file_hash: int, name: str) -> None:
+    trailer_start = len(data) - TRAILER_SIZE
     if file_hash != xxhash.xxh3_64_intdigest(memoryview(data)[:trailer_start]):
         raise _corruption_error(name, trailer_start, "a matching file checksum")
-    return payloads
 
 
 def _payload_at(data: bytes, offset: int, end: int, number: int) -> bytes | None:

@@ -5,7 +5,7 @@
 A write and the subsequent sync are submitted to the thread as a single job. The dedicated thread
 preserves the order of operations and is faster than `trio.to_thread`: a synced 300-byte write takes
 160–185 µs instead of 217–401 µs. The queue doesn't need a size limit, because it holds at most one
-job per waiting or cancelled task.
+job per waiting or cancelled task, and the hints that accompany it.
 
 A cancelled task resumes immediately, but the job that it submitted still runs to completion. The
 caller must not modify the buffers until that job has finished.
@@ -195,6 +195,10 @@ class SystemFile:
     async def write(self, data: Sequence[Buffer], offset: int, *, sync: bool = False) -> None:
         await self._run(partial(_write, self._descriptor, data, offset, sync))
 
+    def write_hint(self, data: bytes) -> None:
+        if not (self._closed or self._disk._closed):
+            self._disk._thread.post(partial(_write_hint, self._descriptor, data))
+
     async def sync(self) -> None:
         await self._run(partial(platform.sync_file, self._descriptor, data_only=True))
 
@@ -269,6 +273,10 @@ class _DiskThread:
         job = _DiskJob(work)
         self._jobs.put(job.run)
         return job
+
+    def post(self, work: Callable[[], None]) -> None:
+        """Queue a job that nobody waits for, and that therefore must not raise."""
+        self._jobs.put(work)
 
     def stop(self) -> None:
         """Stop the thread once the jobs queued so far have run."""
@@ -459,6 +467,11 @@ def _write(descriptor: int, data: Sequence[Buffer], offset: int, sync: bool) -> 
         platform.sync_file(descriptor, data_only=True)
         if not os.fstat(descriptor).st_nlink:  # Another process has deleted the file.
             raise FileNotFoundError(errno.ENOENT, "the file was deleted")
+
+
+def _write_hint(descriptor: int, data: bytes) -> None:
+    with suppress(OSError):
+        os.pwrite(descriptor, data, 0)
 
 
 def _resize(descriptor: int, size: int, allocate: bool) -> None:

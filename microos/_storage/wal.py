@@ -48,8 +48,10 @@ from microos._storage.files import (
     wrap_os_errors,
     write_temporary,
 )
+from microos._storage.log_end import LOG_END, LogEnd, encode_log_end, read_log_end
 from microos._storage.records import (
     HEADER_SIZE,
+    SEAL_SIZE,
     RecordKind,
     SegmentSeal,
     WalRecord,
@@ -65,6 +67,7 @@ from microos._storage.recovery import (
     SUFFIX,
     RecoveredLog,
     WalTail,
+    check_end,
     hard_state_of,
     hard_state_record,
     newer,
@@ -72,7 +75,7 @@ from microos._storage.recovery import (
     recover,
     segment_name,
 )
-from microos._storage.snapshot import drop_others
+from microos._storage.snapshot import drop_others, snapshot_name
 from microos.errors import StorageError
 from microos.raft.entry import HardState, PersistBatch, SnapshotMark
 
@@ -81,29 +84,60 @@ BROKEN_KEPT = 3
 RESERVE = 64 * limits.KIB
 """Bytes reserved at the end of each segment, for about 600 hard states and snapshot marks."""
 
-SEAL_SIZE = 32
 ENTRY_OVERHEAD = 48
 
 
-async def archive_older_epoch(disk: Disk, identity: DirectoryIdentity) -> None:
+async def archive_older_epoch(
+    disk: Disk, identity: DirectoryIdentity, *, is_founder: bool = False
+) -> None:
     """Rename the WAL and snapshot files of an earlier cluster epoch to `epoch-<n>-…`.
 
     The last segment is renamed only after all other renames are durable, so calling this function
     again completes an interrupted operation.
+
+    Args:
+        is_founder: Whether this node is in the middle of starting the epoch. Files too damaged to
+            name their epoch are then those that it has salvaged.
     """
     with wrap_os_errors("the Raft log of an earlier epoch"):
         names = sorted(name for name in await disk.names() if not name.endswith(TEMPORARY_SUFFIX))
         logs = [name for name in names if is_numbered(name, PREFIX)]
-        if not logs:
-            return
-        header = decode_header(await read_file(disk, logs[-1], HEADER_SIZE))
-        if header is None or header.epoch >= identity.epoch:
+        headers = [decode_header(await read_file(disk, name, HEADER_SIZE)) for name in logs]
+        assumed = identity.epoch - 1 if is_founder else identity.epoch
+        epoch = max((header.epoch for header in headers if header is not None), default=assumed)
+        if epoch >= identity.epoch:
             return
         snapshots = [name for name in names if is_numbered(name, "snap-")]
         for group in ([*snapshots, *logs[:-1]], logs[-1:]):
             for name in group:
-                await disk.rename(name, f"epoch-{header.epoch}-{name}")
+                await disk.rename(name, f"epoch-{epoch}-{name}")
             await disk.sync()
+
+
+async def read_log(
+    disk: Disk, identity: DirectoryIdentity
+) -> tuple[RecoveredLog, dict[str, bytes]]:
+    """Return the log's state and its segments by name. This raises as `WriteAheadLog.open` does."""
+    if await is_quarantined(disk):
+        raise CorruptionError(
+            "the Raft log was quarantined but no new identity was saved; repeat the quarantine"
+        )
+    with wrap_os_errors("the data directory"):
+        names = await disk.names()
+    segments = {}
+    for name in names:
+        if is_numbered(name, PREFIX) and name.endswith(SUFFIX):
+            with wrap_os_errors(name):
+                segments[name] = await read_file(disk, name)
+    if not segments and any(is_numbered(name, "snap-") for name in names):
+        raise CorruptionError(
+            "the data directory contains snapshots, but its write-ahead log files are missing"
+        )
+
+    recovered = recover(segments, identity)
+    with wrap_os_errors(LOG_END):
+        check_end(recovered.tail, await read_log_end(disk, identity))
+    return recovered, segments
 
 
 class WriteAheadLog:
@@ -131,6 +165,9 @@ class WriteAheadLog:
         """The index and term of the latest snapshot that the log has recorded."""
         self._highest: dict[int, Index] = {}
         """The highest entry index in each segment, by sequence number in ascending order."""
+
+        self._end_file: DiskFile | None = None
+        """The file that records how far the log is durable (`log_end.py`)."""
 
         # The current segment. These are placeholders until `_start` has opened or created one.
         self._file: DiskFile | None = None
@@ -165,22 +202,15 @@ class WriteAheadLog:
                 vote again.
             StorageError: With reason `foreign`, `full` or `failed`.
         """
-        if await is_quarantined(disk):
-            raise CorruptionError(
-                "the Raft log was quarantined but no new identity was saved; repeat the quarantine"
-            )
-
+        # Read and validate everything first, so that a corrupt log is left untouched.
+        recovered, segments = await read_log(disk, identity)
         wal = WriteAheadLog(disk, identity, segment_bytes)
         with wrap_os_errors("the Raft log"):
-            names = await disk.names()
-            # Read and validate everything first, so that a corrupt log is left untouched.
-            logs = [name for name in names if is_numbered(name, PREFIX) and name.endswith(SUFFIX)]
-            segments = {name: await read_file(disk, name) for name in logs}
-            recovered = recover(segments, identity)
             try:
                 await wal._start(recovered, segments)
             except BaseException:
                 await wal._close_file()
+                await wal._close_end_file()
                 raise
         wal.check()
         return wal, recovered
@@ -261,7 +291,9 @@ class WriteAheadLog:
                 with suppress(StorageError), self._failing_on_error():
                     await self._append([], may_use_reserve=True)
             self._failure = self._failure or "it was closed"
+            self._record_end()
             await self._close_file()
+            await self._close_end_file()
 
     def check(self) -> None:
         """Assert the invariants."""
@@ -343,12 +375,22 @@ class WriteAheadLog:
             # The new segment has its own salt and batch numbers.
             batch = encode_batch(records, self._batch_number, self._salt)
 
+        # Recording each batch together with the next one saves waking the disk's thread twice.
+        self._record_end()
         assert self._file is not None
         await self._file.write([batch], self._offset, sync=True)
         self._offset += len(batch)
         self._last_crc = batch_crc(batch)
         self._batch_number += 1
+        previous = self._durable_hard_state
         self._durable_hard_state = hard_state
+        if (hard_state.term, hard_state.vote) != (previous.term, previous.vote):
+            self._record_end()  # Votes are rare, so they needn't wait for the next batch.
+
+    def _record_end(self) -> None:
+        if self._end_file is not None:
+            end = LogEnd(self._sequence, self._offset)
+            self._end_file.write_hint(encode_log_end(end, self._identity))
 
     async def _roll(self, room: int) -> None:
         """Roll over to a new segment that has space for a batch of `room` bytes."""
@@ -466,12 +508,8 @@ class WriteAheadLog:
         """Repair the log's tail, make the recovered data durable, and prepare for writing."""
         names = await self._disk.names()
         tail = recovered.tail  # None if there are no segments yet.
-        if tail is None and any(is_numbered(name, "snap-") for name in names):
-            raise CorruptionError(
-                "the data directory contains snapshots, but its write-ahead log files are missing"
-            )
-
         await self._remove_temporary_segments(names)
+        await self._open_end_file()
 
         self._hard_state = recovered.hard_state
         self._durable_hard_state = recovered.hard_state
@@ -488,7 +526,24 @@ class WriteAheadLog:
         elif tail.seal is not None:
             await self._finish_interrupted_roll(tail.seal)
 
-        await drop_others(self._disk, self._mark)
+        self._record_end()
+        # If the log's own snapshot is missing, another one may be all that is left to salvage.
+        if self._mark is None or snapshot_name(self._mark) in names:
+            await drop_others(self._disk, self._mark)
+
+    async def _open_end_file(self) -> None:
+        try:
+            self._end_file = await self._disk.open(LOG_END, create=True)
+        except OSError as error:
+            # A member must be able to start and vote on a full disk.
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+
+    async def _close_end_file(self) -> None:
+        if self._end_file is not None:
+            with suppress(OSError):
+                await self._end_file.close()
+            self._end_file = None
 
     async def _remove_temporary_segments(self, names: Sequence[str]) -> None:
         """Remove the segments that still have a temporary name, and so never joined the log."""

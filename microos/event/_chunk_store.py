@@ -8,7 +8,8 @@ most recent `limits.EVENTS_IN_MEMORY` bytes of events.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 
 import trio
 
@@ -34,7 +35,9 @@ class ChunkStore:
         self._writing = trio.Lock()
         """Serializes writes and cleanups, which could otherwise clobber a temporary file."""
         self.on_damage: Callable[[], None] = lambda: None
-        """Called when a chunk file is found to be missing or corrupt."""
+        """Called when a chunk file is found to be missing, corrupt or unreadable."""
+        self.read_error = ""
+        """Why a file couldn't be read since the last `reread`, or empty."""
 
     async def open(self) -> None:
         """List the existing chunk files.
@@ -65,19 +68,52 @@ class ChunkStore:
         return chunks
 
     async def read(self, closed: ClosedChunk) -> bytes | None:
-        """Return the contents of a chunk's file, or None if it is missing or damaged."""
+        """Return the contents of a chunk's file, or None if this node can't supply them now."""
         if not self._state_machine.keeps_files:
             return None
         try:
+            data = await self._read_intact(closed)
+        except StorageError as error:
+            self.read_error = str(error)
+            data = None
+        if data is not None:
+            self._files.add(closed.file)
+        elif closed.file in self._files:
+            self._files.remove(closed.file)
+            self.on_damage()
+        return data
+
+    async def _read_intact(self, closed: ClosedChunk) -> bytes | None:
+        """Return None if the file is missing or damaged, but raise if reading it fails."""
+        with wrap_os_errors(closed.file), suppress(FileNotFoundError):
             data = await read_file(self._disk, closed.file)
             if xxh3(data) == closed.digest:
                 return data
-        except OSError:
-            pass
-        if closed.file in self._files:
-            self._files.remove(closed.file)
-            self.on_damage()
         return None
+
+    async def reread(self, chunks: Iterable[ClosedChunk]) -> None:
+        """Try these chunks' files again, because errors pass and operators restore files."""
+        self.read_error = ""
+        for closed in chunks:
+            await self.read(closed)
+
+    async def find_damaged(self) -> list[ClosedChunk]:
+        """Return the chunks of a stopped node that neither their files nor the log can supply.
+
+        Raises:
+            StorageError: If a file can't be read.
+        """
+        state_machine = self._state_machine
+        saved = [each for each in state_machine.closed if not state_machine.is_unsaved(each.file)]
+        return [closed for closed in saved if await self._read_intact(closed) is None]
+
+    async def archive_unused(self, prefix: str) -> None:
+        """Rename the files that `remove_old` would delete, so that they are kept."""
+        current = self._current()
+        with wrap_os_errors("old events"):
+            for name in await self._disk.names():
+                if is_numbered(name, "events-") and name not in current:
+                    await self._disk.rename(name, prefix + name)
 
     async def add(self, closed: ClosedChunk, data: bytes) -> None:
         """Store a chunk that was fetched from another node.

@@ -278,7 +278,8 @@ class Events(Handle):
         Raises:
             ValueError: If `topic` is invalid, or `after` is combined with `offset` or `reverse`.
             UnauthorizedError: If the caller isn't allowed to read the topic.
-            UnavailableError: If the timeout expires or the event store is unreachable.
+            UnavailableError: If the timeout expires, the event store is unreachable, or no node
+                can read some of the events.
 
         Example:
             >>> ids = await node.events.topic("order.placed", int).publish_many([500, 995, 700])
@@ -344,7 +345,8 @@ class Events(Handle):
 
         Raises:
             ValueError: If `key` is empty.
-            UnavailableError: If the timeout expires or the event store is unreachable.
+            UnavailableError: If the timeout expires, the event store is unreachable, or no node
+                can read some of the events.
         """
         require_str("key", key)
         if not key:

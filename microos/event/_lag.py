@@ -9,7 +9,7 @@ from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos.event._group_state_machine import ConsumerGroup, GroupStateMachine
 from microos.event._reader import PageIterator, StoreReads
 from microos.event._record import StoredEvent, decode_record
-from microos.event._store import EventBroker
+from microos.event._store import EventBroker, until_gap
 
 LAG_MAX = 10_000
 """The cap on a group's reported lag, because counting it requires scanning the event log."""
@@ -55,7 +55,9 @@ class LagMeter:
         group = self._state_machine.groups.get(name)
         if group is None:
             return 0, 0.0
-        lag, oldest = await self._in_store(name, group)
+        lag, oldest = LAG_MAX, 0.0  # Unavailable events can't be counted, and hold the group up.
+        with until_gap():
+            lag, oldest = await self._in_store(name, group)
         if self._broker is not None:
             broker_lag, broker_oldest = await self._broker.lag(name, group, with_age=with_age)
             lag += broker_lag
@@ -102,9 +104,8 @@ class LagMeter:
             total += len(unhandled)
             if oldest is None and unhandled:
                 oldest = unhandled[0]
-            # While everything so far is handled and no chunk was skipped, the next scan can start
-            # here.
-            if total == 0 and pages.missing == 0:
+            # While everything so far is handled, the next scan can start here.
+            if total == 0:
                 self._handled_until[name] = _CleanScan(group, patterns, pages.position)
             if total >= limit:
                 break

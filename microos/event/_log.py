@@ -20,7 +20,9 @@ from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
+from microos._cluster.membership.ring_membership import advert_of
 from microos._execution.handle import in_caller
+from microos._telemetry.log_record import log_event
 from microos.errors import MicroosError, UnavailableError
 from microos.event._chunk import EventChunk, EventFilter, decode_chunk
 from microos.event._chunk_store import ChunkStore
@@ -31,6 +33,7 @@ from microos.event._replication import ChunkReplication
 from microos.event._state_machine import (
     ChunkRemoved,
     ClosedChunk,
+    DiscardChunks,
     EventStateMachine,
     PublishingPaused,
     PublishingResumed,
@@ -38,8 +41,9 @@ from microos.event._state_machine import (
     Retention,
     SetRetention,
 )
-from microos.event._store import READ, EventPage, ReadEventsRequest
+from microos.event._store import GAP, GAP_ADVICE, READ, EventPage, ReadEventsRequest
 from microos.event._topic import check_patterns, may_read, rejecting_invalid_topics, require_read
+from microos.gossip.members import listed_members
 from microos.raft.composite import StateMachineRestored
 
 DISK_RESERVE = 256 * limits.MIB
@@ -114,8 +118,8 @@ class EventLog:
         """Set and replaced whenever the state machine reports a change."""
 
         # Closed chunks.
-        self._chunk_store = ChunkStore(kernel.runtime.disk, self.state_machine)
-        self._replication = ChunkReplication(kernel, self.state_machine, self._chunk_store)
+        self.chunk_store = ChunkStore(kernel.runtime.disk, self.state_machine)
+        self._replication = ChunkReplication(kernel, self.state_machine, self.chunk_store)
         self._loaded: dict[str, EventChunk] = {}
         """An LRU cache of decoded chunks by file name, with the most recently used one last."""
 
@@ -135,7 +139,7 @@ class EventLog:
         kernel.calls.serve(READ, self._serve_read, while_draining=True)
         kernel.gateway.serve(READ, self._serve_untrusted_read, while_draining=True)
         if self.state_machine.keeps_files:
-            kernel.state_machines.on_snapshot(self._chunk_store.save)
+            kernel.state_machines.on_snapshot(self.chunk_store.save)
             kernel.tasks.on_start(self._manage_disk_space)
 
     def on_expired(self, callback: Callable[[EventChunk], Awaitable[None]]) -> None:
@@ -257,7 +261,10 @@ class EventLog:
             take: Called with the matching events of each batch. Returns True to stop the scan.
 
         Returns:
-            The number of chunks that were skipped because no node could supply them.
+            The number of chunks that were skipped because they didn't fit in memory.
+
+        Raises:
+            UnavailableError: If the scan reaches a chunk that no node can supply.
         """
         missing = 0
         # A candidate is either a chunk in memory, or only the descriptor of a closed one.
@@ -269,7 +276,10 @@ class EventLog:
                 continue  # A descriptor lists its chunk's topics, which saves loading the file.
             chunk = await self.load(candidate)
             if chunk is None:
-                missing += 1
+                assert isinstance(candidate, ClosedChunk)
+                if candidate in self.state_machine.closed:  # Otherwise, it has just expired.
+                    self.require_evicted(candidate)
+                    missing += 1
                 continue
 
             indexes = chunk.indexes(start, reverse=reverse)
@@ -354,7 +364,7 @@ class EventLog:
             return closed
         chunk = self.state_machine.chunk_in_memory(closed) or self._loaded.pop(closed.file, None)
         if chunk is None:
-            data = await self._chunk_store.read(closed) or await self._replication.fetch(closed)
+            data = await self.chunk_store.read(closed) or await self._replication.fetch(closed)
             if data is None:
                 return None
             chunk = decode_chunk(data)
@@ -362,6 +372,39 @@ class EventLog:
         if len(self._loaded) > CHUNK_CACHE_SIZE:
             del self._loaded[next(iter(self._loaded))]
         return chunk
+
+    def require_evicted(self, closed: ClosedChunk) -> None:
+        """Raise `UnavailableError` for a chunk that `load` didn't find, unless that is by design.
+
+        Without any data directory, `limits.EVENTS_IN_MEMORY` is part of the retention policy.
+        """
+        members = listed_members(self._kernel.members.all())
+        may_be_on_disk = (
+            self.state_machine.keeps_files
+            or self._kernel.log.is_durable()
+            or any(advert_of(member).durable for member in members)
+        )
+        if may_be_on_disk or closed in self.chunk_store.assigned():
+            raise UnavailableError(
+                f"no reachable node can read the events in {closed.file}; {GAP_ADVICE}", reason=GAP
+            )
+
+    def unavailable(self) -> list[ClosedChunk]:
+        """Return the retained chunks that this node has found on no node, oldest first."""
+        return self._replication.unavailable()
+
+    async def discard_unavailable(self, timeout: float) -> list[ClosedChunk]:
+        """Remove and return the chunks that a last attempt finds on no node."""
+        await self._kernel.log.barrier(timeout=timeout / 2)  # This node mustn't be the one cut off.
+        lacking = [each for each in self.state_machine.closed if not self.chunk_store.holds(each)]
+        lost = [closed for closed in lacking if await self.load(closed) is None]
+        if lost:
+            command = DiscardChunks(tuple(closed.first for closed in lost))
+            await self._kernel.log.execute(EventStateMachine, command, timeout=timeout / 2)
+        for closed in lost:
+            emit = self._kernel.telemetry.emit
+            log_event(emit, "warning", "event.events_forgotten", events=closed.describe())
+        return lost
 
     async def _manage_disk_space(self) -> None:
         """Prevent events from using up the disk space needed for configuration and lock updates.
@@ -389,7 +432,7 @@ class EventLog:
         is_due = self._has_old_files and not self._expiry_lock.locked()
         if is_due or self.state_machine.is_paused:
             self._has_old_files = False  # Clear it first, because more may expire meanwhile.
-            await self._chunk_store.remove_old()
+            await self.chunk_store.remove_old()
 
     async def _pause_or_resume(self) -> None:
         free, size = await self._kernel.runtime.disk.space()

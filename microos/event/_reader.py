@@ -23,6 +23,7 @@ from microos.event._record import (
     decode_record,
 )
 from microos.event._store import (
+    EVICTED,
     BrokerSubscription,
     EventBroker,
     EventPage,
@@ -133,10 +134,7 @@ class StoreReads:
 
     def report_missing(self, page: EventPage, event_filter: EventFilter) -> None:
         if page.missing:
-            reason = (
-                "some older events were skipped because they are currently unavailable on all nodes"
-            )
-            self.report_failure(event_filter.patterns[0], reason)
+            self.report_failure(event_filter.patterns[0], EVICTED)
 
     def report_failure(self, topic: str, reason: str) -> None:
         """Log an event that a subscription has to skip."""
@@ -221,7 +219,6 @@ class PageIterator:
         self._reads = reads
         self._filter = event_filter
         self.position = after
-        self.missing = 0
         self._end: int | None = None
 
     def __aiter__(self) -> PageIterator:
@@ -234,5 +231,4 @@ class PageIterator:
             raise StopAsyncIteration
         page = await self._reads.read(self.position, self._filter)
         self.position = page.position
-        self.missing += page.missing
         return page.events

@@ -15,7 +15,7 @@ from microos.errors import MicroosError, NoQuorumError, UnavailableError
 from microos.event._chunk import EventFilter
 from microos.event._publisher import EventPublisher
 from microos.event._state_machine import PublishResult, Retention, SetRetention
-from microos.event._store import READ, READ_WAIT, EventPage, ReadEventsRequest
+from microos.event._store import GAP, READ, READ_WAIT, EventPage, ReadEventsRequest
 from microos.event._topic import awaits_token
 from microos.rpc.messages import LONG_POLL
 
@@ -80,7 +80,7 @@ class RemoteLog:
             # Start with the member that streams its state to this node, because that member is
             # guaranteed to store every event that this node has published or read. A new asker does
             # so even if that member has failed an earlier request.
-            asker = MemberAsker(self._kernel, READ, is_final=is_denial, delays=RETRY_DELAYS)
+            asker = MemberAsker(self._kernel, READ, is_final=_is_final, delays=RETRY_DELAYS)
             try:
                 page = await asker.ask(partial(self._attempt, request), deadline)
             except NoQuorumError as error:
@@ -114,3 +114,8 @@ class RemoteLog:
             if retry_at >= deadline:
                 raise UnavailableError("cannot read events: this service has no token yet")
             await self._clock.sleep_until(retry_at)
+
+
+def _is_final(error: MicroosError) -> bool:
+    # A member only reports a gap once it has asked all the others for the events.
+    return is_denial(error) or error.reason == GAP

@@ -40,6 +40,7 @@ from microos.errors import MicroosError, StorageError, UnavailableError
 from microos.event._chunk import EventChunk
 from microos.event._chunk_store import ChunkStore
 from microos.event._state_machine import ClosedChunk, EventStateMachine
+from microos.event._store import GAP_ADVICE
 from microos.event._topic import PLATFORM_PREFIX
 from microos.gossip.members import GossipMember, MemberState
 
@@ -238,6 +239,10 @@ class ChunkReplication:
     def _missing(self) -> list[ClosedChunk]:
         return [closed for closed in self._store.assigned() if not self._store.holds(closed)]
 
+    def unavailable(self) -> list[ClosedChunk]:
+        """Return the retained chunks that this node has found on no node, oldest first."""
+        return [closed for closed in reversed(self._missing()) if closed.file in self._unavailable]
+
     def _why_not_ready(self) -> str:
         """Describe the missing chunks that block readiness, or return an empty string."""
         count = sum(closed.file not in self._unavailable for closed in self._missing())
@@ -247,7 +252,7 @@ class ChunkReplication:
         return f"{count} chunks of retained events are missing on this node; {advice}"
 
     async def _run(self) -> None:
-        # On failure, the files are treated as missing and fetched again.
+        # On failure, the files are treated as missing, and so are read or fetched again.
         with suppress(StorageError):
             await self._store.open()
         while True:
@@ -261,12 +266,15 @@ class ChunkReplication:
         they no longer block readiness. Even then, this keeps trying.
         """
         stall = _Stall()
+        has_stored = False
         while True:
             self._wakeup = trio.Event()
             # Flush chunks to disk first, because a snapshot from the leader may replace the Raft
             # log entries needed to rebuild them.
             with suppress(StorageError):
                 await self._store.flush()
+            if not has_stored:
+                await self._store.reread(self._missing())
             missing = self._missing()
             if not missing:
                 self._unavailable.clear()
@@ -309,10 +317,8 @@ class ChunkReplication:
                 "event.events_unavailable",
                 chunks=len(missing),
                 size=size,
-                advice=(
-                    "no reachable node holds a replica of these events; restart the nodes that "
-                    "stored them using the original data directories, or restore from a backup"
-                ),
+                reason=self._store.read_error or "no reachable node has an intact copy",
+                advice=GAP_ADVICE,
             )
         self._unavailable = files
 

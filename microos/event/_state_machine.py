@@ -17,7 +17,8 @@ Retention is based on the timestamps in the Raft log, so every node removes the 
 """
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
+from datetime import UTC, datetime
 from typing import Annotated
 
 import msgspec
@@ -104,6 +105,13 @@ class PausePublishing(msgspec.Struct, frozen=True, array_like=True, tag=3):
     is_paused: bool
 
 
+class DiscardChunks(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """Remove the closed chunks whose loss an operator has accepted."""
+
+    firsts: Annotated[tuple[int, ...], msgspec.Meta(max_length=limits.EVENT_CHUNKS_MAX)]
+    """The position of each chunk's first event."""
+
+
 class PublishResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The result of `PublishEvents`."""
 
@@ -118,12 +126,12 @@ class PublishResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class RetentionResult(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The result of `SetRetention` and `PausePublishing`."""
+    """The result of every command other than `PublishEvents`."""
 
     retention: Retention
 
 
-Command = PublishEvents | SetRetention | PausePublishing
+Command = PublishEvents | SetRetention | PausePublishing | DiscardChunks
 Result = PublishResult | RetentionResult
 
 
@@ -149,13 +157,25 @@ class ClosedChunk(msgspec.Struct, frozen=True, array_like=True):
         """The name of the chunk's file."""
         return f"events-{self.first:016x}-{self.digest:016x}"
 
+    def describe(self) -> str:
+        """Tell an operator which events the chunk holds."""
+        return (
+            f"the events on {', '.join(sorted(self.topics))} from {_format_time(self.earliest)} "
+            f"to {_format_time(self.latest)} ({self.file})"
+        )
+
+
+def _format_time(microseconds: int) -> str:
+    seconds = min(max(microseconds / SECOND, 0), 1e11)  # A publisher's clock may show anything.
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S} UTC"
+
 
 class EventsAppended(msgspec.Struct, frozen=True):
     """New events were appended to the log."""
 
 
 class ChunkRemoved(msgspec.Struct, frozen=True):
-    """The retention policy removed a chunk."""
+    """The retention policy or an operator removed a chunk."""
 
     closed: ClosedChunk
 
@@ -236,6 +256,8 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                     return self._publish(command, stamp, events)
                 case SetRetention():
                     self.retention = self.retention._changed(command)
+                case DiscardChunks(firsts):
+                    events.extend(map(ChunkRemoved, self.discard(set(firsts))))
                 case PausePublishing(is_paused) if is_paused != self.is_paused:
                     events.append(PublishingPaused() if is_paused else PublishingResumed())
                     self.is_paused = is_paused
@@ -372,6 +394,13 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             closed = self.closed.popleft()
             self._size -= closed.size
             events.append(ChunkRemoved(closed))
+
+    def discard(self, firsts: Container[int]) -> list[ClosedChunk]:
+        """Remove and return the closed chunks that start at these positions. Cost: O(chunks)."""
+        removed = [closed for closed in self.closed if closed.first in firsts]
+        self.closed = deque(closed for closed in self.closed if closed.first not in firsts)
+        self._size -= sum(closed.size for closed in removed)
+        return removed
 
     # Untrusted clients.
 

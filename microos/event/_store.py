@@ -11,11 +11,13 @@ set, it also has an `EventBroker` (`_kafka/`), which takes over the application'
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Any, Protocol
 
 import msgspec
 
+from microos.errors import UnavailableError
 from microos.event._chunk import EventFilter
 from microos.event._record import EventRecord, StoredEvent
 from microos.event._state_machine import PublishResult, Retention, SetRetention
@@ -29,6 +31,26 @@ READ = "microos.event.read"
 READ_WAIT = 30.0
 """The maximum number of seconds that one long poll waits for events."""
 
+GAP = "events_unavailable"
+"""The reason of the `UnavailableError` for retained events that no node can supply."""
+
+GAP_ADVICE = (
+    "start the nodes that stored them, repair the disk or restore the files; to accept the loss "
+    "and let readers continue, run `microos forget events`"
+)
+
+EVICTED = "older events were skipped because they didn't fit in memory; set data_dir to keep more"
+
+
+@contextmanager
+def until_gap() -> Iterator[None]:
+    """End the block at unavailable events. This is for status displays, which must keep working."""
+    try:
+        yield
+    except UnavailableError as error:
+        if error.reason != GAP:
+            raise
+
 
 class EventPage(msgspec.Struct, frozen=True, array_like=True):
     """The events that one read or search returned."""
@@ -37,7 +59,7 @@ class EventPage(msgspec.Struct, frozen=True, array_like=True):
     position: int
     """Every matching event up to this position is in this page or an earlier one."""
     missing: int = 0
-    """The number of chunks that were skipped because no node could supply them."""
+    """The number of skipped chunks, which a cluster without data directories had no memory for."""
 
 
 class ReadEventsRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -54,7 +76,7 @@ class ReadEventsRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EventStore(Protocol):
-    """A totally ordered log of events."""
+    """A totally ordered log of events. A read that reaches unavailable ones fails with `GAP`."""
 
     async def publish(self, records: Sequence[bytes], *, timeout: float) -> PublishResult:
         """Atomically append encoded `EventRecord`s.

@@ -77,7 +77,7 @@ from microos.event._record import (
     decode_record,
     effective_id,
 )
-from microos.event._store import EventPage, EventStore
+from microos.event._store import EVICTED, EventPage, EventStore
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
     PLATFORM_PREFIX,
@@ -97,9 +97,6 @@ After a crash, the events that were handled since the last commit are redelivere
 
 TIMEOUT = 5.0
 """Seconds to wait for a command to be committed."""
-
-UNAVAILABLE_EVENTS_TIMEOUT = 60.0
-"""Seconds that a consumer waits for unavailable events before skipping them."""
 
 RETRY_DELAY = 1.0
 """Seconds to wait before retrying a failed step."""
@@ -675,22 +672,11 @@ class GroupConsumer:
 
     async def _read(self, core: ConsumerCore, dispatcher: Dispatcher) -> None:
         """Feed the core with the events of its partitions, whenever it has room for them."""
-        give_up_at: float | None = None  # When to skip the unavailable events, if there are any.
         self._last_read_error = ""
         while True:
             page = await self._next_page(core)
             if page.missing:
-                # Accepting the page would skip the missing chunks permanently, so first give the
-                # nodes that hold them time to come back.
-                now = self._clock.now()
-                if give_up_at is None:
-                    give_up_at = now + UNAVAILABLE_EVENTS_TIMEOUT
-                if now < give_up_at:
-                    await self._clock.sleep_until(now + RETRY_DELAY)
-                    continue
-                self._report_failure("", "skipping older events that are unavailable on all nodes")
-            else:
-                give_up_at = None
+                self._report_failure("", EVICTED)
 
             for stored in page.events:
                 core.offer(stored)

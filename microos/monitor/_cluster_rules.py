@@ -362,6 +362,26 @@ def _check_durable_quota(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         )
 
 
+def _check_history(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    replaced = snapshot.replaced_history
+    if replaced is not None and not replaced.is_acknowledged:
+        yield Finding(
+            "history_replaced",
+            "warning",
+            kind="cluster",
+            subject="",
+            problem=(
+                "the cluster's history was replaced, so committed writes may be lost: at "
+                f"{_format_utc(replaced.time)}, {replaced.reason}"
+            ),
+            advice=(
+                "repeat the missing changes and revocations or restore a backup, and then run "
+                "`microos forget history`"
+            ),
+            since=replaced.time,
+        )
+
+
 def _check_data_loss(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     if snapshot.loss is not None:
         yield Finding(
@@ -754,6 +774,7 @@ NODE_RULES = (
     _check_unmoved_buckets,
 )
 RISK_RULES = (
+    _check_history,
     _check_data_loss,
     _check_durable_quota,
     _check_voter_count,

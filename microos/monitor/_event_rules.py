@@ -7,11 +7,28 @@ from typing import NamedTuple
 
 from microos.event._delegated import GroupInfo
 from microos.event._lag import LAG_MAX
+from microos.event._store import GAP_ADVICE
 from microos.monitor._findings import Finding, format_names, pluralize
 from microos.monitor._snapshot import ClusterSnapshot
 
 CATCH_UP_TIME = 300.0
 """A group isn't reported while it reduces its backlog fast enough to clear it in these seconds."""
+
+
+def _check_unavailable_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    chunks = max((node.symptoms.unavailable_chunks for node in snapshot.nodes), default=0)
+    if chunks:
+        yield Finding(
+            "events_unavailable",
+            "critical",
+            kind="cluster",
+            subject="",
+            problem=(
+                f"no reachable node can read {pluralize(chunks, 'file')} of retained events, so "
+                "the subscriptions and consumer groups that need them are waiting"
+            ),
+            advice=GAP_ADVICE,
+        )
 
 
 def _check_failing_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:
@@ -124,4 +141,4 @@ def is_falling_behind(now: Backlog, before: Backlog | None, harmless_age: float)
     return progress < (now.time - before.time) / CATCH_UP_TIME
 
 
-EVENT_RULES = (_check_failing_events, _check_dead_letters, _check_lag)
+EVENT_RULES = (_check_unavailable_events, _check_failing_events, _check_dead_letters, _check_lag)

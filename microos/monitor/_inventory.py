@@ -10,9 +10,13 @@ has one entry per service rather than per instance, so restarting instances writ
 When the inventory is full, the outage of the service that ran for the shortest time makes room, so
 that throwaway names displace each other rather than real services. An untrusted machine has a quota
 and can only displace its own entries.
+
+The inventory also remembers that the cluster's history was replaced, because that too must be
+reported until an operator says otherwise, and outlive the process that noticed it.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Annotated, Literal
 
 import msgspec
@@ -25,7 +29,7 @@ from microos._security.access import Authorizer
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._instance import Instance
 from microos.discovery._record import is_internal
-from microos.errors import RejectedError
+from microos.errors import MicroosError, RejectedError
 from microos.gossip.members import GossipMember, MemberState
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import TypedStateMachine
@@ -36,6 +40,9 @@ RESTART_GRACE = 10.0
 """Seconds that an outage must last to be recorded and, unless it began with a crash, to be a
 finding. The only worker of a service is usually recycled faster than that.
 """
+
+REPORT_TIMEOUT = 2.0
+"""Seconds for each attempt to commit a `ReplacedHistory`."""
 
 FORGET_SCOPE = "microos:monitor:write"
 
@@ -102,9 +109,19 @@ class UpdateInventory(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class ForgetOutage(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    kind: Literal["service", "node"]
+    kind: Literal["service", "node", "history"]
     key: _Name
     """The service's name or the voter's ID."""
+
+
+class ReplacedHistory(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """Records that the cluster has continued without some of what it had committed."""
+
+    forked_at: int
+    """The new history's first position, which identifies the incident if several report it."""
+    time: _Time
+    reason: Annotated[str, msgspec.Meta(max_length=1024)]
+    is_acknowledged: bool = False
 
 
 class InventoryChanged(msgspec.Struct, frozen=True):
@@ -114,9 +131,10 @@ class InventoryChanged(msgspec.Struct, frozen=True):
 class _InventoryState(msgspec.Struct, frozen=True, array_like=True):
     services: tuple[ExpectedService, ...] = ()
     voters: tuple[ExpectedVoter, ...] = ()
+    replaced: ReplacedHistory | None = None
 
 
-Command = UpdateInventory | ForgetOutage
+Command = UpdateInventory | ForgetOutage | ReplacedHistory
 
 
 class InventoryStateMachine(TypedStateMachine[Command, None, _InventoryState]):
@@ -131,9 +149,12 @@ class InventoryStateMachine(TypedStateMachine[Command, None, _InventoryState]):
     def load(self, state: _InventoryState) -> None:
         self.services = {each.name: each for each in state.services}
         self.voters: dict[str, ExpectedVoter] = {each.node_id: each for each in state.voters}
+        self.replaced = state.replaced
 
     def dump(self) -> _InventoryState:
-        return _InventoryState(tuple(self.services.values()), tuple(self.voters.values()))
+        return _InventoryState(
+            tuple(self.services.values()), tuple(self.voters.values()), self.replaced
+        )
 
     def projection(self, access: Authorizer) -> _InventoryState:
         return self.dump()  # The member table reveals the same names.
@@ -156,6 +177,12 @@ class InventoryStateMachine(TypedStateMachine[Command, None, _InventoryState]):
         if isinstance(command, UpdateInventory):
             _update_services(services, command)
             _update_voters(voters, command)
+        elif isinstance(command, ReplacedHistory):
+            if self.replaced is None or self.replaced.forked_at != command.forked_at:
+                self.replaced = command
+        elif command.kind == "history":
+            if self.replaced is not None:
+                self.replaced = replace(self.replaced, is_acknowledged=True)
         elif command.kind == "service":
             services.pop(command.key, None)
         else:
@@ -239,6 +266,8 @@ class Inventory:
         self._callbacks: list[Callable[[], None]] = []
         kernel.state_machines.register(self.state_machine, self._inventory_changed)
         catalog.on_change(self._instances_changed)
+        if not kernel.local.is_untrusted:
+            kernel.state_machines.on_history_replaced(self._history_replaced)
 
     def on_change(self, callback: Callable[[], None]) -> None:
         """Call `callback` whenever the inventory or the running instances change."""
@@ -276,6 +305,26 @@ class Inventory:
                 # If we never saw an instance, `_instances_changed` won't notice that it is gone.
                 self.losses.setdefault(name, ObservedLoss(self._clock.now()))
         self._notify()
+
+    def _history_replaced(self) -> None:
+        self._kernel.tasks.spawn(self._report_replaced_history)
+
+    async def _report_replaced_history(self) -> None:
+        """Tell the voters, who can't know what they have forgotten."""
+        kernel = self._kernel
+        reason = f"{kernel.name} had applied changes that the voters no longer have"
+        report = ReplacedHistory(kernel.state_machines.forked_at, self._clock.wall(), reason)
+        with kernel.state_machines.until_history_replaced():
+            while True:
+                retry_at = self._clock.now() + REPORT_TIMEOUT
+                with suppress(MicroosError):
+                    await kernel.log.execute(InventoryStateMachine, report, timeout=REPORT_TIMEOUT)
+                    return
+                await self._clock.sleep_until(retry_at)
+
+    async def forget_history(self, timeout: float) -> None:
+        """Acknowledge that the cluster's history was replaced, if it was."""
+        await self._forget(ForgetOutage("history", ""), timeout)
 
     def to_wall(self, at: float) -> float:
         """Convert a time on the node's monotonic clock to Unix time."""

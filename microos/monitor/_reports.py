@@ -21,6 +21,7 @@ from microos._net.diagnostics import LinkUp
 from microos._security.access import AccessDenied
 from microos._telemetry import process_metrics as process
 from microos.discovery._discovery import Discovery
+from microos.event._log import EventLog
 from microos.gossip.members import GossipMember, MemberState
 from microos.kv._kv import Kv
 from microos.monitor._checks import CheckResult, CheckRunner
@@ -155,6 +156,7 @@ class HealthReports:
         checks: CheckRunner,
         routing: Routing,
         kv: Kv,
+        events: EventLog | None,
     ) -> None:
         self._kernel = kernel
         self._discovery = discovery
@@ -162,6 +164,7 @@ class HealthReports:
         self._checks = checks
         self._routing = routing
         self._kv = kv
+        self._events = events
         self._reachability = ReachabilityTester(kernel, routing)
 
         # Each query both serves its endpoint and asks it of the other nodes. `attribute` limits an
@@ -375,7 +378,7 @@ class HealthReports:
         return encode(await self._resource_usage())
 
     async def _handle_symptoms(self, call: IncomingCall) -> bytes:
-        symptoms = collect_symptoms(self._kernel, self._routing, self._kv)
+        symptoms = collect_symptoms(self._kernel, self._routing, self._kv, self._events)
         # Asking a slow disk for its free space would make the whole node look unresponsive.
         is_slow = max(symptoms.sync_latency, symptoms.sync_pending) > DISK_WAIT
         usage = await self._resource_usage(reads_disk=not is_slow, includes_handlers=False)

@@ -40,7 +40,7 @@ from microos.kv._kv import Kv
 from microos.kv._losses import DataLoss
 from microos.metrics._history import History
 from microos.monitor._checks import CheckResult
-from microos.monitor._inventory import Inventory, Outage
+from microos.monitor._inventory import Inventory, Outage, ReplacedHistory
 from microos.monitor._reachability import ReachabilityReport
 from microos.monitor._recent_calls import RecentCalls, recent_calls
 from microos.monitor._reports import HealthReports, ServiceHealth
@@ -156,6 +156,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """The buckets in `durable` that this node's settings assign to an external engine."""
     loss: DataLoss | None = None
     """The last loss of in-memory data, if it was recent."""
+    replaced_history: ReplacedHistory | None = None
     reachability: dict[str, ReachabilityReport] = {}
     """The reachability test results of each node that reported them in time, keyed by node name."""
     expected_testers: frozenset[str] = frozenset()
@@ -366,6 +367,7 @@ class _SnapshotReader:
             crashes=self._recent_crashes(),
             changing=frozenset(each.name for each in members if _is_changing(each, self._clock)),
             loss=self._recent_loss(),
+            replaced_history=node.inventory.state_machine.replaced,
             unknown=dict(sorted(self._unknown.items())),
             outages=outages,
             **self._fields,

@@ -15,6 +15,7 @@ from microos._base import limits
 from microos._base.codec import Decoder
 from microos._cluster.kernel import Kernel
 from microos.errors import NoQuorumError, RemoteProtocolError
+from microos.event._log import EventLog
 from microos.kv._kv import Kv
 from microos.log._recent import LogLine, LogQuery, recent
 from microos.monitor._reachability import MISSING_WINDOW
@@ -71,12 +72,14 @@ class Symptoms(msgspec.Struct, frozen=True):
     embedded_buckets: Annotated[tuple[str, ...], _Bounded] = ()
     """The patterns with which `kv.backends` exempts buckets from an external engine."""
     ejections: Annotated[tuple[Ejection, ...], _Bounded] = ()
+    unavailable_chunks: int = 0
+    """The number of chunks of retained events that this node has found on no node."""
 
 
 _decode: Decoder[Symptoms] = Decoder(Symptoms)
 
 
-def collect_symptoms(kernel: Kernel, routing: Routing, kv: Kv) -> Symptoms:
+def collect_symptoms(kernel: Kernel, routing: Routing, kv: Kv, events: EventLog | None) -> Symptoms:
     """Return this node's symptoms, without any I/O."""
     clock = kernel.runtime.clock
     lines = recent.read(LogQuery("warning", limit=limits.LOG_RECENT_MAX), kernel.name)
@@ -101,6 +104,7 @@ def collect_symptoms(kernel: Kernel, routing: Routing, kv: Kv) -> Symptoms:
         engines=tuple(kernel.engines.report())[:ITEMS_MAX],
         embedded_buckets=_embedded_buckets(kernel)[:ITEMS_MAX],
         ejections=tuple(routing.ejections()[:ITEMS_MAX]),
+        unavailable_chunks=0 if events is None else len(events.unavailable()),
     )
 
 
@@ -129,7 +133,7 @@ def read_symptoms(body: bytes, *, is_trusted: bool) -> Symptoms | None:
         if is_trusted:
             return symptoms
         # An untrusted client speaks only for itself, so it can't accuse other hosts.
-        return msgspec.structs.replace(symptoms, rejected=())
+        return msgspec.structs.replace(symptoms, rejected=(), unavailable_chunks=0)
     return None
 
 

@@ -207,3 +207,31 @@ def test_restarts_elections_and_lagging_members_are_not_mistaken_for_a_rollback(
         assert notices(cluster) == []
 
     run(scenario, "client", 3)
+
+
+@pytest.mark.slow
+@pytest.mark.guarantee("rolled-back-disks", "Finding")
+@pytest.mark.parametrize("role", ["client", "learner"])
+def test_a_replaced_history_is_a_finding_until_it_is_acknowledged(role: str) -> None:
+    async def is_reported(cluster: Cluster) -> bool:
+        await cluster.sleep(2.0)  # Evaluations are shared for a second.
+        return "history_replaced" in {each.check for each in await cluster[0].monitor.findings()}
+
+    async def scenario(cluster: Cluster) -> None:
+        node = cluster[await start_cluster(cluster, role, voters=1)]
+        volumes = take_snapshots(cluster, 1)
+        await node.config.set("price", 10)
+        assert not await is_reported(cluster)
+
+        await roll_back(cluster, volumes)
+        await cluster.sleep(10.0)
+        cluster.crash(1)
+        cluster.crash(0)
+        cluster.restart(0)
+        await cluster.sleep(5.0)
+        assert await is_reported(cluster)
+
+        await cluster.ask(0, "forget.history")
+        assert not await is_reported(cluster)
+
+    run(scenario, role, 1)

@@ -319,6 +319,7 @@ WITH_OWN_TESTS = {
         "db deregister",
     ),  # These stop or replace parts of the cluster.
     *("unlock", "forget service", "forget node"),  # These need a stuck lock or an outage.
+    *("forget history", "forget events"),  # These need lost data.
     # These need failed events.
     *(f"event {name}" for name in ("failing", "dead-letters", "skip", "discard")),
     *("task show", "task cancel", "task retry", "task delete"),  # These need a task.

@@ -511,7 +511,7 @@ SCOPE_ONLY = """
     config.validate dashboard.cluster dashboard.overview dashboard.metrics
     dashboard.changes dashboard.service_map dashboard.findings dashboard.application_metrics kv.move
     dashboard.services dashboard.service dashboard.nodes dashboard.raft
-    forget.service forget.node prometheus.targets
+    forget.service forget.node forget.history forget.events prometheus.targets
 """.split()  # noqa: SIM905
 """Admin operations that return no application data. Only their scope and their rule are checked."""
 

@@ -1,17 +1,22 @@
-"""Operations that remove a service or a node that is listed as down and won't return."""
+"""Operations that accept a loss: of a service, a node, events or part of the cluster's history."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from microos._admin.output import Acknowledged
+from msgspec import Struct
+
+from microos._admin.output import Acknowledged, Output
 from microos._admin.parameters import MemberName, ServiceName
-from microos._admin.registry import GROUPS, operation
+from microos._admin.registry import GROUPS, Arguments, operation
+from microos._node.internals import features_of
+from microos._security.access import ADMIN
+from microos.errors import RejectedError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
 
-GROUPS["forget"] = """Stop listing a retired service or node as down.
+GROUPS["forget"] = """Stop reporting a retired service or node, or lost data.
 
 The cluster remembers every service and voter that it has seen, and reports those that are missing.
 """
@@ -54,3 +59,58 @@ async def forget_node(node: Node, member: MemberName, *, timeout: float) -> Ackn
     """
     await node.monitor.forget_node(member, timeout=timeout)
     return Acknowledged()
+
+
+@operation(
+    "forget.history",
+    scope="microos:monitor:write",
+    show="a replaced history is no longer reported",
+)
+async def history(node: Node, *, timeout: float) -> Acknowledged:
+    """Acknowledge that the cluster's history was replaced.
+
+    After a recovery, or after the voters' disks were rolled back, `microos doctor` reports
+    `history_replaced` until you run this command. It changes no data.
+
+    Example:
+        microos forget history
+    """
+    await features_of(node).inventory.forget_history(timeout)
+    return Acknowledged()
+
+
+class ForgottenEvents(Struct):
+    lost: list[str]
+    """The topics and the period of each file."""
+
+
+def _show_lost(result: Any, _: Arguments) -> Output:
+    for each in result["lost"]:
+        yield f"gave up {each}"
+    if not result["lost"]:
+        yield "no events are known to be missing"
+
+
+@operation(
+    "forget.events",
+    scope=ADMIN,
+    confirm="events that no running node can read will be deleted, even from nodes that return",
+    show=_show_lost,
+)
+async def events(node: Node, *, timeout: float) -> ForgottenEvents:
+    """Give up the events that no node can read.
+
+    Subscriptions and consumer groups wait at such events, and `microos doctor` reports
+    `events_unavailable`. This command lets them continue, and prints what is lost. First start
+    every node that may still have a copy.
+
+    Example:
+        microos forget events
+    """
+    features = features_of(node)
+    log = features.event_parts.log
+    if log is None or not features.kernel.log.is_local:
+        raise RejectedError(
+            f"node {node.name!r} stores no events; use a voter (`microos status` lists them)"
+        )
+    return ForgottenEvents([each.describe() for each in await log.discard_unavailable(timeout)])

@@ -111,11 +111,14 @@ class _TopicFlows:
 
     async def add_publishers(self) -> None:
         """Add the origins of the latest events to each topic that has been collected so far."""
+        from microos.event._store import until_gap
+
         events = self._cluster.node.events
         since = self._cluster.now / 1000 - self._cluster.period
         for topic in self.topics.values():
-            latest = await events.search(topic.name, since=since, limit=32, reverse=True)
-            topic.publishers = sorted({self._publisher_name(event.origin) for event in latest})
+            with until_gap():
+                latest = await events.search(topic.name, since=since, limit=32, reverse=True)
+                topic.publishers = sorted({self._publisher_name(event.origin) for event in latest})
 
     def _add(self, patterns: tuple[str, ...], subscriber: TopicSubscriber) -> None:
         from microos.event._topic import may_see

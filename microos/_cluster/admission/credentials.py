@@ -36,7 +36,7 @@ from microos._net.wire import FLAG_ADMISSION, pack_preface
 from microos._security.join_token import parse_token
 from microos._security.keyring import Keyring, key_id, parse_keys
 from microos._storage.disk import Disk
-from microos._storage.files import read_small, write_small
+from microos._storage.files import CorruptionError, read_small, write_small
 from microos._telemetry.log_record import log_event
 from microos.errors import RemoteProtocolError, StorageError, UnauthorizedError, UnavailableError
 from microos.settings import Settings
@@ -112,6 +112,24 @@ class MemberCredentials(msgspec.Struct, frozen=True, array_like=True):
 _decode_credentials: Decoder[MemberCredentials] = Decoder(MemberCredentials)
 
 
+async def has_credentials(disk: Disk) -> bool:
+    """Return whether a directory's node has been admitted to a cluster that uses join tokens."""
+    credentials = await _read_credentials(disk)
+    return credentials is not None and credentials.is_admitted
+
+
+async def _read_credentials(disk: Disk) -> MemberCredentials | None:
+    try:
+        data = await read_small(disk, FILE)
+    except CorruptionError as error:
+        raise CorruptionError(
+            f"the file {FILE} is corrupt, and its keys can't be salvaged; restore the file, or "
+            "join again with an empty data directory and a new token",
+            file=FILE,
+        ) from error
+    return None if data is None else _decode_credentials(data)
+
+
 async def obtain_credentials(
     runtime: Runtime,
     settings: Settings,
@@ -136,11 +154,9 @@ async def obtain_credentials(
         UnauthorizedError: If the join token is rejected.
         UnavailableError: If the node that issued the token doesn't respond.
     """
-    data = await read_small(runtime.disk, FILE)
-    if data is None:
+    credentials = await _read_credentials(runtime.disk)
+    if credentials is None:
         credentials = MemberCredentials(private=runtime.entropy(32))
-    else:
-        credentials = _decode_credentials(data)
 
     # A data directory stays in the admission mode with which it was first used.
     if credentials.is_admitted:
@@ -151,7 +167,8 @@ async def obtain_credentials(
         return None
     if is_member:
         raise _mode_mismatch(
-            "that does not use join tokens", "remove bootstrap=tokens or the join token"
+            "that does not use join tokens",
+            f"restore the file {FILE} if it was lost, or remove bootstrap=tokens or the join token",
         )
 
     # Persist the private key first, so that a retry after a lost response uses the same key.

@@ -2,21 +2,23 @@
 
     log and snapshot ─▶ apply all entries ─▶ state ─▶ new epoch, with this node as the only voter
 
-This is the last resort when a majority of the voters is permanently lost, or when an entry can't be
-applied. The other members join the new epoch automatically (`epochs.py`). Every number derived from
-the log includes the epoch, so fencing tokens and revisions keep increasing even if the new log
-is missing the old log's most recent entries.
+This is the last resort when a majority of the voters is permanently lost, when the only copy of the
+log is damaged (`disk/salvage.py`), or when an entry can't be applied. The other members join the
+new epoch automatically (`epochs.py`). Every number derived from the log includes the epoch, so
+fencing tokens and revisions keep increasing even if the new log is missing the old log's most
+recent entries.
 
 Entries beyond the last known commit index are applied too, because the lost voters may have
 committed them. Locks stay held until their sessions expire, so no lock ever has two owners.
 """
 
-from collections.abc import Awaitable, Callable, Container, Sequence
+from collections.abc import Container, Sequence
 
 import msgspec
 
 from microos._base.types import Index
-from microos._cluster.consensus.disk.files import NodeFiles, OpenLog
+from microos._cluster.consensus.disk.files import NodeFiles
+from microos._cluster.consensus.disk.salvage import SalvagedLog
 from microos.errors import StorageError
 from microos.gossip.members import MemberState
 from microos.raft.composite import CompositeStateMachine
@@ -28,6 +30,7 @@ _ADVICE = (
     "recover the cluster from another node, or restore a backup: move the data directories aside, "
     "start the nodes with empty ones, and run `microos restore FILE`"
 )
+NO_STATE = f"the data directory contains no cluster state; {_ADVICE}"
 
 
 class SkippedEntry(msgspec.Struct, frozen=True):
@@ -56,47 +59,38 @@ class RecoveryReport(msgspec.Struct, frozen=True):
     unconfirmed: int
     """The number of trailing entries that are kept although they may never have been committed."""
     skipped: tuple[SkippedEntry, ...]
+    damage: str = ""
+    """What is wrong with the log's files, if anything."""
+    lost: int = 0
+    """The number of entries that the damage is known to cost. There may have been more."""
+    lost_events: tuple[str, ...] = ()
+    """A description of each file of events that is damaged or missing."""
 
 
-async def recover(
-    files: NodeFiles,
-    log: OpenLog | None,
-    state_machines: Sequence[StateMachine],
-    save_files: Callable[[], Awaitable[None]],
-    *,
-    confirmed: bool,
-) -> RecoveryReport:
-    """Start a new epoch from the state in `files`.
-
-    Args:
-        save_files: Writes the files that the state machines refer to.
-        confirmed: If false, perform a dry run that only reports what would happen.
+async def rebuild_state(
+    files: NodeFiles, log: SalvagedLog, state_machines: Sequence[StateMachine]
+) -> tuple[CompositeStateMachine, RecoveryReport]:
+    """Return the state that the new epoch would start from, without changing any file.
 
     Raises:
         StorageError: If the files contain no usable state.
     """
-    if files.quarantined:
+    if not log.snapshot and log.damage:
         raise StorageError(
-            f"this node's Raft log is corrupt and was quarantined: {files.quarantined}; {_ADVICE}"
+            f"{log.damage}, and nothing can be salvaged without an intact snapshot; {_ADVICE}",
+            reason="damaged",
         )
-    if log is None or not log.snapshot:
-        raise StorageError(f"the data directory contains no cluster state; {_ADVICE}")
-
-    state, skipped = replay_all(log, state_machines)
-    report = await _create_report(files, log, state, skipped)
-    if not confirmed:
-        await log.wal.close()
-        return report
-
-    await save_files()  # The new epoch's snapshot refers to these files, so they come first.
-    await log.wal.close()
-    new_log = await files.begin_epoch(log.epoch + 1, state)
-    await new_log.wal.close()  # The node opens it again when it is next started.
-    return report
+    if not log.snapshot:
+        raise StorageError(NO_STATE)
+    state, skipped = replay_all(files.identity.epoch, log, state_machines)
+    return state, await _create_report(files, log, state, skipped)
 
 
 async def _create_report(
-    files: NodeFiles, log: OpenLog, state: CompositeStateMachine, skipped: tuple[SkippedEntry, ...]
+    files: NodeFiles,
+    log: SalvagedLog,
+    state: CompositeStateMachine,
+    skipped: tuple[SkippedEntry, ...],
 ) -> RecoveryReport:
     # The log only knows node IDs, so take the names from the saved member list.
     remembered = await files.remembered()
@@ -107,23 +101,25 @@ async def _create_report(
     last_index = log.log.last_index
     return RecoveryReport(
         cluster=files.identity.cluster.hex(),
-        epoch=log.epoch,
+        epoch=files.identity.epoch,
         term=log.log.last_term,
         index=last_index,
         voters=tuple(names.get(node_id, node_id) for node_id in voters(state.configuration)),
         others=tuple((member.node_id, member.name) for member in others),
-        unconfirmed=max(0, last_index - log.hard_state.commit),
+        unconfirmed=max(0, last_index - log.commit),
         skipped=skipped,
+        damage=log.damage,
+        lost=log.lost,
     )
 
 
 def replay_all(
-    log: OpenLog, state_machines: Sequence[StateMachine]
+    epoch: int, log: SalvagedLog, state_machines: Sequence[StateMachine]
 ) -> tuple[CompositeStateMachine, tuple[SkippedEntry, ...]]:
     """Apply every entry, and return the resulting state and the entries that were skipped."""
     skipped: dict[Index, SkippedEntry] = {}
     while True:
-        state = CompositeStateMachine(log.epoch, state_machines)
+        state = CompositeStateMachine(epoch, state_machines)
         state.restore(log.snapshot)
         failed = _replay_until_failure(log, state, state_machines, skipped)
         if failed is None:
@@ -133,7 +129,7 @@ def replay_all(
 
 
 def _replay_until_failure(
-    log: OpenLog,
+    log: SalvagedLog,
     state: CompositeStateMachine,
     state_machines: Sequence[StateMachine],
     skipped: Container[Index],

@@ -12,27 +12,15 @@ import trio
 
 from microos._base.limits import KIB
 from microos._base.types import SessionId
-from microos._cluster.consensus.disk.files import NodeFiles
-from microos._cluster.formation import recovery
 from microos._cluster.formation.recovery import RecoveryReport
 from microos._cluster.membership.driver import MEMBER_FILE_INTERVAL
-from microos._cluster.membership.ring_ownership import OwnershipStateMachine
 from microos._startup.recover import recover_in_runtime
 from microos._storage.memory import MemoryDisk
 from microos._storage.wal import WriteAheadLog
-from microos.auth._state_machine import AuthStateMachine
 from microos.config._state_machine import ConfigStateMachine
 from microos.errors import MicroosError, StorageError
-from microos.event._group_state_machine import GroupStateMachine
-from microos.event._state_machine import EventStateMachine
-from microos.kv._durable_state_machine import DurableNames, DurableStateMachine
-from microos.kv._losses import DataLossStateMachine
-from microos.monitor._inventory import InventoryStateMachine
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import CommandOutcome
-from microos.sync._state_machine import LockStateMachine
-from microos.task._audit import TaskAuditStateMachine
-from microos.task._state_machine import TaskStateMachine
 from microos.testing._sim.process import SimulatedProcess
 from tests.cluster.load import disturb
 from tests.sim.scenario import Cluster, run_cluster
@@ -55,31 +43,16 @@ async def recover(cluster: Cluster, number: int) -> RecoveryReport:
 
 
 async def recover_files(cluster: Cluster, *, confirmed: bool) -> RecoveryReport:
-    """Recover the first machine's files directly, without a node."""
+    """Recover the first machine's files, and raise any error in the caller."""
     machine = cluster.machines[0]
     process = machine.begin(cluster.hub)
     runtime = machine.runtime(process, lambda source, diagnostic: None)
-    state_machines = (
-        *(LockStateMachine(), ConfigStateMachine(), EventStateMachine()),
-        *(GroupStateMachine(), OwnershipStateMachine(), AuthStateMachine()),
-        *(DurableStateMachine(), DurableNames(), DataLossStateMachine(), InventoryStateMachine()),
-        TaskStateMachine(),
-        TaskAuditStateMachine(),
-    )
     try:
-        files = await NodeFiles.load(runtime, cluster.settings.cluster)
-        log = await files.recover()
-        found = await recovery.recover(files, log, state_machines, nothing, confirmed=confirmed)
-        assert found.epoch == files.identity.epoch - confirmed
-        return found
+        return await recover_in_runtime(runtime, Path("data"), confirmed=confirmed)
     finally:
         await runtime.disk.close()
         process.ended = True
         process.crash()
-
-
-async def nothing() -> None:
-    """Do nothing, since there are no events to save."""
 
 
 async def token_of(cluster: Cluster, number: int) -> int:

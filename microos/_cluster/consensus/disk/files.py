@@ -9,7 +9,8 @@ the node can keep its ID because no votes carry over to the new group.
 
 A corrupt log is never repaired by truncation, because the lost part may contain acknowledged votes
 and entries. Instead, the log files are quarantined and the node rejoins as a learner under a new
-ID. The old ID is later replaced in the Raft configuration.
+ID. The old ID is later replaced in the Raft configuration. A sole voter has nobody to rejoin, so it
+stops instead, until an operator accepts the loss (`formation/recovery.py`).
 """
 
 from __future__ import annotations
@@ -26,8 +27,11 @@ from microos._base.types import Index, NodeId, Term
 from microos._cluster.runtime import Runtime
 from microos._storage.disk import Disk
 from microos._storage.files import (
+    FIRST_STATE,
+    RECOVERY_ADVICE,
     CorruptionError,
     DirectoryIdentity,
+    last_quarantine,
     load_identity,
     quarantine,
     read_file,
@@ -64,9 +68,6 @@ if TYPE_CHECKING:
 
 CLUSTER_FILE = "cluster"
 """The name of the file that records which cluster this node belongs to."""
-
-FIRST_STATE = "first-state"
-"""The file that holds a new epoch's initial snapshot, until the Raft log has its own copy."""
 
 REPLAY_BATCH = 16
 """The number of entries to replay before yielding to other tasks."""
@@ -112,6 +113,9 @@ class NodeFiles:
         if identity is None:
             identity = _new_identity(runtime, label, cluster=b"", epoch=0)
             await save_identity(runtime.disk, identity)
+        if not identity.label:  # `microos-node recover` has rebuilt the identity from the log.
+            identity = msgspec.structs.replace(identity, label=label)
+            await save_identity(runtime.disk, identity)
         if identity.label != label:
             raise StorageError(
                 f"the data directory belongs to cluster {identity.label!r}, not {label!r}; change "
@@ -128,16 +132,35 @@ class NodeFiles:
             self._runtime.counters["members.file_unreadable"] += 1
             return None
 
-    async def recover(self) -> OpenLog | None:
-        """Open the Raft log, quarantining it if corrupt. Return None if there's no cluster yet."""
+    async def recover(self, *, may_change_id: bool = True) -> OpenLog | None:
+        """Open the Raft log, quarantining it if corrupt. Return None if there's no cluster yet.
+
+        Raises:
+            CorruptionError: If the log is corrupt, and this node couldn't rejoin under a new ID.
+        """
         if not self.identity.cluster:
             return None
         cluster = await self._load_cluster()
         try:
-            return await self._open_log(cluster)
+            log = await self._open_log(cluster)
         except CorruptionError as error:
-            await self._quarantine_and_change_id(error)
+            problem, _, _ = str(error).partition(";")
+            if not may_change_id or await self._is_sole_voter(cluster):
+                message = f"{problem}; {RECOVERY_ADVICE}"
+                raise CorruptionError(message, reason=error.reason, **error.facts) from error
+            await self._quarantine_and_change_id(problem)
             return await self._open_log(cluster)
+        if not log.snapshot and (number := await last_quarantine(self._disk)):
+            self.quarantined = f"an earlier run has set it aside as quarantine-{number}-*"
+        return log
+
+    async def _is_sole_voter(self, cluster: InitialCluster) -> bool:
+        """Return whether no other node votes, according to what is left of a corrupt log."""
+        from microos._cluster.consensus.disk.salvage import salvage_log  # See `_open_log`.
+
+        salvaged = await salvage_log(self._disk, self.identity)
+        voters = salvaged.log.configuration.voters or cluster.voters
+        return voters == (self.identity.node_id,)
 
     async def _load_cluster(self) -> InitialCluster:
         """Return the cluster that the identity names, with its initial voters if they are known."""
@@ -150,7 +173,7 @@ class NodeFiles:
                 return saved
         return InitialCluster(id=identity.cluster, epoch=identity.epoch)
 
-    async def _quarantine_and_change_id(self, error: CorruptionError) -> None:
+    async def _quarantine_and_change_id(self, problem: str) -> None:
         """Set a corrupt log aside, so that this node rejoins its cluster as a new member."""
         quarantine_number = await quarantine(self._disk)
         # The old ID may have cast votes and acknowledged entries that are now lost, so the group
@@ -158,13 +181,13 @@ class NodeFiles:
         old = self.identity
         self.identity = _new_identity(self._runtime, old.label, old.cluster, old.epoch)
         await save_identity(self._disk, self.identity)
-        self.quarantined = str(error)
+        self.quarantined = problem
         log_event(
             self._runtime.observe,
             "error",
             "node.quarantined",
             number=quarantine_number,
-            reason=str(error),
+            reason=problem,
         )
 
     async def join(self, cluster: InitialCluster) -> OpenLog:
@@ -216,12 +239,19 @@ class NodeFiles:
 
         is_later_epoch = cluster.epoch > 1  # The cluster has been recovered or restored.
         if is_later_epoch:
-            await archive_older_epoch(self._disk, self.identity)
+            with wrap_os_errors(FIRST_STATE):
+                has_first_state = FIRST_STATE in await self._disk.names()
+            is_founder = has_first_state and self.identity.node_id in cluster.voters
+            await archive_older_epoch(self._disk, self.identity, is_founder=is_founder)
         wal, loaded = await WriteAheadLog.open(self._disk, self.identity)
 
         if loaded.mark is not None:
             # The log has been in use, and continues from its snapshot.
-            snapshot = await read_snapshot(self._disk, loaded.mark)
+            try:
+                snapshot = await read_snapshot(self._disk, loaded.mark)
+            except StorageError:
+                await wal.close()
+                raise
             log = RaftLog(loaded.entries, loaded.mark)
             return OpenLog(cluster.epoch, wal, log, loaded.hard_state, snapshot)
 

@@ -19,6 +19,7 @@ import msgspec
 import trio
 
 from microos._base import limits
+from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import xxh3
@@ -27,8 +28,9 @@ from microos._base.window import TransferWindow
 from microos._cluster.statistics import QueueStatistics
 from microos._net.wire import Channel
 from microos._storage.disk import Disk
-from microos._storage.snapshot import decode_snapshot, read_snapshot_bytes
+from microos._storage.snapshot import check_snapshot, decode_snapshot, read_snapshot_bytes
 from microos.errors import RemoteProtocolError, StorageError
+from microos.raft.entry import SnapshotMark
 from microos.raft.messages import InstallSnapshot, check_mark
 
 WINDOW_MAX = 512 * limits.KIB
@@ -129,6 +131,7 @@ class SnapshotTransfers:
     Args:
         is_leader: Returns whether a node is our current leader. Offers from other nodes are
             ignored.
+        on_unreadable: Called if the snapshot that should be sent is damaged or can't be read.
     """
 
     def __init__(
@@ -140,6 +143,7 @@ class SnapshotTransfers:
         send: Callable[[NodeId, Channel, bytes], bool],
         on_arrived: Callable[[ReceivedSnapshot], None],
         is_leader: Callable[[NodeId], bool] = lambda node: True,
+        on_unreadable: Callable[[SnapshotMark, StorageError], None] = do_nothing,
     ) -> None:
         self._clock = clock
         self._random = random
@@ -147,6 +151,7 @@ class SnapshotTransfers:
         self._send = send
         self._on_arrived = on_arrived
         self._is_leader = is_leader
+        self._on_unreadable = on_unreadable
         self._incoming: _IncomingTransfer | None = None
         self._outgoing: dict[int, _OutgoingTransfer] = {}
 
@@ -165,7 +170,9 @@ class SnapshotTransfers:
         """Send the snapshot that `message` refers to, and return whether it arrived intact."""
         try:
             data = await read_snapshot_bytes(self._disk, message.mark)
-        except (StorageError, OSError):
+            check_snapshot(data, message.mark)
+        except StorageError as error:
+            self._on_unreadable(message.mark, error)
             return False
         transfer = self._random.randrange(1 << 62)
         outgoing = self._outgoing[transfer] = _OutgoingTransfer(transfer, node_id, data)

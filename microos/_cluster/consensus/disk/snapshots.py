@@ -59,6 +59,7 @@ class RaftSnapshots:
         self._received: dict[SnapshotMark, tuple[bytes, ...]] = {}
         """Snapshots received from the leader that haven't been written to disk yet."""
         self._is_taking_snapshot = False
+        self._may_replace_at = self._clock.now()
 
         # These two are set by `attach`.
         self._nursery: trio.Nursery
@@ -92,6 +93,17 @@ class RaftSnapshots:
         ):
             self._is_taking_snapshot = True
             self._nursery.start_soon(self._snapshot)
+
+    def replace(self, mark: SnapshotMark, error: StorageError) -> None:
+        """Take a snapshot in place of an unreadable one, without which no follower can catch up."""
+        now = self._clock.now()
+        if mark != self._mark or self._is_taking_snapshot or now < self._may_replace_at:
+            return
+        self._may_replace_at = now + SNAPSHOT_BACKOFF
+        problem, _, _ = str(error).partition(";")
+        log_event(self._runtime.observe, "error", "node.snapshot_unreadable", reason=problem)
+        self._is_taking_snapshot = True
+        self._nursery.start_soon(self._snapshot)
 
     async def _snapshot(self) -> None:
         """Write a snapshot of the current state, retrying until it succeeds."""

@@ -90,6 +90,7 @@ class MemberGroup:
             send=parts.transport.links.send,
             on_arrived=lambda snapshot: self.consensus.arrived(snapshot),
             is_leader=lambda node: node == self.leader,
+            on_unreadable=lambda mark, error: self.consensus.storage.snapshots.replace(mark, error),
         )
         self._reads = WeightedSemaphore("consensus.reads", runtime.clock, limits.LOG_REQUESTS_MAX)
         """Bounds the number of concurrent read barriers."""
