@@ -79,8 +79,8 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
     """The 16-byte cluster ID, or empty until the node has joined a cluster."""
     epoch: Annotated[int, msgspec.Meta(ge=0, lt=1 << 25)] = 0
     """The cluster epoch, starting at 1, or 0 until the node has joined a cluster."""
-    label: str = ""
-    """The cluster label from the settings."""
+    label: str | None = ""
+    """The cluster label from the settings, or None if it was lost with a damaged file."""
 
 
 _decode_identity: Decoder[DirectoryIdentity] = Decoder(DirectoryIdentity)

@@ -123,7 +123,7 @@ async def read_log(
             "the Raft log was quarantined but no new identity was saved; repeat the quarantine"
         )
     with wrap_os_errors("the data directory"):
-        names = await disk.names()
+        names = [name for name in await disk.names() if not name.endswith(TEMPORARY_SUFFIX)]
     segments = {}
     for name in names:
         if is_numbered(name, PREFIX) and name.endswith(SUFFIX):

@@ -288,7 +288,7 @@ async def test_the_other_files_of_a_real_directory_cost_no_durable_data(
     tmp_path: Path, fault: str
 ) -> None:
     def contents(directory: Path) -> Files:
-        paths = [path for path in directory.rglob("*") if path.is_file()]
+        paths = [path for path in directory.rglob("*") if path.is_file() and path.suffix != ".new"]
         return {str(path.relative_to(directory)): path.read_bytes() for path in paths}
 
     def open_node(directory: Path) -> Any:

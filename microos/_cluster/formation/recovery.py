@@ -19,7 +19,7 @@ import msgspec
 from microos._base.types import Index
 from microos._cluster.consensus.disk.files import NodeFiles
 from microos._cluster.consensus.disk.salvage import SalvagedLog
-from microos.errors import StorageError
+from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.members import MemberState
 from microos.raft.composite import CompositeStateMachine
 from microos.raft.configuration import voters
@@ -82,7 +82,13 @@ async def rebuild_state(
         )
     if not log.snapshot:
         raise StorageError(NO_STATE)
-    state, skipped = replay_all(files.identity.epoch, log, state_machines)
+    try:
+        state, skipped = replay_all(files.identity.epoch, log, state_machines)
+    except RemoteProtocolError as error:
+        raise StorageError(
+            f"the snapshot can't be loaded ({error}); if the cluster uses join tokens, restore the "
+            f"file `member`; otherwise, {_ADVICE}"
+        ) from error
     return state, await _create_report(files, log, state, skipped)
 
 

@@ -113,7 +113,7 @@ class NodeFiles:
         if identity is None:
             identity = _new_identity(runtime, label, cluster=b"", epoch=0)
             await save_identity(runtime.disk, identity)
-        if not identity.label:  # `microos-node recover` has rebuilt the identity from the log.
+        if identity.label is None:  # `microos-node recover` has rebuilt the identity from the log.
             identity = msgspec.structs.replace(identity, label=label)
             await save_identity(runtime.disk, identity)
         if identity.label != label:

@@ -33,7 +33,7 @@ from microos._storage.records import (
     decode_header,
     intact_records,
 )
-from microos._storage.recovery import SUFFIX
+from microos._storage.recovery import SUFFIX, segment_name
 from microos._storage.snapshot import decode_snapshot, read_snapshot
 from microos._storage.wal import read_log
 from microos.errors import StorageError
@@ -72,7 +72,7 @@ async def salvage_identity(disk: Disk) -> DirectoryIdentity | None:
             if header := decode_header(await read_file(disk, name, HEADER_SIZE)):
                 node_id = NodeId(header.node)
                 return DirectoryIdentity(
-                    node_id=node_id, cluster=header.cluster, epoch=header.epoch
+                    node_id=node_id, cluster=header.cluster, epoch=header.epoch, label=None
                 )
     return None
 
@@ -138,7 +138,9 @@ def _piece_together(files: Mapping[str, bytes], identity: DirectoryIdentity) -> 
         records += intact_records(files[name], identity)
 
     marks = [_decode_mark(each) for each in _payloads(records, RecordKind.MARK)]
-    base = _newest_snapshot(files) or _founding_snapshot(marks, identity.epoch)
+    base = _newest_snapshot(files)
+    if base is None and segment_name(1) in files:
+        base = _founding_snapshot(marks, identity.epoch)
     if base is None:
         salvaged.log = RaftLog((), marks[-1] if marks else None)  # This still names the voters.
         return salvaged
