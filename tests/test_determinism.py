@@ -52,6 +52,7 @@ EXEMPT = {
     "_execution/blocking_scheduler.py": ("*", "real threads and sockets"),
     "aio.py": ("*", "asyncio applications"),
     "blocking.py": ("*", "threaded applications"),
+    "event/_loss_report.py": ("*", "formats given times"),
     "event/_kafka/": ("*", "clients of real servers"),
     "_cluster/engines.py": ("_ping", "pings real servers in threads"),
     "kv/_engine_client.py": ("*", "clients of real servers"),

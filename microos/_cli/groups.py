@@ -34,7 +34,7 @@ SECTIONS = {
         "Failure": "failing dead-letters retry skip discard",
         "Storage": "retention",
     },
-    "forget": {"Write": "service node"},
+    "forget": {"Write": "service node events history"},
     "kv": {"Read": "list get scan watch", "Write": "put incr delete move"},
     "log": {"Write": "level"},
     "policy": {"Read": "list explain denials", "Write": "allow deny remove mode"},

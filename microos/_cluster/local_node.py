@@ -21,7 +21,6 @@ from microos._base.types import (
 from microos._cluster.admission.credentials import (
     MemberCredentials,
     OpenKeyStore,
-    has_credentials,
     obtain_credentials,
 )
 from microos._cluster.consensus.disk.files import NodeFiles, OpenLog
@@ -144,9 +143,7 @@ async def open_local_node(
     recovered_log = None
     if files is None:
         files = await NodeFiles.load(runtime, settings.cluster)
-        # With join tokens, the other members only accept this node's key under its current ID.
-        is_registered = await has_credentials(runtime.disk)
-        recovered_log = await files.recover(may_change_id=not is_registered)
+        recovered_log = await files.recover()
     remembered = await files.remembered()
     has_saved_keys = recovered_log is not None and await _has_saved_keys(runtime)
 

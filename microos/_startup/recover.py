@@ -23,6 +23,7 @@ from microos._storage.disk import Disk
 from microos._storage.files import CorruptionError, DirectoryIdentity, load_identity
 from microos._storage.system import SystemDisk
 from microos.errors import StorageError
+from microos.event._loss_report import describe_chunk
 from microos.monitor._inventory import ReplacedHistory
 from microos.settings import Settings
 
@@ -81,7 +82,7 @@ async def _recover(kernel: Kernel, log: SalvagedLog, *, confirmed: bool) -> Reco
     assert events is not None
     state, report = await rebuild_state(kernel.local.files, log, kernel.state_machines.all)
     damaged_chunks = await events.chunk_store.find_damaged()
-    report = replace(report, lost_events=tuple(each.describe() for each in damaged_chunks))
+    report = replace(report, lost_events=tuple(map(describe_chunk, damaged_chunks)))
     if not confirmed:
         return report
 

@@ -26,6 +26,7 @@ from microos._telemetry.log_record import log_event
 from microos.errors import MicroosError, UnavailableError
 from microos.event._chunk import EventChunk, EventFilter, decode_chunk
 from microos.event._chunk_store import ChunkStore
+from microos.event._loss_report import describe_chunk
 from microos.event._publisher import EventPublisher
 from microos.event._record import StoredEvent
 from microos.event._remote import RemoteLog
@@ -393,18 +394,18 @@ class EventLog:
         """Return the retained chunks that this node has found on no node, oldest first."""
         return self._replication.unavailable()
 
-    async def discard_unavailable(self, timeout: float) -> list[ClosedChunk]:
-        """Remove and return the chunks that a last attempt finds on no node."""
+    async def discard_unavailable(self, timeout: float) -> list[str]:
+        """Remove and describe the chunks that a last attempt finds on no node."""
         await self._kernel.log.barrier(timeout=timeout / 2)  # This node mustn't be the one cut off.
         lacking = [each for each in self.state_machine.closed if not self.chunk_store.holds(each)]
         lost = [closed for closed in lacking if await self.load(closed) is None]
         if lost:
             command = DiscardChunks(tuple(closed.first for closed in lost))
             await self._kernel.log.execute(EventStateMachine, command, timeout=timeout / 2)
-        for closed in lost:
-            emit = self._kernel.telemetry.emit
-            log_event(emit, "warning", "event.events_forgotten", events=closed.describe())
-        return lost
+        descriptions = [describe_chunk(closed) for closed in lost]
+        for each in descriptions:
+            log_event(self._kernel.telemetry.emit, "warning", "event.events_forgotten", events=each)
+        return descriptions
 
     async def _manage_disk_space(self) -> None:
         """Prevent events from using up the disk space needed for configuration and lock updates.

@@ -18,7 +18,6 @@ Retention is based on the timestamps in the Raft log, so every node removes the 
 
 from collections import deque
 from collections.abc import Container, Mapping
-from datetime import UTC, datetime
 from typing import Annotated
 
 import msgspec
@@ -156,18 +155,6 @@ class ClosedChunk(msgspec.Struct, frozen=True, array_like=True):
     def file(self) -> str:
         """The name of the chunk's file."""
         return f"events-{self.first:016x}-{self.digest:016x}"
-
-    def describe(self) -> str:
-        """Tell an operator which events the chunk holds."""
-        return (
-            f"the events on {', '.join(sorted(self.topics))} from {_format_time(self.earliest)} "
-            f"to {_format_time(self.latest)} ({self.file})"
-        )
-
-
-def _format_time(microseconds: int) -> str:
-    seconds = min(max(microseconds / SECOND, 0), 1e11)  # A publisher's clock may show anything.
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 class EventsAppended(msgspec.Struct, frozen=True):

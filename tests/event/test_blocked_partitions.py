@@ -45,7 +45,7 @@ def test_127_failing_keys_block_only_their_own_events(ordered: bool, expected: l
 
 
 @pytest.mark.guarantee("durable-events", "New groups")
-def test_a_group_continues_without_events_that_stay_missing_for_a_minute(
+def test_a_group_waits_for_missing_events_until_they_expire(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     mailer, handled = Service("mailer"), list[int]()
@@ -67,7 +67,10 @@ def test_a_group_continues_without_events_that_stay_missing_for_a_minute(
 
         await start_client(cluster, 1)
 
-        assert await cluster.wait_until(lambda: bool(handled), 65.0) > 55.0
+        await cluster.sleep(65.0)
+        assert handled == []
+        await cluster[0].events.retention(seconds=60)
+        await cluster.wait_until(lambda: bool(handled), 5.0)
         assert handled == [2]
 
     settings = Settings.lan()

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from microos.errors import UnavailableError
 from microos.event._chunk import EventChunk
 from microos.event._log import EventLog
 from microos.event._state_machine import ClosedChunk
 from microos.service._service import Service
-from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 
@@ -45,16 +45,10 @@ def test_a_group_waits_for_temporarily_unavailable_events(
         cluster.restart(0)
         is_ready = True
         await cluster.ready()
-        await cluster[0].events.search("order.placed")
+        with pytest.raises(UnavailableError, match="no reachable node can read"):
+            await cluster[0].events.search("order.placed")
         await cluster.sleep(20)
         monkeypatch.setattr(EventLog, "load", load)
         await cluster.wait_until(lambda: {*handled} == expected, within=30)
 
-    cluster = run_cluster(scenario, 1, services=lambda number: [mailer])
-
-    failures = [
-        diagnostic.what
-        for diagnostic in cluster.notes
-        if is_logged(diagnostic.what, "messages.message_failed")
-    ]
-    assert any("older events were skipped" in failure.fields["error"] for failure in failures)
+    run_cluster(scenario, 1, services=lambda number: [mailer])

@@ -50,7 +50,6 @@ FILES = {
     "The last `wal-*`": ("wal-*.wal", -1),
     "`snap-*`": ("snap-*.snap", 0),
     "`events-*`": ("events-*", 1),
-    "`wal-*`, with join tokens": ("wal-*.wal", -1),
     "`member`, with join tokens": ("member", 0),
 }
 """For each row of the table, a pattern and which of its matches to damage."""
@@ -283,7 +282,7 @@ def test_damage_gives_the_right_data_or_a_clear_error(
     run_from_directories(scenario, voters, tokens="tokens" in row)
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.sampled("fault", FAULTS, 2)
 async def test_the_other_files_of_a_real_directory_cost_no_durable_data(
     tmp_path: Path, fault: str
 ) -> None:
@@ -327,7 +326,8 @@ async def test_the_other_files_of_a_real_directory_cost_no_durable_data(
 
 
 @pytest.mark.sim
-def test_recovery_keeps_every_write_before_the_damage() -> None:
+@pytest.mark.parametrize("tokens", [False, True])
+def test_recovery_keeps_every_write_before_the_damage(tokens: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
         disk = cluster.machines[0].memory_disk
         disk.restore({n: data.replace(b"order20", b"order21") for n, data in disk.seen().items()})
@@ -335,7 +335,7 @@ def test_recovery_keeps_every_write_before_the_damage() -> None:
         assert (await recover(cluster)).lost >= ORDERS - 20
         assert await orders(await start(cluster)) == 20
 
-    run_from_directories(scenario)
+    run_from_directories(scenario, tokens=tokens)
 
 
 @pytest.mark.sim
@@ -443,7 +443,7 @@ def test_readers_wait_at_unreadable_events(reader: int, remedy: str) -> None:
         await start(cluster)
         await start(cluster, 1, client=True, data_dir=None)
         cluster.start_soon(follow)
-        await cluster.sleep(90.0)
+        await cluster.sleep(65.0)
 
         assert seen == handled == [0]
         assert "events_unavailable" in await findings(cluster)

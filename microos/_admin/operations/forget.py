@@ -113,4 +113,4 @@ async def events(node: Node, *, timeout: float) -> ForgottenEvents:
         raise RejectedError(
             f"node {node.name!r} stores no events; use a voter (`microos status` lists them)"
         )
-    return ForgottenEvents([each.describe() for each in await log.discard_unavailable(timeout)])
+    return ForgottenEvents(await log.discard_unavailable(timeout))

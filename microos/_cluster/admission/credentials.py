@@ -112,12 +112,6 @@ class MemberCredentials(msgspec.Struct, frozen=True, array_like=True):
 _decode_credentials: Decoder[MemberCredentials] = Decoder(MemberCredentials)
 
 
-async def has_credentials(disk: Disk) -> bool:
-    """Return whether a directory's node has been admitted to a cluster that uses join tokens."""
-    credentials = await _read_credentials(disk)
-    return credentials is not None and credentials.is_admitted
-
-
 async def _read_credentials(disk: Disk) -> MemberCredentials | None:
     try:
         data = await read_small(disk, FILE)

@@ -3,10 +3,9 @@
     log and snapshot ─▶ apply all entries ─▶ state ─▶ new epoch, with this node as the only voter
 
 This is the last resort when a majority of the voters is permanently lost, when the only copy of the
-log is damaged (`disk/salvage.py`), or when an entry can't be applied. The other members join the
-new epoch automatically (`epochs.py`). Every number derived from the log includes the epoch, so
-fencing tokens and revisions keep increasing even if the new log is missing the old log's most
-recent entries.
+log is damaged, or when an entry can't be applied. The other members join the new epoch
+automatically (`epochs.py`). Every number derived from the log includes the epoch, so fencing tokens
+and revisions keep increasing even if the new log is missing the old log's most recent entries.
 
 Entries beyond the last known commit index are applied too, because the lost voters may have
 committed them. Locks stay held until their sessions expire, so no lock ever has two owners.

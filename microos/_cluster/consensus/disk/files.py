@@ -132,11 +132,11 @@ class NodeFiles:
             self._runtime.counters["members.file_unreadable"] += 1
             return None
 
-    async def recover(self, *, may_change_id: bool = True) -> OpenLog | None:
+    async def recover(self) -> OpenLog | None:
         """Open the Raft log, quarantining it if corrupt. Return None if there's no cluster yet.
 
         Raises:
-            CorruptionError: If the log is corrupt, and this node couldn't rejoin under a new ID.
+            CorruptionError: If the log is corrupt, and this node is the only voter.
         """
         if not self.identity.cluster:
             return None
@@ -145,7 +145,7 @@ class NodeFiles:
             log = await self._open_log(cluster)
         except CorruptionError as error:
             problem, _, _ = str(error).partition(";")
-            if not may_change_id or await self._is_sole_voter(cluster):
+            if await self._is_sole_voter(cluster):
                 message = f"{problem}; {RECOVERY_ADVICE}"
                 raise CorruptionError(message, reason=error.reason, **error.facts) from error
             await self._quarantine_and_change_id(problem)
