@@ -293,7 +293,9 @@ class NodeFiles:
         return mark, tuple(state_machines.snapshot())
 
 
-def _new_identity(runtime: Runtime, label: str, cluster: bytes, epoch: int) -> DirectoryIdentity:
+def _new_identity(
+    runtime: Runtime, label: str | None, cluster: bytes, epoch: int
+) -> DirectoryIdentity:
     node_id = NodeId(runtime.entropy(16).hex())
     return DirectoryIdentity(node_id=node_id, cluster=cluster, epoch=epoch, label=label)
 
