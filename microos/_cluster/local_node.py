@@ -122,6 +122,7 @@ async def open_local_node(
     listen_locally: Callable[[Address], StreamListener | None] | None = None,
     key_store: OpenKeyStore | None = None,
     role: str = "",
+    files: NodeFiles | None = None,
 ) -> LocalNode:
     """Load a node's files and open its sockets, which `Kernel.close` releases.
 
@@ -131,6 +132,7 @@ async def open_local_node(
             called with the node's address as soon as the port is bound.
         key_store: Opens the directory with the credential that the clients on this machine share.
         role: The start of a generated name. Defaults to `service`.
+        files: The files of a node that won't be started, whose log then stays closed.
 
     Raises:
         UnavailableError: If every port in `bind` is in use.
@@ -138,8 +140,10 @@ async def open_local_node(
         UnauthorizedError: If the join token is rejected.
     """
     # Load what the previous run has left behind.
-    files = await NodeFiles.load(runtime, settings.cluster)
-    recovered_log = await files.recover()
+    recovered_log = None
+    if files is None:
+        files = await NodeFiles.load(runtime, settings.cluster)
+        recovered_log = await files.recover()
     remembered = await files.remembered()
     has_saved_keys = recovered_log is not None and await _has_saved_keys(runtime)
 

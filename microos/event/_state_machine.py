@@ -17,7 +17,7 @@ Retention is based on the timestamps in the Raft log, so every node removes the 
 """
 
 from collections import Counter, deque
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Annotated
 
 import msgspec
@@ -104,6 +104,13 @@ class PausePublishing(msgspec.Struct, frozen=True, array_like=True, tag=3):
     is_paused: bool
 
 
+class DiscardChunks(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """Remove the closed chunks whose loss an operator has accepted."""
+
+    firsts: Annotated[tuple[int, ...], msgspec.Meta(max_length=limits.EVENT_CHUNKS_MAX)]
+    """The position of each chunk's first event."""
+
+
 class PublishResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The result of `PublishEvents`."""
 
@@ -118,12 +125,12 @@ class PublishResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class RetentionResult(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The result of `SetRetention` and `PausePublishing`."""
+    """The result of every command other than `PublishEvents`."""
 
     retention: Retention
 
 
-Command = PublishEvents | SetRetention | PausePublishing
+Command = PublishEvents | SetRetention | PausePublishing | DiscardChunks
 Result = PublishResult | RetentionResult
 
 
@@ -155,7 +162,7 @@ class EventsAppended(msgspec.Struct, frozen=True):
 
 
 class ChunkRemoved(msgspec.Struct, frozen=True):
-    """The retention policy removed a chunk."""
+    """The retention policy or an operator removed a chunk."""
 
     closed: ClosedChunk
 
@@ -240,6 +247,8 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                     return self._publish(command, stamp, events)
                 case SetRetention():
                     self.retention = self.retention._changed(command)
+                case DiscardChunks(firsts):
+                    events.extend(map(ChunkRemoved, self.discard(set(firsts))))
                 case PausePublishing(is_paused) if is_paused != self.is_paused:
                     events.append(PublishingPaused() if is_paused else PublishingResumed())
                     self.is_paused = is_paused
@@ -374,12 +383,24 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             or len(self.closed) > limits.EVENT_CHUNKS_MAX
         ):
             closed = self.closed.popleft()
-            self._size -= closed.size
-            for topic, size in closed.topics.items():
-                self._closed_topics[topic] -= size
-                if not self._closed_topics[topic]:
-                    del self._closed_topics[topic]
+            self._deduct(closed)
             events.append(ChunkRemoved(closed))
+
+    def discard(self, firsts: Container[int]) -> list[ClosedChunk]:
+        """Remove and return the closed chunks that start at these positions. Cost: O(chunks)."""
+        removed = [closed for closed in self.closed if closed.first in firsts]
+        self.closed = deque(closed for closed in self.closed if closed.first not in firsts)
+        for closed in removed:
+            self._deduct(closed)
+        return removed
+
+    def _deduct(self, closed: ClosedChunk) -> None:
+        """Take a chunk that has been removed out of the log's size and of its topics' sizes."""
+        self._size -= closed.size
+        for topic, size in closed.topics.items():
+            self._closed_topics[topic] -= size
+            if not self._closed_topics[topic]:
+                del self._closed_topics[topic]
 
     # Untrusted clients.
 
