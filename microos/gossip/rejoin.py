@@ -9,14 +9,13 @@ from collections.abc import Sequence
 
 from microos._base.backoff import jittered
 from microos._base.types import Address
-from microos.gossip.members import CLIENT, MemberEntry, MemberState
+from microos.gossip.members import MemberEntry, MemberState
 from microos.gossip.prober import Prober
 from microos.gossip.reconnect import (
     EAGER_DELAY_MAX,
     JITTER,
     LONG_DEAD,
     LONG_DEAD_INTERVAL,
-    NO_RESPONSE,
     SEED_SPACING,
     SEEDS_MAX,
     Seed,
@@ -69,25 +68,16 @@ class Rejoiner:
     def on_seed(self, address: Address, now: float) -> None:
         seed = self._state.seeds[address]
         interval = self._state.settings.reconnect_interval
-        if self._state.is_occupied(address):
+        if self._state.must_alert_seeds():
+            interval = min(interval, EAGER_DELAY_MAX)
+        elif self._state.is_occupied(address):
             self._state.timers.set(
                 ("seed", address), now + jittered(interval, JITTER, self._state.random)
             )
             return
-        if CLIENT not in self._state.me.labels and self._are_all_seeds_down():
-            # If they return empty, they must hear from us before they create a second cluster.
-            interval = min(interval, EAGER_DELAY_MAX)
         delay = seed.next_delay(now, interval, self._state.random)
         self._state.timers.set(("seed", address), now + delay)
         self._state.dial_to_join(address, now)
-
-    def _are_all_seeds_down(self) -> bool:
-        state = self._state
-        for address in state.seeds:
-            attempt = state.join_outcomes.get(address, NO_RESPONSE)
-            if state.is_occupied(address) or attempt.outcome == "ok" or attempt.is_rejection:
-                return False
-        return True
 
     def on_dial_former(self, _: object, now: float) -> None:
         """Dial members saved in the previous run, until another live member is discovered."""

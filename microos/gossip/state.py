@@ -29,6 +29,7 @@ from microos.gossip.awareness import Awareness
 from microos.gossip.broadcast import MESSAGES_MAX, BroadcastQueue, Subject, pack, retransmit_limit
 from microos.gossip.digest import RepairScheduler
 from microos.gossip.members import (
+    CLIENT,
     SAVED_MAX,
     GossipTable,
     LocalMember,
@@ -471,6 +472,19 @@ class GossipState:
         return any(
             not entry.is_leaf or entry.node_id == reached for entry in self.others_at(address)
         )
+
+    def must_alert_seeds(self) -> bool:
+        """Return whether all seeds seem to be down, and so could return empty and found a cluster.
+
+        They only listen for an existing one briefly, so we can't wait until they are declared dead.
+        """
+        return CLIENT not in self.me.labels and all(map(self._seems_down, self.seeds))
+
+    def _seems_down(self, seed: Address) -> bool:
+        if occupants := list(self.others_at(seed)):
+            return all(entry.state is MemberState.SUSPECT for entry in occupants)
+        attempt = self.join_outcomes.get(seed)
+        return attempt is None or not (attempt.outcome == "ok" or attempt.is_rejection)
 
     def next_seq(self) -> int:
         """Return a ping sequence number that is unique within this process."""

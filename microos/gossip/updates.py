@@ -474,6 +474,9 @@ class UpdateHandler:
             # The suspicion is for a newer incarnation than the tombstone: the member has rejoined.
             self._revive(entry)
         state.table.move(entry, incarnation, MemberState.SUSPECT, now)
+        if entry.address in state.seeds and state.must_alert_seeds():
+            for address in state.seeds:
+                self._redial_if_seed(address, now)
 
         # This is the number of confirmations that shortens the timeout to its minimum.
         if state.me.is_leaf and by == state.me.node_id:

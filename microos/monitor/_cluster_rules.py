@@ -45,6 +45,10 @@ def _check_leader(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         since = UNKNOWN_TIME  # Something else is to blame, such as a partition.
     else:
         since = _last_death(down, snapshot)
+    if own.cluster or own.voters:
+        advice = f"{_voter_remedy(snapshot)}; {_last_resort(snapshot)}"
+    else:
+        advice = "this node has never been in a cluster; start its seeds, and check its settings"
     yield Finding(
         "no_leader",
         "critical",
@@ -54,7 +58,7 @@ def _check_leader(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             f"{own.name} has no leader, so config changes, locks and events are unavailable: "
             f"{own.reason}"
         ),
-        advice=f"{_voter_remedy(snapshot)}; {_last_resort(snapshot)}",
+        advice=advice,
         since=since,
     )
 
@@ -219,7 +223,7 @@ def _check_replication(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 "permanently lost node"
             ),
         )
-    elif snapshot.under_replicated:
+    elif snapshot.under_replicated and snapshot.own.voters:  # Else there is no cluster yet.
         yield Finding(
             "under_replicated",
             "critical",

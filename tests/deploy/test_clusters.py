@@ -113,7 +113,7 @@ def check_scraped(prometheus: Container, instances: int) -> None:
 
 
 def check_formed(nodes: Sequence[Container], *doctor: str) -> None:
-    """Check that the health commands pass and that doctor succeeds, which takes three voters."""
+    """Check that the health commands pass and that doctor succeeds."""
     for node in nodes:
         node.wait_healthy()
     until(partial(nodes[0].run, *doctor), "doctor finds nothing")
@@ -170,7 +170,7 @@ def check_quorum_recovery(supervisor: Supervisor, client: App, heading: str) -> 
 
     def check_waiting() -> None:
         status = microos(lost[0], "status")
-        if status["members_alive"] < 2 or "to create a new, empty cluster" not in status["reason"]:
+        if status["members_alive"] < 2 or "create a new, empty cluster" not in status["reason"]:
             raise UnavailableError(str(status))
 
     def check_voters() -> None:
@@ -344,22 +344,27 @@ def test_the_readme_application_grows_from_one_machine_to_three(lan: Lan) -> Non
     def order(machine: Container) -> int:
         return int(machine.run("python", "-c", PLACE_ORDER))
 
-    def check_waiting() -> None:
+    def check_status(field: str, text: str) -> None:
         status = json.loads(added[0].run("microos", "status", "--json", "--node", "./data"))
-        if f"waiting for {old.ip}:7946, which may hold" not in status["reason"]:
-            raise UnavailableError(status["reason"])
+        if not re.search(text, str(status[field])):
+            raise UnavailableError(str(status))
 
     alone = start(old, f"exec env {command}")
     alone.wait_healthy()
     assert order(alone) == 99
 
     added = [start(host, files.snippet("embedded")) for host in new]
-    until(check_waiting, "the new machines have met, and wait for the old one")
+    waiting = f"waiting for {old.ip}:7946, which may hold"
+    until(partial(check_status, "reason", waiting), "the new machines wait for only the old one")
     assert order(alone) == 98
     alone.stop()
     machines = [start(old, files.snippet("embedded")), *added]
+    until(partial(check_status, "voters_may_fail", "^1$"), "all three vote")
     check_formed(machines, "sh", "-ec", files.snippet("check"))
     assert [order(each) for each in machines] == [97, 96, 95]
 
-    machines[0].stop()
-    assert order(machines[1]) == 94
+    old.kill_processes()
+    write = ("microos", "config", "set", "probe", "1", "--node", "./data")
+    until(partial(added[0].run, *write), "the new machines have a leader")
+    until(partial(check_status, "members_alive", "^4$"), "no call goes to the dead workers")
+    assert order(added[0]) == 94

@@ -1,7 +1,6 @@
 """Finds the cluster that a new node belongs to, or bootstraps one with the other seeds.
 
-    no seeds ─▶ create a single-node cluster
-    bootstrap=solo, or this node is the only seed ─▶ the same, unless a cluster turns up
+    bootstrap=solo, or no other seeds ─▶ create a single-node cluster, unless one turns up
     several seeds, or bootstrap_expect ─▶ bootstrap a cluster with all other seeds (bootstrap.py)
     otherwise ─▶ wait for a member to announce its cluster
 
@@ -20,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import u64
-from microos._base.types import Address, NodeId, is_loopback
+from microos._base.types import Address, NodeId, is_loopback, parse_port_range
 from microos._cluster.diagnostics import DiskFull, DiskWritable
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
@@ -135,7 +134,10 @@ class ClusterFinder:
             return ""
         census = self.bootstrapper.census
         if census.unanswered:
-            return f"waiting for {', '.join(census.unanswered)}, which may hold a cluster's data"
+            return (
+                f"waiting for {', '.join(census.unanswered)}, which may hold a cluster's data; "
+                "start or restart every seed with the same seeds and secret"
+            )
 
         expected = self._settings.bootstrap_expect
         if len(census.seed_nodes) < expected:
@@ -160,8 +162,8 @@ class ClusterFinder:
     def _how_to_force(self) -> str:
         also = " and without bootstrap_expect" if self._settings.bootstrap_expect else ""
         return (
-            "to create a new, empty cluster without waiting, start exactly one node, once, with "
-            f"MICROOS_BOOTSTRAP=solo (--bootstrap solo){also}"
+            "only if there is no data to keep, you can create a new, empty cluster by starting "
+            f"exactly one node, once, with MICROOS_BOOTSTRAP=solo (--bootstrap solo){also}"
         )
 
     def _is_seed(self) -> bool:
@@ -197,15 +199,18 @@ class ClusterFinder:
         from microos.raft.bootstrap import single_node_cluster
 
         # This node may have lost its disk, in which case its former peers are dialing it.
+        settings = self._settings
+        has_fixed_port = parse_port_range(settings.bind).first != 0
+        may_have_peers = bool(settings.seeds) or (settings.secret is not None and has_fixed_port)
         clock = self._runtime.clock
-        quiet_until = clock.now() + (self._settings.raft.quiet if self._settings.seeds else 0.0)
-        is_only_seed = self._is_only_seed()
-        while clock.now() < quiet_until or (is_only_seed and self._witnesses()):
+        quiet_until = clock.now() + (settings.raft.quiet if may_have_peers else 0.0)
+        heeds_witnesses = may_have_peers and settings.bootstrap == "seeds"
+        while clock.now() < quiet_until or (heeds_witnesses and self._witnesses()):
             await clock.sleep_until(clock.now() + POLL_INTERVAL)
             if existing := self._existing_cluster():
                 return existing
 
-        if is_only_seed:
+        if self._is_only_seed():
             log_event(self._runtime.observe, "warning", "bootstrap.single_node", seed=self._address)
         return single_node_cluster(self._node, self._runtime.entropy(16))
 

@@ -4,7 +4,8 @@ from typing import Any
 
 import pytest
 
-from microos.settings import Settings
+from microos._security.keyring import format_key
+from microos.settings import GossipSettings, Settings
 from microos.testing._sim.machine import PORT
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -84,23 +85,28 @@ def test_one_node_can_found_a_cluster_deliberately_which_then_restarts_without_a
 
 
 @pytest.mark.slow
-@pytest.mark.seeds(2)
-@pytest.mark.parametrize(("seeds", "bootstrap"), [(1, "seeds"), (1, "solo"), (2, "seeds")])
+@pytest.mark.seeds(1)
+@pytest.mark.parametrize("down_for", [0.1, 2.0, 70.0])  # The last outlasts any backoff.
+@pytest.mark.parametrize(
+    ("seeds", "first"), [(1, {}), (1, {"bootstrap": "solo"}), (1, {"seeds": ()}), (2, {})], ids=str
+)
 def test_seeds_that_all_return_empty_join_the_member_that_is_left(
-    seeds: int, bootstrap: str, seed: int
+    seeds: int, first: dict[str, Any], down_for: float, seed: int
 ) -> None:
     async def scenario(cluster: Cluster) -> None:
-        cluster.start(0, bootstrap=bootstrap)
+        cluster.start(0, **first)
         for number in range(1, seeds + 1):
             cluster.start(number)
         await cluster.ready()
         before = cluster_ids(cluster)
 
-        await lose_disks(cluster, seeds, down_for=70.0)  # Long enough for any backoff.
+        await lose_disks(cluster, seeds, down_for=down_for)
 
         assert cluster_ids(cluster) == before
 
-    settings = Settings.local(gossip={"reconnect_interval": 30.0})
+    settings = Settings(
+        gossip=GossipSettings(reconnect_interval=30.0), secret=format_key(bytes(32))
+    )
     run_cluster(scenario, seeds + 1, first=0, seeds=seeds, seed=seed, settings=settings)
 
 
@@ -126,5 +132,7 @@ def test_a_seed_that_only_joins_is_named() -> None:
         await cluster.sleep(8.0)
 
         assert "waiting for n2 to take part" in cluster[0].statistics().reason
+        advice = [each.advice for each in await cluster[0].monitor.findings()]
+        assert not any("recover" in each or "don't stop" in each for each in advice)
 
     run_cluster(scenario, 3, first=2)
