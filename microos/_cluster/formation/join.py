@@ -119,6 +119,8 @@ class ClusterFinder:
 
         if self._may_bootstrap and (awaited := self._awaited()):
             return f"{awaited}; {self._how_to_force()}"
+        if self._may_bootstrap and self._bootstraps_alone():
+            return "listening for an existing cluster before creating one"
         if seeds_ok and not self._is_seed():
             return (
                 f"waiting for the seeds {seeds} to bootstrap a cluster; this node is not a seed, "
@@ -180,7 +182,7 @@ class ClusterFinder:
         Args:
             on_disk: Called when the disk fills up, and when it has free space again.
         """
-        if not self._settings.seeds or self._settings.bootstrap == "solo" or self._is_only_seed():
+        if self._bootstraps_alone():
             return await self._find_or_create_alone()
 
         # A node that may only join runs the bootstrapper too. Its seed list is then empty, so it
@@ -243,6 +245,10 @@ class ClusterFinder:
             send=self._send,
             on_diagnostic=partial(self._on_diagnostic, on_disk),
         )
+
+    def _bootstraps_alone(self) -> bool:
+        settings = self._settings
+        return not settings.seeds or settings.bootstrap == "solo" or self._is_only_seed()
 
     def _is_only_seed(self) -> bool:
         """Return whether the settings ask this node to bootstrap a cluster on its own."""
