@@ -54,6 +54,9 @@ CLIENT_PROCESSES_MAX = 256
 CLIENT_SESSIONS_MAX = 2048
 """The maximum number of sessions that the untrusted clients on one machine hold."""
 
+CLIENT_POLLS_MAX = 4096
+"""The number of long polls that an untrusted machine keeps open at one endpoint of a member."""
+
 CLIENT_RECORDS_MAX = 4 * MIB
 """The maximum total size of the records that the untrusted clients on one machine announce."""
 
@@ -189,6 +192,9 @@ DOCUMENT_MAX = 1 * MIB
 DOCUMENTS_MAX = 100_000
 DOCUMENTS_BYTES_MAX = 64 * MIB
 """The maximum total size of all config documents, which every node keeps in memory."""
+
+DOCUMENT_VALUES_MAX = 65_536
+"""The number of values in a document, including maps and lists. Each patch decodes them all."""
 
 DOCUMENT_DEPTH_MAX = 64
 """The maximum nesting depth of maps and lists in a config document.
@@ -365,7 +371,7 @@ CLIENT_TOPIC_SUBSCRIPTIONS_MAX = 4096
 CLIENT_WILDCARD_SEGMENTS_MAX = 512
 """The number of segments, from the first wildcard on, that an untrusted machine makes others try.
 
-It applies to its subscriptions with the same prefix, and to each reader or group of durable events.
+It applies to its subscriptions (see `event/_client_load.py`), and again to its consumer groups.
 """
 TOPIC_CACHE_SIZE = 4096
 """The number of topics whose subscribers a publisher caches."""

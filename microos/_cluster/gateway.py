@@ -17,10 +17,13 @@ invalid token, the gateway therefore gives the client a moment to renew it.
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from math import inf
 
-from microos._base.types import NodeId, is_untrusted
+from microos._base import limits
+from microos._base.types import NodeId, is_untrusted, registered_id
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.incoming import Handler, IncomingCall
 from microos._security.access import (
@@ -32,7 +35,7 @@ from microos._security.access import (
     TokenRecipient,
     on_behalf_of,
 )
-from microos.errors import MicroosError, UnavailableError
+from microos.errors import LimitError, MicroosError, UnavailableError
 from microos.rpc.messages import COMMAND, CONSOLE, HandlerResponse
 
 TOKEN = "microos.token"
@@ -60,6 +63,8 @@ class ClientGateway:
         self._presented: dict[NodeId, tuple[str, str]] = {}
         """The token and the service of each client that `identify` has recently asked."""
         self._forget_at = -inf
+        self._polls: Counter[tuple[NodeId, str]] = Counter()
+        """The weight of the open long polls, by machine and endpoint."""
         if calls.request_token is not None:
             calls.serve(TOKEN, self._present_token, while_draining=True)
 
@@ -81,6 +86,24 @@ class ClientGateway:
                 return await handler(call)
 
         return authenticated
+
+    @contextmanager
+    def polling(self, call: IncomingCall, weight: int = 1) -> Iterator[None]:
+        """Count a long poll against its machine's limit, because one write may wake them all."""
+        key = (registered_id(call.caller), call.endpoint)
+        if self._polls[key] + weight > limits.CLIENT_POLLS_MAX:
+            raise LimitError(
+                f"an untrusted machine may have {limits.CLIENT_POLLS_MAX} open reads at "
+                f"{call.endpoint}; subscribe once, and distribute the data in the application",
+                reason="count",
+            )
+        self._polls[key] += weight
+        try:
+            yield
+        finally:
+            self._polls[key] -= weight
+            if not self._polls[key]:
+                del self._polls[key]
 
     async def authenticate(self, call: IncomingCall) -> Actor:
         """Identify the sender of a request. Long-running handlers repeat this as time passes.

@@ -229,7 +229,14 @@ class ClusterDocuments:
             )
         if not fields:
             return PutDocument(
-                namespace, name, data, if_version=if_version, author=author, hlc=hlc, reason=reason
+                namespace,
+                name,
+                data,
+                if_version=if_version,
+                author=author,
+                hlc=hlc,
+                reason=reason,
+                limits_values=True,
             )
         return PatchDocument(
             namespace,
@@ -240,6 +247,7 @@ class ClusterDocuments:
             author=author,
             hlc=hlc,
             reason=reason,
+            limits_values=True,
         )
 
     def earlier_value(self, path: str, version: int, namespace: str) -> bytes | None:

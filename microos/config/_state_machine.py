@@ -259,7 +259,10 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         if not isinstance(command, DeleteDocument):
             value = command.document if isinstance(command, PutDocument) else command.value
             _check_size(command.name, value)
+            _check_values(command.name, value, self.get(command.namespace, command.name))
         self.check_client_write(command)
+        if not (isinstance(command, DeleteDocument) or command.limits_values):
+            access.reject(f"config.write/{command.name}", "the command evades the limit on values")
 
     def projection(self, access: Authorizer) -> _ConfigState:
         """Return the documents that a client may read, with their history and their secrets."""
@@ -416,6 +419,34 @@ def _check_size(name: str, document: bytes) -> None:
         )
 
 
+def _check_values(name: str, document: bytes, current: StoredDocument | None) -> None:
+    """Reject too many values. A larger document from 0.4.0 may change, but not gain any."""
+    if len(document) <= limits.DOCUMENT_VALUES_MAX:
+        return  # Each value takes at least one byte.
+    count = _count_values(document)
+    if count <= limits.DOCUMENT_VALUES_MAX:
+        return
+    if current is None or count > _count_values(current.document):
+        raise LimitError(
+            f"config document {name!r} would have more than {limits.DOCUMENT_VALUES_MAX} values, "
+            "counting maps and lists; split it into smaller documents",
+            reason="count",
+        )
+
+
+def _count_values(document: bytes) -> int:
+    try:
+        values = [_decode_value(document)]
+    except (RemoteProtocolError, TypeError):
+        return 0  # `decode_plain` rejects it.
+    for value in values:  # The list grows as we go.
+        if isinstance(value, dict):
+            values.extend(value.values())
+        elif isinstance(value, list):
+            values.extend(value)
+    return len(values)
+
+
 def _check_version(
     command: ConfigCommand, current: StoredDocument | None, version: Version
 ) -> None:
@@ -435,13 +466,17 @@ def _document_after(command: ConfigCommand, current: StoredDocument | None) -> b
     """Return the canonical document that results from a command, or None if it is deleted."""
     match command:
         case PutDocument():
-            return _canonical(command.document)
+            document = _canonical(command.document)
         case DeleteDocument(path=()):
             return None
         case DeleteDocument():
             return None if current is None else _delete_field(current.document, command.path)
         case PatchDocument():
-            return _set_field(current, (command.name, *command.path), decode_plain(command.value))
+            value = decode_plain(command.value)
+            document = _set_field(current, (command.name, *command.path), value)
+    if command.limits_values:
+        _check_values(command.name, document, current)
+    return document
 
 
 def _set_field(current: StoredDocument | None, path: tuple[str, ...], value: Any) -> bytes:

@@ -121,6 +121,8 @@ class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
     time: _Time = 0.0
     """The current Unix time according to the consumer, for the audit log."""
     fitness: ConsumerFitness = ConsumerFitness()
+    limits_wildcards: bool = False
+    """Set by untrusted clients. The entries of 0.4.0 lack it, and replay without that limit."""
 
 
 class LeaveGroup(msgspec.Struct, frozen=True, array_like=True, tag=2):

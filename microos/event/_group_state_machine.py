@@ -59,7 +59,12 @@ from microos.event._group_commands import (
 )
 from microos.event._group_failures import FailuresSnapshot, GroupFailures, Intervention
 from microos.event._record import PARTITIONS
-from microos.event._topic import check_client_patterns, require_read, require_subscribable
+from microos.event._topic import (
+    check_client_patterns,
+    require_read,
+    require_subscribable,
+    wildcard_segments,
+)
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import AdmissionChange, TypedStateMachine
 
@@ -207,6 +212,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             case JoinGroup():
                 # An untrusted client's group may have to give up the name. The join then creates a
                 # new group, so this must precede the test for `is_new`.
+                if command.limits_wildcards:  # Concurrent joins may all have passed `authorize`.
+                    self._check_wildcards(command)
                 self._make_way(command, stamp, events)
                 is_new = command.group not in self.groups
                 self._join((session, command.consumer), command, events)
@@ -355,6 +362,27 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 f"cannot create consumer group {body.group!r}: an untrusted client and its service "
                 f"may hold at most {limits.CLIENT_GROUPS_MAX} groups; delete unused groups with "
                 "`microos event delete-group`",
+                reason="count",
+            )
+
+    def _check_wildcards(self, join: JoinGroup) -> None:
+        """Raise `LimitError` if a client adds too many wildcards to the groups that it holds."""
+        wanted = sum(map(wildcard_segments, join.patterns))
+        if not wanted:
+            return
+        machine_id = registered_id(join.client_id)
+        held = {
+            name: sum(map(wildcard_segments, group.patterns))
+            for name, group in self.groups.items()
+            if not group.is_orphan
+            and (machine_id in group.holders or group.service == join.service)
+        }
+        growth = wanted - held.get(join.group, 0)
+        if growth > 0 and sum(held.values()) + growth > limits.CLIENT_WILDCARD_SEGMENTS_MAX:
+            raise LimitError(
+                f"cannot join consumer group {join.group!r}: the groups of an untrusted client and "
+                f"its service may have {limits.CLIENT_WILDCARD_SEGMENTS_MAX} segments from their "
+                "first wildcards on; delete unused groups with `microos event delete-group`",
                 reason="count",
             )
 
@@ -608,6 +636,9 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             case JoinGroup():
                 self._authorize_join(command, access, resource)
                 self._require_room_for_consumer(command)
+                self._check_wildcards(command)
+                if any(map(wildcard_segments, command.patterns)) and not command.limits_wildcards:
+                    access.reject(resource, "the command evades the limit on wildcards")
             case LeaveGroup():
                 pass  # This can only affect a consumer of the client's own session.
             case CommitOffsets():

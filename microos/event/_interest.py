@@ -59,8 +59,9 @@ from microos.errors import (
     UnauthorizedError,
     UnavailableError,
 )
+from microos.event._client_load import ClientLoad
 from microos.event._pattern_index import PatternIndex
-from microos.event._topic import require_subscribable, wildcard_segments
+from microos.event._topic import require_subscribable
 from microos.gossip.members import MEMBERS_MAX, GossipMember, MemberState
 
 ENDPOINT = "microos.subscriptions"
@@ -284,8 +285,8 @@ class _SubscriptionTable:
         self._index = PatternIndex[tuple[PeerId, str]]()
         self._sizes: Counter[NodeId] = Counter()
         """The size of each node's subscriptions. A machine's untrusted clients count as one."""
-        self._loads: Counter[tuple[NodeId, str]] = Counter()
-        """The sum of `_loads_of` over the subscriptions."""
+        self._loads: dict[NodeId, ClientLoad] = {}
+        """The load of each untrusted machine."""
 
     def of(self, id: PeerId) -> Mapping[str, Subscription]:
         return self._by_process.get(id, {})
@@ -299,20 +300,18 @@ class _SubscriptionTable:
 
     def is_crowded(self, id: PeerId, subscription: Subscription) -> bool:
         """Return whether a subscription would make some topic too expensive to publish to."""
-        for (machine, prefix), load in _loads_of(id, subscription).items():
-            if prefix.endswith("*"):
-                limit = limits.CLIENT_WILDCARD_SEGMENTS_MAX
-            else:
-                limit = limits.CLIENT_TOPIC_SUBSCRIPTIONS_MAX
-            if self._loads[machine, prefix] + load > limit:
-                return True
-        return False
+        if not is_untrusted(id.node_id):
+            return False
+        load = self._loads.get(registered_id(id.node_id)) or ClientLoad()
+        return not load.has_room(subscription.patterns)
 
     def add(self, id: PeerId, subscription: Subscription) -> None:
         self.remove(id, [subscription.name])
         self._by_process.setdefault(id, {})[subscription.name] = subscription
-        self._sizes[registered_id(id.node_id)] += _size_of(subscription)
-        self._loads.update(_loads_of(id, subscription))
+        machine = registered_id(id.node_id)
+        self._sizes[machine] += _size_of(subscription)
+        if is_untrusted(id.node_id):
+            self._loads.setdefault(machine, ClientLoad()).add(subscription.patterns)
         for pattern in subscription.patterns:
             self._index.add(pattern, (id, subscription.name))
             self._evict(pattern)
@@ -326,10 +325,8 @@ class _SubscriptionTable:
             if subscription is None:
                 continue
             self._sizes[machine] -= _size_of(subscription)
-            for key, load in _loads_of(id, subscription).items():
-                self._loads[key] -= load
-                if not self._loads[key]:
-                    del self._loads[key]
+            if is_untrusted(id.node_id):
+                self._loads[machine].remove(subscription.patterns)
             for pattern in dict.fromkeys(subscription.patterns):
                 self._index.remove(pattern, (id, name))
                 self._evict(pattern)
@@ -337,6 +334,7 @@ class _SubscriptionTable:
             self._by_process.pop(id, None)
         if not self._sizes[machine]:
             del self._sizes[machine]
+            self._loads.pop(machine, None)
 
     def clear(self, id: PeerId) -> None:
         self.remove(id, list(self.of(id)))
@@ -417,8 +415,8 @@ class SubscriptionDirectory:
             raise LimitError(
                 f"cannot subscribe to {subscription.patterns[0]!r}: an untrusted machine may have "
                 f"{limits.CLIENT_TOPIC_SUBSCRIPTIONS_MAX} subscriptions to one topic, and "
-                f"{limits.CLIENT_WILDCARD_SEGMENTS_MAX} segments in the wildcards after one "
-                "prefix; subscribe once, and distribute the messages in the application",
+                f"{limits.CLIENT_WILDCARD_SEGMENTS_MAX} segments from the first wildcards "
+                "on; subscribe once, and distribute the messages in the application",
                 reason="count",
             )
 
@@ -975,16 +973,3 @@ class SubscriptionDirectory:
 def _size_of(subscription: Subscription) -> int:
     """Count the segments of a subscription's patterns, each of which takes room in the index."""
     return max(1, sum(pattern.count(".") + 1 for pattern in subscription.patterns))
-
-
-def _loads_of(id: PeerId, subscription: Subscription) -> Counter[tuple[NodeId, str]]:
-    """Return what an untrusted subscription costs publishers, by its machine and by prefix.
-
-    A prefix ends with a pattern's first `*`. A publisher only tries the prefixes of its topic.
-    """
-    loads: Counter[tuple[NodeId, str]] = Counter()
-    if is_untrusted(id.node_id):
-        for pattern in subscription.patterns:
-            before, wildcard, _ = pattern.partition("*")
-            loads[registered_id(id.node_id), before + wildcard] += wildcard_segments(pattern) or 1
-    return loads

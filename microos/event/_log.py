@@ -43,7 +43,13 @@ from microos.event._state_machine import (
     SetRetention,
 )
 from microos.event._store import GAP, GAP_ADVICE, READ, EventPage, ReadEventsRequest
-from microos.event._topic import check_client_patterns, may_read, require_read, require_subscribable
+from microos.event._topic import (
+    check_client_patterns,
+    may_read,
+    require_read,
+    require_subscribable,
+    wildcard_segments,
+)
 from microos.gossip.members import listed_members
 from microos.raft.composite import StateMachineRestored
 
@@ -324,11 +330,12 @@ class EventLog:
         require = require_read if request.after is None else require_subscribable
         require(kernel.access, request.event_filter.patterns)
         readable = self._only_readable(request.event_filter)  # A wildcard may match other topics.
+        weight = sum(wildcard_segments(each) or 1 for each in request.event_filter.patterns)
 
         # A long poll can outlast the permissions with which it began. A change of the rules
         # cancels it, and the client is authenticated again before it gets the page.
         is_still_permitted = False
-        with kernel.access_control.until_rules_change():
+        with kernel.gateway.polling(call, weight), kernel.access_control.until_rules_change():
             page = await self._respond(request, readable)
             is_still_permitted = await kernel.gateway.authenticate(call) == client
         if not is_still_permitted:

@@ -11,7 +11,7 @@ from microos._base.types import NodeId
 from microos._cluster.consensus.ask_member.failover import MemberAsker, is_denial, is_verdict
 from microos._cluster.kernel import Kernel
 from microos._execution.handle import in_caller
-from microos.errors import MicroosError, NoQuorumError, UnavailableError
+from microos.errors import LimitError, MicroosError, NoQuorumError, UnavailableError
 from microos.event._chunk import EventFilter
 from microos.event._publisher import EventPublisher
 from microos.event._state_machine import PublishResult, Retention, SetRetention
@@ -118,4 +118,4 @@ class RemoteLog:
 
 def _is_final(error: MicroosError) -> bool:
     # A member only reports a gap once it has asked all the others for the events.
-    return is_denial(error) or error.reason == GAP
+    return is_denial(error) or isinstance(error, LimitError) or error.reason == GAP

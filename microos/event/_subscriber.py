@@ -547,6 +547,7 @@ class GroupConsumer:
             since=since,
             time=self._clock.wall(),
             fitness=self._fitness(),
+            limits_wildcards=local.is_untrusted,
         )
 
     async def _log_backlog(self, after: int, end: int) -> None:

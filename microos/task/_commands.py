@@ -234,6 +234,7 @@ Verdict = Literal[
     "ignored",
     "conflict",
     "full",
+    "machine_full",
     "unknown_dependency",
     "cycle",
     "overlapped",
@@ -242,11 +243,15 @@ Verdict = Literal[
 ]
 """The outcome of an operation. A `deferred` one had no effect, and must be submitted again."""
 
-OWN_MACHINE = "*"
-"""Stands in for the largest backlog if it is the sender's machine that has used up its share."""
+NO_ROOM: tuple[Verdict, ...] = ("full", "machine_full")
+"""The verdicts for exceeding a limit of the cluster, and one of the sender's untrusted machine."""
 
 
 class TaskVerdicts(msgspec.Struct, frozen=True, array_like=True, tag=1):
     verdicts: tuple[Verdict, ...] = ()
     largest: str = ""
     """If a verdict is `full`, the function or topic whose backlog takes the most space."""
+
+    @property
+    def lacks_room(self) -> bool:
+        return any(verdict in NO_ROOM for verdict in self.verdicts)

@@ -29,7 +29,7 @@ from microos._values.times import to_datetime
 from microos.errors import LimitError, UnavailableError, UncertainError
 from microos.sync._leader_task import BoundLeaderTask, LeaderTask
 from microos.sync._lock import Lease
-from microos.task._commands import Verdict
+from microos.task._commands import NO_ROOM, Verdict
 from microos.task._cron import CronExpression, CronSchedule
 from microos.task._function import takes_tick
 from microos.task._inspector import TaskInspector
@@ -172,7 +172,7 @@ class _Ticker:
         else:
             verdict = await self._enqueue(command, tick)
 
-        if verdict == "full":
+        if verdict in NO_ROOM:
             raise LimitError(
                 f"cannot run the schedule of {self._name}: its share of `task.quota` is used up, "
                 f"the service or this machine already has {limits.SERVICE_SCHEDULES_MAX} "

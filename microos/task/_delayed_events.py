@@ -25,7 +25,7 @@ from microos._values.times import Duration, Instant
 from microos.errors import MicroosError, OverloadedError, RejectedError, UncertainError
 from microos.event._record import EventRecord, decode_record
 from microos.event._writer import EventWriter
-from microos.task._commands import DelayEvent, SettleDelayedEvents
+from microos.task._commands import NO_ROOM, DelayEvent, SettleDelayedEvents
 from microos.task._record import TaskRecord
 from microos.task._state_machine import TaskStateMachine
 from microos.task._store import TaskStore
@@ -76,10 +76,10 @@ class DelayedEvents:
         for batch in in_batches(operations, lambda operation: (operation.record,)):
             try:
                 result = await self._store.submit(batch, timeout)
-                if "full" in result.verdicts:
+                if result.lacks_room:
                     # The state machine stores no event after the first one that doesn't fit.
-                    stored += result.verdicts.index("full")
-                    raise quota_error(f"cannot delay an event on {topic!r}", result.largest)
+                    stored += sum(verdict not in NO_ROOM for verdict in result.verdicts)
+                    raise quota_error(f"cannot delay an event on {topic!r}", result)
             except MicroosError as error:
                 if not stored:
                     raise

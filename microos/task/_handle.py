@@ -253,8 +253,8 @@ class TaskHandle(Handle, Generic[R]):
         self._is_original = False
         request = ChangeTask(self.id, await self._writable_name(timeout), action)
         result = await self._store.submit([request], timeout)
-        if "full" in result.verdicts:
-            raise quota_error(f"cannot retry task {self.id!r}", result.largest)
+        if result.lacks_room:
+            raise quota_error(f"cannot retry task {self.id!r}", result)
         return "done" in result.verdicts
 
     async def _writable_name(self, timeout: float) -> str:

@@ -232,7 +232,7 @@ class TaskInspector:
         upcoming_events = [table[key] for key in upcoming_keys]
         postponed_topics = {event.name for event in upcoming_events if _is_postponed(event)}
         has_due_event = any((event.due or 0.0) <= now for event in upcoming_events)
-        has_due_task = state_machine.next_due <= now or state_machine.has_unfinished_steps
+        has_due_task = state_machine.next_due <= now or state_machine.has_leftover_work
 
         schedules = [
             self._schedule_status(name, stored)

@@ -13,7 +13,7 @@ Invariants:
 
 - After each command, no queued task is left that `_placement.py` has a worker for. A command that
   would cause too much work leaves the rest to the leader's next `AdvanceTasks` (`_timer.py`).
-- A command stops after about `WORK_MAX` steps, and its sender submits the rest again.
+- A command stops after about `STEPS_MAX` steps, and its sender submits the rest again.
 - A task is assigned again only after its attempt has been reported, handed back or has lost its
   session. Only the attempt with the task's current fencing number can change it.
 - Only finished tasks are removed without being asked.
@@ -38,7 +38,7 @@ from microos.event._state_machine import EventStateMachine, PublishEvents
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import AdmissionChange, TypedStateMachine
 from microos.task._commands import (
-    OWN_MACHINE,
+    NO_ROOM,
     AdvanceTasks,
     AttemptOutcome,
     ChangeTask,
@@ -81,17 +81,18 @@ from microos.task._worker_table import AssignedAttempt, WorkerTable, WorkerTable
 
 NUMBER = 13
 
-STEPS_MAX = 1024
+RELEASES_MAX = 1024
 """The number of tasks that one command may release or expire, so that it can't block the loop."""
 
-WORK_MAX = 16_384
-"""The steps after which a command defers its operations, and again its assignments.
+STEPS_MAX = 16_384
+"""A command gets this many steps for its operations, and as many again for assignments.
 
 A small operation can touch much: a step is a dependency, a worker or part of a stored task. Steps
 decide what an entry does, so counting them differently would change how old entries replay.
 """
 
 ASSIGNMENT_STEPS = 8
+"""The steps for trying to assign a task, on top of those for the workers and tasks it visits."""
 
 HISTORY_MAX = 32
 """The number of attempts that a task lists, which covers the default budgets."""
@@ -171,7 +172,6 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
         self._machine = ""
         """The untrusted machine that has sent the current command, if any."""
-        self._is_machine_full = False
         self._steps = 0
         # What the current command has changed.
         self._finished: list[str] = []
@@ -237,8 +237,6 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         changed = self._conclude()  # This is what assigns the tasks.
         events.append(changed)
 
-        if self._is_machine_full:
-            return TaskVerdicts(verdicts, OWN_MACHINE)
         # If the quota is used up, tell the caller which function has the largest backlog.
         largest = self.tasks.largest_backlog() if "full" in verdicts else ""
         return TaskVerdicts(verdicts, largest)
@@ -285,12 +283,11 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 self.workers.forget_undeclared(self.uptime)
         self._log_time = stamp.time
         self._machine = ""
-        self._is_machine_full = False
         self._steps = 0
 
     @property
     def _is_out_of_steps(self) -> bool:
-        return self._limits_work and self._steps >= WORK_MAX
+        return self._limits_work and self._steps >= STEPS_MAX
 
     def _conclude(self) -> TasksChanged:
         """Do whatever the command has made possible, and return what has changed."""
@@ -310,19 +307,20 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def _apply_all(
         self, operations: tuple[TaskOperation, ...], session: SessionId
     ) -> Iterator[Verdict]:
-        has_rejected_event = False
+        rejection: Verdict | None = None
         for operation in operations:
             if not isinstance(operation, DelayEvent):
                 yield "deferred" if self._is_out_of_steps else self._apply(operation, session)
                 continue
             # `publish_many` reports that a prefix was stored, so a small event must not slip in.
-            verdict = "full" if has_rejected_event else self._delay_event(operation)
-            has_rejected_event = verdict == "full"
+            verdict = rejection or self._delay_event(operation)
+            if verdict in NO_ROOM:
+                rejection = verdict
             yield verdict
 
     def _apply(self, operation: TaskOperation, session: SessionId) -> Verdict:
         if isinstance(operation, RegisterWorker | PauseWorker):
-            self._steps += WORK_MAX  # Each may visit all of a worker's functions and attempts.
+            self._steps += STEPS_MAX  # Each may visit all of a worker's functions and attempts.
         elif not isinstance(operation, DelayEvent):
             self._steps += self.tasks.steps_to_read(task_key(operation.name, operation.id))
 
@@ -361,8 +359,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         if isinstance(dependency_keys, str):
             return dependency_keys
         if dependency_keys and key in self.dependencies.dependents:
-            self._steps += STEPS_MAX  # Only then does it take a search to rule out a cycle.
-        if self.dependencies.may_form_cycle(key, dependency_keys, STEPS_MAX):
+            self._steps += RELEASES_MAX  # Only then does it take a search to rule out a cycle.
+        if self.dependencies.may_form_cycle(key, dependency_keys, RELEASES_MAX):
             return "cycle"
 
         task = TaskRecord(
@@ -379,7 +377,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             machine=self._machine,
         )
         if not self._claim_functions([request.name]):
-            return "full"
+            return "machine_full"
         return self._admit(key, task)
 
     def _resolve(self, after: tuple[TaskReference, ...], dependent: str) -> list[str] | Verdict:
@@ -418,7 +416,6 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             for name in sorted(claimed.keys() - in_use):
                 del claimed[name]
         if len(claimed) + len(new) > limits.CLIENT_TASK_NAMES_MAX:
-            self._is_machine_full = True
             return False
         claimed.update(dict.fromkeys(new))
         return True
@@ -427,8 +424,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         """Store a new, replaced or retried task, if its function and machine have room for it."""
         task.serial = self._next_serial()
         if exceeded := self.tasks.exceeded_share(key, task):
-            self._is_machine_full |= bool(self._machine) and exceeded == "machine"
-            return "full"
+            # An operator who retries a client's task mustn't be told that their machine is full.
+            return "machine_full" if self._machine and exceeded == "machine" else "full"
         self.dependencies.unblock(key)  # The task that this one replaces may have been blocked.
 
         unmet: list[str] = []
@@ -467,7 +464,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def _release_decided(self) -> None:
         """Schedule or fail the blocked tasks whose dependencies have finished."""
         decided = self.dependencies.state.decided
-        for _ in range(STEPS_MAX):
+        for _ in range(RELEASES_MAX):
             if not decided:
                 return
             # Both branches unblock the task, which removes it from `decided`. A failure may add its
@@ -559,6 +556,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         """Assign tasks until none can start. Functions take turns, one task at a time."""
         turns = self.workers.state.turns
         self.workers.review_stalled(self.tasks.changed_queues, self.uptime)
+        # Assignments get steps of their own, or a stream of large commands could starve them.
         self._steps = 0
 
         # The function whose last assignment is the oldest is at the top of the heap.
@@ -634,10 +632,9 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
     def _register_worker(self, session: int, request: RegisterWorker) -> Verdict:
         if self._machine and not self.workers.has_room_for(request, self._machine, session):
-            self._is_machine_full = True
-            return "full"
+            return "machine_full"
         if not self._claim_functions([function.name for function in request.functions]):
-            return "full"
+            return "machine_full"
         self.workers.register(session, request, self._machine, self.uptime)
         return "done"
 
@@ -903,13 +900,13 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         self.tasks.state.limits = command.limits
         self.workers.set_suspected(command.suspected)
         # Expiry comes first, so that a task that is both due and expired is never queued.
-        for key in keys_until(self.tasks.expiring, command.now, STEPS_MAX):
+        for key in keys_until(self.tasks.expiring, command.now, RELEASES_MAX):
             self._expire(key, self.tasks[key])
-        for key in keys_until(self.tasks.delayed_tasks, command.now, STEPS_MAX):
+        for key in keys_until(self.tasks.delayed_tasks, command.now, RELEASES_MAX):
             task = self.tasks[key]
             self._requeue(task)
             self.tasks.put(key, task)
-        for key in keys_until(self.tasks.under_review, self.uptime, STEPS_MAX):
+        for key in keys_until(self.tasks.under_review, self.uptime, RELEASES_MAX):
             self._review(key, self.tasks[key])
         self.tasks.remove_outdated(self.uptime)
         for name, schedule in list(self.schedules.items()):
@@ -917,7 +914,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 del self.schedules[name]
 
     @property
-    def has_unfinished_steps(self) -> bool:
+    def has_leftover_work(self) -> bool:
         """Whether the last command has left work for the next one."""
         return bool(self.dependencies.state.decided or self._assignable()) or self.tasks.must_evict
 
@@ -984,6 +981,9 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         if command.expected_cursor != cursor:
             return "ignored"
         if stored is None:
+            own = [each for each in self.schedules.values() if each.machine == self._machine]
+            if self._machine and len(own) >= limits.SERVICE_SCHEDULES_MAX:
+                return "machine_full"
             if not self._make_room_for_schedule(name):
                 return "full"
             stored = ScheduleRecord(command.spec, command.cursor, command.next_tick)
@@ -1009,19 +1009,16 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
         run_id = self._unused_id(name, run)
         request = EnqueueTask(run_id, name, run.arguments, has_own_id=False, span=run.span)
-        if self._enqueue(request) != "done":
-            return "full"  # The cursor stays, so that the tick can be tried again.
+        verdict = self._enqueue(request)
+        if verdict != "done":
+            # The cursor stays, so that the tick can be tried again.
+            return verdict if verdict in NO_ROOM else "full"
         self.schedules[name] = msgspec.structs.replace(advanced, last_run=run_id)
         return "done"
 
     def _make_room_for_schedule(self, name: str) -> bool:
         """Return whether a new schedule fits, if necessary in place of an orphan."""
         schedules = self.schedules
-        own = [each for each in schedules.values() if each.machine == self._machine]
-        if self._machine and len(own) >= limits.SERVICE_SCHEDULES_MAX:
-            self._is_machine_full = True
-            return False
-
         siblings = [each for each in schedules if service_of(each) == service_of(name)]
         if len(siblings) >= limits.SERVICE_SCHEDULES_MAX:
             rivals = siblings
@@ -1097,9 +1094,9 @@ def _check_size(batch: TaskBatch) -> None:
             items += len(operation.after)
         elif isinstance(operation, RegisterWorker):
             items += len(operation.functions)
-    if items > 2 * WORK_MAX:
+    if items > 2 * STEPS_MAX:
         raise LimitError(
-            f"a command may list {2 * WORK_MAX} dependencies and functions, got {items}; split it",
+            f"a command may list {2 * STEPS_MAX} dependencies and functions, got {items}; split it",
             reason="count",
         )
 

@@ -12,7 +12,7 @@ from microos._base.types import is_untrusted, registered_id
 from microos._cluster.kernel import Kernel
 from microos._values.times import Duration, Instant, is_datetime, to_seconds, to_unix_time
 from microos.errors import LimitError
-from microos.task._commands import OWN_MACHINE
+from microos.task._commands import TaskVerdicts
 from microos.task._record import TIME_MAX
 
 ID_BYTES = 12
@@ -73,15 +73,16 @@ def expiry_time(clock: Clock, expires: Duration | Instant | None) -> float | Non
     return float(time)
 
 
-def quota_error(problem: str, largest: str) -> LimitError:
-    """Return the error for the verdict `full`, given the function with the largest backlog."""
-    if largest == OWN_MACHINE:
+def quota_error(problem: str, result: TaskVerdicts) -> LimitError:
+    """Return the error for a result that `lacks_room`."""
+    if "machine_full" in result.verdicts:
         return LimitError(
             f"{problem}: this machine has used up its share of the task quota, or has tasks of "
             f"{limits.CLIENT_TASK_NAMES_MAX} functions; add workers, delete tasks, or raise "
             "`task.quota` on the voters",
             reason="quota",
         )
+    largest = result.largest
     if not largest:
         return LimitError(f"{problem}: it is too large for `task.quota`", reason="quota")
     return LimitError(

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
 from math import inf
 from struct import Struct
 from typing import Any, Literal, TypeAlias
@@ -57,11 +58,17 @@ Without it, one function's failures could fill the quota, and every new result w
 the very command that stores it.
 """
 
+MACHINE_FINISHED_SHARE = 1 / 2
+"""The part of that space beyond which an untrusted machine's finished tasks are evicted first.
+
+They can't count as backlog: old results would then keep the machine from enqueuing anything.
+"""
+
 REMOVALS_MAX = 4096
 """The number of finished tasks that one command may remove, so that it can't block the loop."""
 
 BYTES_PER_STEP = 256
-"""How much of a stored task a command can read in one step of its `WORK_MAX`."""
+"""How much of a stored task a command can read in one step of its `STEPS_MAX`."""
 
 DETAILS_DROPPED = "only its outcome was kept, to stay within `task.quota`"
 
@@ -88,6 +95,38 @@ class TaskTableState(msgspec.Struct, array_like=True):
     """When that last happened, on the state machine's uptime, and the ID's age, in seconds."""
 
 
+@dataclass
+class _FinishedTasks:
+    """Indexes of finished tasks, oldest first, and the bytes that those tasks take."""
+
+    completed: Index = field(default_factory=SortedList)
+    """The tasks that have succeeded or been cancelled."""
+    failed: Index = field(default_factory=SortedList)
+    held: Index = field(default_factory=SortedList)
+    """The failed tasks whose arguments didn't fit the function. They aren't in `failed`."""
+    size: int = 0
+    completed_size: int = 0
+
+    def account(self, key: str, task: TaskRecord, size: int) -> None:
+        """Add a task, or remove it if `size` is negative."""
+        self.size += size
+        if task.state == "failed":
+            index = self.held if task.is_held else self.failed
+        else:
+            index = self.completed
+            self.completed_size += size
+        entry = _entry(key, task, task.retained_since or 0)
+        if size > 0:
+            index.add(entry)
+        else:
+            index.remove(entry)
+
+    def first_to_evict(self, space: int) -> Index:
+        if self.failed and self.completed_size <= RESULTS_RESERVE * space:
+            return self.failed
+        return self.completed or self.failed or self.held
+
+
 class TaskTable:
     """The tasks by key. All changes go through `put` and `remove`, which maintain the indexes."""
 
@@ -105,8 +144,6 @@ class TaskTable:
         """`backlog_size`, broken down by function or topic."""
         self._machine_backlogs: Counter[str] = Counter()
         """The part of `backlog_size` that each untrusted machine has submitted."""
-        self._completed_size = 0
-        """The part of `size` that belongs to tasks that have succeeded or been cancelled."""
         self.counts: Counter[tuple[str, str]] = Counter()
         """The number of tasks by function and state, plus `held`, `overdue` and `handed_back`."""
 
@@ -122,12 +159,11 @@ class TaskTable:
         """The delayed events, by the time at which they are due."""
         self.expiring: Index = SortedList()
         """The waiting tasks that have an expiry time, by that time."""
-        self._completed: Index = SortedList()
-        """The tasks that have succeeded or been cancelled, oldest first."""
-        self._failed: Index = SortedList()
-        """The tasks that have failed and aren't held, oldest first."""
-        self._held: Index = SortedList()
-        """The failed tasks whose arguments didn't fit the function, oldest first."""
+        self._finished = _FinishedTasks()
+        self._machine_finished: dict[str, _FinishedTasks] = {}
+        """The part of `_finished` that each untrusted machine has submitted."""
+        self._machines_by_size = SortedList()
+        """The size and the key of each item of `_machine_finished`, largest last."""
 
         for key, data in state.records.items():
             self._index(key, decode_task(data), data)
@@ -278,10 +314,12 @@ class TaskTable:
 
     def _first_to_evict(self) -> Index:
         """Return the index whose oldest task has to make room next (see `RESULTS_RESERVE`)."""
-        reserve = RESULTS_RESERVE * (self.state.limits.quota - self.backlog_size)
-        if self._failed and self._completed_size <= reserve:
-            return self._failed
-        return self._completed or self._failed or self._held
+        space = self.state.limits.quota - self.backlog_size
+        if self._machines_by_size:
+            size, machine = self._machines_by_size[-1]
+            if size > MACHINE_FINISHED_SHARE * space:
+                return self._machine_finished[machine].first_to_evict(space)
+        return self._finished.first_to_evict(space)
 
     def _count_forgotten(self, now: float, finished_at: float) -> None:
         age = max(0.0, now - finished_at)
@@ -294,8 +332,8 @@ class TaskTable:
     def next_removal(self) -> float:
         """When `result_ttl` next ends for a task, on the state machine's uptime."""
         oldest = min(
-            first_time(self._completed),
-            first_time(self._failed),
+            first_time(self._finished.completed),
+            first_time(self._finished.failed),
             self._own_ids.oldest_time,
             self._generated_ids.oldest_time,
         )
@@ -304,7 +342,7 @@ class TaskTable:
     def remove_outdated(self, now: float) -> None:
         """Forget the tasks that finished more than `result_ttl` ago."""
         cutoff = now - self.state.limits.result_ttl
-        for index in (self._completed, self._failed):
+        for index in (self._finished.completed, self._finished.failed):
             for key in keys_until(index, cutoff, REMOVALS_MAX):
                 self.remove(key)
         for ids in (self._own_ids, self._generated_ids):
@@ -345,8 +383,10 @@ class TaskTable:
             add_to(self.backlogs, task.name, size)
             if task.machine:
                 add_to(self._machine_backlogs, task.machine, size)
-        elif task.state != "failed":
-            self._completed_size += size
+        else:
+            self._finished.account(key, task, size)
+            if task.machine:
+                self._account_to_machine(key, task, size)
         if not is_event_key(key):
             add_to(self.counts, (task.name, task.state), count)
         if task.is_held:
@@ -356,8 +396,16 @@ class TaskTable:
         if task.was_handed_back and task.state not in FINISHED:
             add_to(self.counts, (task.name, "handed_back"), count)
 
+    def _account_to_machine(self, key: str, task: TaskRecord, size: int) -> None:
+        finished = self._machine_finished.pop(task.machine, None) or _FinishedTasks()
+        self._machines_by_size.discard((finished.size, task.machine))
+        finished.account(key, task, size)
+        if finished.size:
+            self._machine_finished[task.machine] = finished
+            self._machines_by_size.add((finished.size, task.machine))
+
     def _entries(self, key: str, task: TaskRecord) -> Iterator[tuple[Index, bytes]]:
-        """Yield the indexes in which a task belongs, each with the task's entry."""
+        """Yield the indexes in which a waiting task belongs, each with the task's entry."""
         if task.state == "queued":
             rank = limits.TASK_PRIORITY_MAX - task.priority
             queue = self.queues[task.name][task.lane]
@@ -365,14 +413,6 @@ class TaskTable:
         elif task.state in ("scheduled", "retrying"):
             index = self.delayed_events if is_event_key(key) else self.delayed_tasks
             yield index, _entry(key, task, task.due or 0.0)
-        elif task.state in FINISHED:
-            if task.is_held:
-                index = self._held
-            elif task.state == "failed":
-                index = self._failed
-            else:
-                index = self._completed
-            yield index, _entry(key, task, task.retained_since or 0)
         if task.expires is not None and task.state in WAITING:
             yield self.expiring, _entry(key, task, task.expires)
         if task.routing.review_at is not None and task.state in WAITING:

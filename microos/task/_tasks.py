@@ -491,8 +491,8 @@ class Tasks(Handle):
                     changed_count += result.verdicts.count("done")
                     if changed_count > 0:
                         steps.progress = f"{changed_count} tasks of {name} have been changed"
-                    if "full" in result.verdicts:  # Only a retry needs room.
-                        raise quota_error(f"cannot retry the tasks of {name}", result.largest)
+                    if result.lacks_room:  # Only a retry needs room.
+                        raise quota_error(f"cannot retry the tasks of {name}", result)
 
                 request = _next_page_request(request, page)
         return changed_count
@@ -580,8 +580,8 @@ def _enqueue_error(request: EnqueueTask, result: TaskVerdicts) -> MicroosError:
                 f"{problem}: the dependencies of {request.id!r} form a cycle, or are too many to "
                 "rule one out; change `after`, or choose another ID"
             )
-        case _:  # The only verdict that remains is "full".
-            return quota_error(problem, result.largest)
+        case _:  # Only the verdicts in `NO_ROOM` remain.
+            return quota_error(problem, result)
 
 
 def check_call(task: object, arguments: tuple[Any, ...], keywords: Mapping[str, Any]) -> None:

@@ -159,7 +159,7 @@ class TaskTimer:
         if self._is_new_leader and is_in_use:
             return 0.0
         self._is_new_leader = False
-        if state_machine.tasks.state.limits != self._limits or state_machine.has_unfinished_steps:
+        if state_machine.tasks.state.limits != self._limits or state_machine.has_leftover_work:
             return 0.0
         if state_machine.workers.suspected != self._suspected():
             return 0.0

@@ -404,7 +404,7 @@ class TaskWorker:
         while True:
             with suppress(UnavailableError, UncertainError):
                 result = await self._store.submit(operations, TIMEOUT, session)
-                if "full" in result.verdicts:
+                if "machine_full" in result.verdicts:
                     raise LimitError(
                         f"an untrusted machine may have {limits.CLIENT_PROCESSES_MAX} task workers "
                         f"and {limits.CLIENT_TASK_NAMES_MAX} functions, with at most "

@@ -490,7 +490,9 @@ RAW_REQUESTS: list[Attempt] = [
         node, GroupStateMachine, JoinGroup("own", 1, 0, node.name, (SECRET,), 0, "web", node.id)
     ),
     lambda node: submit(
-        node, GroupStateMachine, JoinGroup("own", 1, 0, node.name, ("**",), 0, "web", node.id)
+        node,
+        GroupStateMachine,
+        JoinGroup("own", 1, 0, node.name, ("**",), 0, "web", node.id, limits_wildcards=True),
     ),
     lambda node: submit(node, GroupStateMachine, CommitOffsets("readers", 1, 0, ())),
     lambda node: submit(node, GroupStateMachine, DeleteGroup("readers")),

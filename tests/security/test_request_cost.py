@@ -8,16 +8,20 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from itertools import islice, product
 from typing import Any, Self, get_args
 
 import pytest
+import trio
+from msgspec import msgpack
 from msgspec.structs import replace
 
 import microos
 from microos._base import limits
 from microos._base.codec import encode
+from microos._base.hlc import HybridClock
 from microos._base.types import Address, BootId, Index, NodeId, SessionId, Term, registered_id
 from microos._cluster.membership.health import HealthAdvert
 from microos._cluster.membership.ring_ownership import OwnershipStateMachine
@@ -35,7 +39,9 @@ from microos.event._chunk import EventFilter
 from microos.event._group_state_machine import GroupStateMachine
 from microos.event._record import EventRecord
 from microos.event._state_machine import EventStateMachine, PublishEvents, SetRetention
+from microos.event._store import READ, ReadEventsRequest
 from microos.kv import _durable_state_machine as kv
+from microos.kv._durable import PollDurableChanges
 from microos.monitor import _inventory as inventory
 from microos.raft import sessions
 from microos.raft.composite import CompositeStateMachine
@@ -123,7 +129,7 @@ class Log:
             self.apply(batch(each) if isinstance(each, task.TaskOperation) else each)
 
     def assign_everything(self) -> None:
-        while self.tasks.has_unfinished_steps:
+        while self.tasks.has_leftover_work:
             self.apply(task.AdvanceTasks(0.0, task.TaskLimits()))
 
 
@@ -338,8 +344,8 @@ CASES: list[Case] = [
 @pytest.fixture
 def low_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Scale the limits down along with the states, which would otherwise take minutes to build."""
-    monkeypatch.setattr("microos.task._state_machine.WORK_MAX", 8 * SMALL)
-    monkeypatch.setattr("microos.task._state_machine.STEPS_MAX", SMALL)
+    monkeypatch.setattr("microos.task._state_machine.STEPS_MAX", 8 * SMALL)
+    monkeypatch.setattr("microos.task._state_machine.RELEASES_MAX", SMALL)
     monkeypatch.setattr(limits, "TASK_ID_SEARCH_MAX", SMALL * SMALL)
     monkeypatch.setattr(limits, "CLIENT_ATTEMPTS_MAX", SMALL)
     monkeypatch.setattr(limits, "SERVICE_SCHEDULES_MAX", SMALL)
@@ -417,8 +423,61 @@ def test_all_that_a_machine_submits_counts_against_one_share() -> None:
         batch(task.DelayEvent(event("topic"), 9.0, True)),
         schedule(NAME),
     ):
-        assert log.apply(command).verdicts == ("full",)
+        assert log.apply(command).verdicts == ("machine_full",)
         assert log.apply(replace(command, machine="another")).verdicts == ("done",)
+
+
+@pytest.mark.parametrize("victim", ["", "another"])
+@pytest.mark.parametrize("kind", ["failed", "succeeded", "mismatched"])
+def test_a_machines_finished_tasks_evict_its_own(victim: str, kind: Any) -> None:
+    log = Log()
+    log.fill([task.AdvanceTasks(0.0, task.TaskLimits(quota=10_000)), worker(NAME)])
+
+    def finish(id: str, kind: Any, machine: str) -> None:
+        log.apply(batch(enqueue(id), machine=machine))
+        (fence,) = log.tasks.workers.sessions
+        outcome = task.AttemptOutcome("rejected" if kind == "failed" else kind)
+        log.fill([task.FinishAttempt(id, NAME, fence, outcome)])
+
+    finish("bad", "failed", victim)
+    finish("good", "succeeded", victim)
+    for id in names(50):
+        finish(id, kind, "hostile")
+    log.fill(enqueue(f"doomed-{id}", after=["bad"]) for id in names(50))
+
+    assert log.tasks.tasks.state.evicted > 50
+    assert {"shop\0bad", "shop\0good"} <= log.tasks.tasks.state.records.keys()
+    log.tasks.check()
+
+
+def test_each_operation_learns_whose_limit_it_has_hit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "CLIENT_TASK_NAMES_MAX", 1)
+    log = Log()
+    log.apply(task.AdvanceTasks(0.0, task.TaskLimits(quota=10_000)))
+    log.apply(batch(*map(enqueue, names(50)), machine=""))
+
+    result = log.apply(batch(enqueue("latest"), worker("shop.a", "shop.b")))
+
+    assert result == task.TaskVerdicts(("full", "machine_full"), NAME)
+
+
+@pytest.mark.sim
+def test_a_document_cannot_gain_too_many_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "DOCUMENT_VALUES_MAX", 10)
+
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        config = cluster[0].config
+        as_in_0_4 = PutDocument("default", "old", encode({"a": [0] * 20, "b": 0}))
+        await attacker.submit(cluster[0], ConfigStateMachine, as_in_0_4)
+        await config.set("old.b", 1)
+        await config.set("new", {"a": [[0]] * 4})
+
+        for path, value in (("old.c", 0), ("new.b", 0), ("other", [[0]] * 5)):
+            with pytest.raises(LimitError, match="10 values"):
+                await config.set(path, value)
+
+    run(scenario, 1)
 
 
 def test_a_revoked_machines_schedules_give_way(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -442,7 +501,7 @@ def test_a_machines_workers_are_limited(limit: str, monkeypatch: pytest.MonkeyPa
         assert log.apply(batch(worker(NAME, generation=generation))).verdicts == ("done",)
     log.open_session()
 
-    assert log.apply(batch(worker("shop.other"))).verdicts == ("full",)
+    assert log.apply(batch(worker("shop.other"))).verdicts == ("machine_full",)
     assert log.apply(batch(worker("shop.other"), machine="another")).verdicts == ("done",)
 
 
@@ -451,7 +510,7 @@ def test_a_machines_workers_are_limited(limit: str, monkeypatch: pytest.MonkeyPa
 def test_limits_are_checked_before_a_command_is_committed(monkeypatch: pytest.MonkeyPatch) -> None:
     for limit in ("CLIENT_LOCKS_MAX", "CLIENT_CONSUMERS_MAX", "CLIENT_TOPIC_QUOTAS_MAX"):
         monkeypatch.setattr(limits, limit, 1)
-    monkeypatch.setattr("microos.task._state_machine.WORK_MAX", 1)
+    monkeypatch.setattr("microos.task._state_machine.STEPS_MAX", 1)
 
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster)
@@ -465,6 +524,12 @@ def test_limits_are_checked_before_a_command_is_committed(monkeypatch: pytest.Mo
         join = group.JoinGroup("a", 0, 0, client.name, ("t",), service="shop", client_id=client.id)
         with pytest.raises(LimitError, match="wildcards"):
             await submit(GroupStateMachine, replace(join, patterns=("*." * 100 + "t",) * 6))
+        with pytest.raises(UnauthorizedError, match="evades"):
+            await submit(GroupStateMachine, replace(join, patterns=("t.*",)))
+        now = HybridClock().tick(client._kernel.runtime.clock.wall())
+        put = PutDocument("default", "a", encode(0), None, client.name, now, limits_values=True)
+        with pytest.raises(UnauthorizedError, match="evades"):
+            await submit(ConfigStateMachine, replace(put, limits_values=False))
         await submit(LockStateMachine, lock)
         await submit(GroupStateMachine, join)
         await cluster.sleep(5.0)
@@ -475,6 +540,7 @@ def test_limits_are_checked_before_a_command_is_committed(monkeypatch: pytest.Mo
             (GroupStateMachine, replace(join, group="b")),
             (EventStateMachine, SetRetention(quotas={"a": 1, "b": 1})),
             (ConfigStateMachine, PutDocument("default", "a", encode(bytes(limits.DOCUMENT_MAX)))),
+            (ConfigStateMachine, replace(put, document=encode([0] * limits.DOCUMENT_VALUES_MAX))),
             (TaskStateMachine, batch(enqueue("t", after="abc"), machine=registered_id(client.id))),
         ):
             with pytest.raises(LimitError):
@@ -490,7 +556,7 @@ def test_limits_are_checked_before_a_command_is_committed(monkeypatch: pytest.Mo
 @pytest.mark.sim
 @pytest.mark.slow
 def test_deferred_deletions_complete_and_free_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("microos.task._state_machine.WORK_MAX", 2)
+    monkeypatch.setattr("microos.task._state_machine.STEPS_MAX", 2)
     monkeypatch.setattr(limits, "CLIENT_TASK_NAMES_MAX", 1)
     first, second = (microos.remote(name, returns=None) for name in ("shop.a", "shop.b"))
 
@@ -615,5 +681,96 @@ def test_a_client_cannot_keep_a_message_failing_over() -> None:
         await cluster.sleep(2.0)
 
         assert 1 < len(rejected) < SMALL
+
+    run(scenario, 2)
+
+
+@pytest.mark.sim
+@pytest.mark.slow
+@pytest.mark.usefixtures("low_limits")
+def test_wildcards_add_up_after_nested_prefixes_but_not_after_siblings() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await join_client(cluster, 1)
+        member, client = cluster[0], cluster[1]
+        async with AsyncExitStack() as stack:
+            for name in names(2 * SMALL):
+                await stack.enter_async_context(client.subscribe(f"user.{name}.*"))
+                assert await member.publish(f"user.{name}.inbox", 0) == 1
+
+        for depth in range(3, 100):
+            forged = Subscription(f"s{depth}", ("a." * depth + "**",), "")
+            client._features.messages._directory.add(forged)
+        await cluster.sleep(0.5)
+        assert await member.publish("a." * 100 + "a", 0) == SMALL
+
+    run(scenario, 2)
+
+
+@pytest.mark.usefixtures("low_limits")
+def test_the_wildcards_of_a_machines_groups_add_up() -> None:
+    log = Log()
+    patterns = ("*." * (SMALL - 1) + "t",)
+    join = group.JoinGroup("a", 0, 0, "", patterns, client_id="hostile", limits_wildcards=True)
+    log.apply(join)
+    with pytest.raises(LimitError, match="wildcards"):
+        log.apply(replace(join, group="b", service="other"))
+
+    log.apply(replace(join, group="from-0.4", limits_wildcards=False))
+    log.apply(replace(join, group="from-0.4", consumer=1))
+    log.apply(replace(join, group="b", service="other", client_id="another"))
+
+
+@pytest.mark.sim
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["events", "durable keys", "keys"])
+def test_open_reads_do_not_make_writing_expensive(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "CLIENT_POLLS_MAX", SMALL)
+
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await join_client(cluster, 1)
+        member, client = cluster[0], cluster[1]
+        request = partial(attacker.request, client, member.id)
+        bucket = member.kv.bucket("b", int, durable=kind == "durable keys")
+        await bucket.put("key", 0)
+
+        async def read(name: str) -> None:
+            with suppress(LimitError):
+                if kind == "events":
+                    await request(READ, encode(ReadEventsRequest(EventFilter((name,)), 0, 9.0)))
+                elif kind == "durable keys":
+                    reply = await request(
+                        "microos.kv.changes", encode(PollDurableChanges(0, ["b"]))
+                    )
+                    revision, _ = msgpack.decode(reply.body)
+                    await request("microos.kv.changes", encode(PollDurableChanges(revision, ["b"])))
+                else:
+                    async with client.kv.bucket("b", int).watch(name) as changes:
+                        async for _ in changes:
+                            pass
+
+        work = []
+        for n in (SMALL, LARGE):
+            async with trio.open_nursery() as nursery:
+                for name in names(n):
+                    nursery.start_soon(read, name)
+                await cluster.sleep(1.0)
+                with LineCounter() as counter:
+                    await member.events.topic("news").publish(0)
+                    await bucket.put("n0000", n)
+                    await cluster.sleep(0.02)
+                work.append(counter.lines)
+                if kind == "events":
+                    with pytest.raises(LimitError, match="open reads"):
+                        async with client.events.topic("news").subscribe():
+                            pass
+                nursery.cancel_scope.cancel()
+            await cluster.sleep(1.0)
+        assert work[1] <= SLACK * work[0]
+        async with client.events.topic("news").subscribe(since=0) as events:
+            await anext(events)
 
     run(scenario, 2)

@@ -213,7 +213,17 @@ def test_a_client_holds_groups_within_limits_and_only_until_it_is_revoked(
             return [each.name for each in await member.events.groups()]
 
         def join(group: str) -> JoinGroup:
-            return JoinGroup(group, 9, 0, squatter.name, ("**",), 0, "squatter", squatter.id)
+            return JoinGroup(
+                group,
+                9,
+                0,
+                squatter.name,
+                ("**",),
+                0,
+                "squatter",
+                squatter.id,
+                limits_wildcards=True,
+            )
 
         await member.events.topic("order.placed").publish(1)
         await cluster.wait_until(lambda: handled == [("squatter", 1)], 5.0)
@@ -232,7 +242,7 @@ def test_a_client_holds_groups_within_limits_and_only_until_it_is_revoked(
         with pytest.raises(LimitError):
             await attacker.submit(squatter, GroupStateMachine, join("invoices"))
         spec = ScheduleSpec("0 3 * * *", "UTC", "skip", 10.0)
-        for name, verdict in (("squatter.a", "done"), ("squatter.b", "full")):
+        for name, verdict in (("squatter.a", "done"), ("squatter.b", "machine_full")):
             result = await attacker.submit(
                 squatter,
                 TaskStateMachine,

@@ -156,7 +156,7 @@ def test_config_is_readable_and_writable_only_where_the_rules_allow() -> None:
                 attacker.submit(
                     orders,
                     ConfigStateMachine,
-                    PutDocument("default", "stock", b"\0", None, *forged),
+                    PutDocument("default", "stock", b"\0", None, *forged, limits_values=True),
                 )
                 for forged in ((member.name, now), (f"admin@{orders.name}", now), (orders.name, 1))
             ),
@@ -343,7 +343,9 @@ def test_durable_events_and_groups_follow_the_rules() -> None:
             return attacker.submit(client, EventStateMachine, PublishEvents((record,)))
 
         def join(group: str, topic: str, service: str = "intruder") -> Awaitable[Any]:
-            command = JoinGroup(group, 9, 0, intruder.name, (topic,), 0, service, intruder.id)
+            command = JoinGroup(
+                group, 9, 0, intruder.name, (topic,), 0, service, intruder.id, limits_wildcards=True
+            )
             return attacker.submit(intruder, GroupStateMachine, command)
 
         policy = member.auth.policy

@@ -34,7 +34,7 @@ from microos.task._commands import (
 from microos.task._finished_ids import FinishedIds, FinishedIdsState
 from microos.task._record import TaskRecord, TaskReference, event_key, id_of, task_key
 from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleSpec
-from microos.task._state_machine import STEPS_MAX, TaskStateMachine
+from microos.task._state_machine import RELEASES_MAX, TaskStateMachine
 
 NAME = "mailer.send"
 TTL = 100.0
@@ -255,7 +255,7 @@ def test_a_task_that_kills_its_workers_does_not_take_its_neighbors_down(driver: 
 
 
 def test_a_long_chain_fails_in_steps_and_can_be_retried_in_order(driver: Driver) -> None:
-    ids = [f"t{number}" for number in range(STEPS_MAX + 10)]
+    ids = [f"t{number}" for number in range(RELEASES_MAX + 10)]
     driver.limits = TaskLimits(4 * limits.MIB, TTL)
     driver.advance()
     driver.enqueue(ids[0])
@@ -263,7 +263,7 @@ def test_a_long_chain_fails_in_steps_and_can_be_retried_in_order(driver: Driver)
     driver.apply(*(EnqueueTask(id, NAME, b"", after=(TaskReference(on),)) for id, on in links))
 
     driver.apply(ChangeTask(ids[0], NAME, "cancel"))
-    assert driver[ids[-1]].state == "blocked" and driver.state_machine.has_unfinished_steps
+    assert driver[ids[-1]].state == "blocked" and driver.state_machine.has_leftover_work
     driver.advance()
     assert driver[ids[-1]].error == f"its dependency {ids[-2]!r} has failed"
 

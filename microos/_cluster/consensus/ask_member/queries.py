@@ -17,6 +17,7 @@ Untrusted clients also use a `MemberQuery` to have a member run an idempotent op
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from functools import partial
 from math import inf
 from typing import Generic, TypeVar
@@ -148,7 +149,8 @@ class MemberQuery(Generic[Q, R]):
             await self._kernel.log.member_barrier(call.deadline)
         authorize(request)
         responding_for = actor.get() if self._keeps_actor else None
-        with on_behalf_of(responding_for):
+        counted = self._kernel.gateway.polling(call) if self._wait else nullcontext()
+        with counted, on_behalf_of(responding_for):
             response = await self._prepare_and_respond(request, call.deadline)
         if not self._wait:
             return encode(redact(response))
