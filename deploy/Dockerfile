@@ -17,7 +17,7 @@ ENV MICROOS_DATA_DIR=/data/node
 VOLUME /data
 EXPOSE 7946/tcp 7946/udp 7980/tcp
 
-HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["python", "-c", \
+HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["python", "-P", "-c", \
     "import urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:7980/health/ready')"]
 
 # The node is PID 1, which would lose a SIGTERM that arrives while Python is starting. Blocking the

@@ -64,6 +64,7 @@ from microos.task._child_messages import (
     ImportPath,
     frame,
 )
+from microos.task._function import task_modules
 from microos.task._importability import MAIN_MODULES, resolve
 from microos.trace._instrumentation import instrument
 
@@ -282,9 +283,11 @@ class _TaskProcess:
                 # `receive` blocks, so wait for data first. Otherwise, the node would stall for as
                 # long as this child is idle.
                 await trio.lowlevel.wait_readable(parent.socket)
-                assignment = parent.receive()
-                if assignment is None:  # The parent has closed the socket.
+                message = parent.receive()
+                if message is None:  # The parent has closed the socket.
                     return
+                task_modules.update(message.task_modules)
+                assignment = message.assignment
                 function = functions_by_name[assignment.name]
                 attempt = LocalAttempt(kernel, function, assignment, parent, is_in_child=True)
                 end = await attempt.run()

@@ -19,6 +19,7 @@ import gc
 import multiprocessing
 import os
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -26,7 +27,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from math import inf
-from multiprocessing import resource_tracker
+from multiprocessing import resource_tracker, util
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from typing import Any, Literal
@@ -182,6 +183,16 @@ class Worker:
             self.process.kill()
 
 
+def _start_children_with_safe_path() -> None:
+    """Keep `multiprocessing`'s `python -c` from importing files in the working directory.
+
+    Another user may have planted a `signal.py` there. There is no public way to pass `-P`, and
+    `PYTHONSAFEPATH` would also reach the scripts that the application runs, and break them.
+    """
+    flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
+    util._args_from_interpreter_flags = lambda: [*flags, "-P"]  # type: ignore[attr-defined]
+
+
 def describe_exit(code: int) -> str:
     return f"signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exit code {code}"
 
@@ -221,6 +232,7 @@ class Supervisor:
 
     def run(self) -> int:
         """Supervise the workers until all of them have stopped, and return the exit code."""
+        _start_children_with_safe_path()
         # Starting the tracker unblocks the signals, so it must not be left to the first worker.
         resource_tracker.ensure_running()
         with self._receiving_signals():

@@ -52,10 +52,27 @@ def _check_route(path: Path) -> str:
         target = Path(os.path.realpath(path))
         if not _is_world_writable(target.stat()) or _is_in_open_volume(target):
             return ""
+        # The route is trusted by now, and so is whoever a private directory on it lets in.
+        if not all(parent.stat().st_mode & stat.S_IXOTH for parent in target.parents):
+            return ""
         # In a directory, each entry's owner shows who has made it. A file keeps no such trace.
         if target.is_file() or is_foreign(target):
-            return f"any user can change {target}; check its contents, and run chmod o-w on it"
+            return f"any user can change {target}; check its contents, and {_remedy(target)}"
     return ""
+
+
+def _remedy(target: Path) -> str:
+    """Return how to close something that anyone can write to, without locking out its user."""
+    if target.is_dir():
+        return (
+            "give it to the application's user with chown -R and chmod 700, or run chmod -R o-w "
+            "on it if the application only reads it"
+        )
+    directory = target.parent.stat()
+    is_like_tmp = directory.st_mode & stat.S_ISVTX
+    if _is_world_writable(directory) and not is_like_tmp:
+        return f"run chmod -R o-w on {target.parent}"  # Its other files are probably open too.
+    return "run chmod o-w on it"
 
 
 def _route_to(path: Path) -> Iterator[Path]:

@@ -12,8 +12,8 @@ import msgspec
 from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order, type_name
 from microos._base.extras import missing_extra
 from microos._values.errors import SUPPORTED, InvalidValueError, SubstituteError, redact_error
-from microos._values.secrets import SecretFinder, is_secret_type
-from microos._values.shapes import PRIMITIVES, Shape, shape_of, shape_of_value
+from microos._values.secrets import UNKNOWN_SECRET, SecretFinder
+from microos._values.shapes import PRIMITIVES, Shape, is_secret_type, shape_of, shape_of_value
 from microos._values.tags import (
     MARKER,
     PREFIX,
@@ -202,7 +202,7 @@ class Codec(Generic[T]):
         try:
             finder.write(value, self.shape)
         except RecursionError:
-            return [object()]  # Some may have been missed, and an unknown one masks everything.
+            return [UNKNOWN_SECRET]
         return finder.found
 
     def render(self, value: T, where: str) -> bytes:

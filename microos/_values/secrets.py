@@ -1,6 +1,6 @@
 """Lets a tool that lacks the application's types mask the secrets in a stored value.
 
-A `SecretStr` is encoded as an ordinary string. Whoever stores one can add a *label*, which lists
+A `SecretStr` is encoded as an ordinary string. Whoever stores one can add a *marker*, which lists
 the digests of the scalars to mask, and leaves the value's own encoding as it is:
 
     {"$microos.secrets": [DIGESTS, VALUE]}
@@ -12,31 +12,32 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from microos._base.codec import DECODE_ERRORS, encode
 from microos._base.hashing import xxh3
 from microos._values.errors import InvalidValueError
-from microos._values.shapes import ANY, SCALARS, Shape, members_of, shape_of_value
+from microos._values.shapes import ANY, SCALARS, Shape, is_secret_type, members_of, shape_of_value
 from microos._values.tags import tag
 from microos._values.writer import Format, ValueWriter
 
 MASK = "**********"
 
 DIGESTS_MAX = 256
-"""The number of secrets beyond which everything is masked, which bounds the size of a label."""
+"""The number of secrets beyond which everything is masked, which bounds the size of a marker."""
 
 SecretDigests = frozenset[int] | None
-"""The digests of the scalars to mask, or None to mask everything."""
+"""The digests of the scalars to mask, or `MASK_ALL`."""
 
-_LABEL_START = encode(tag("secrets", msgspec.Raw(b"")))
-_decode_label = msgspec.msgpack.Decoder(tuple[SecretDigests, msgspec.Raw]).decode
+MASK_ALL: Final = None
 
+UNKNOWN_SECRET = object()
+"""Stands for secrets that may have been missed. No value contains it, so it leads to `MASK_ALL`."""
 
-def is_secret_type(cls: Any) -> bool:
-    return hasattr(cls, "get_secret_value")
+_MARKER_START = encode(tag("secrets", msgspec.Raw(b"")))
+_decode_marker = msgspec.msgpack.Decoder(tuple[SecretDigests, msgspec.Raw]).decode
 
 
 class SecretFinder(ValueWriter):
@@ -87,38 +88,38 @@ class SecretFinder(ValueWriter):
             self._extra_fields(value)
 
 
-def add_label(data: bytes, secrets: Sequence[Any]) -> bytes:
-    """Label some MessagePack with the secrets that went into it."""
+def add_marker(data: bytes, secrets: Sequence[Any]) -> bytes:
+    """Mark some MessagePack with the secrets that went into it."""
     digests = {_digest(secret) for secret in secrets}
     present = {_digest(scalar) for scalar in _scalars(msgspec.msgpack.decode(data))}
     # A secret that has changed its form, as in a serializer, could be anywhere.
     is_precise = digests <= present and len(digests) <= DIGESTS_MAX
-    return _LABEL_START + encode([sorted(digests) if is_precise else None, msgspec.Raw(data)])
+    return _MARKER_START + encode([sorted(digests) if is_precise else MASK_ALL, msgspec.Raw(data)])
 
 
-def has_label(stored: bytes) -> bool:
-    return stored.startswith(_LABEL_START)
+def has_marker(stored: bytes) -> bool:
+    return stored.startswith(_MARKER_START)
 
 
-def split_label(stored: bytes) -> tuple[SecretDigests, bytes]:
+def split_marker(stored: bytes) -> tuple[SecretDigests, bytes]:
     """Return what to mask, and the value's own encoding."""
-    if not has_label(stored):
+    if not has_marker(stored):
         return frozenset(), stored
     try:
-        digests, data = _decode_label(stored[len(_LABEL_START) :])
+        digests, data = _decode_marker(stored[len(_MARKER_START) :])
     except DECODE_ERRORS:
-        return None, stored  # Decoding this as the value will report it.
+        return MASK_ALL, stored  # Decoding this as the value will report it.
     return digests, bytes(data)
 
 
-def without_label(stored: bytes) -> bytes:
-    _, data = split_label(stored)
+def without_marker(stored: bytes) -> bytes:
+    _, data = split_marker(stored)
     return data
 
 
 def mask(value: Any, digests: SecretDigests) -> Any:
     """Return an untyped value with `MASK` in place of its secrets."""
-    if digests is None:
+    if digests is MASK_ALL:
         return MASK
     if not digests:
         return value

@@ -178,6 +178,10 @@ def union_of(shapes: Iterable[Shape]) -> Shape:
     return union
 
 
+def is_secret_type(cls: Any) -> bool:
+    return hasattr(cls, "get_secret_value")
+
+
 def members_of(shape: Shape) -> list[Shape]:
     """Return the alternatives of a union with nested unions flattened, or the shape itself."""
     if shape.kind != "union":

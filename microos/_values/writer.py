@@ -24,6 +24,7 @@ from microos._values.shapes import (
     WHOLE_MODEL,
     RecordField,
     Shape,
+    is_secret_type,
     members_of,
     shape_of_value,
     union_of,
@@ -609,6 +610,11 @@ def _remedy_for(cls: type) -> str:
     """Say what to use in place of an object that can't be encoded."""
     if hasattr(cls, "cr_frame"):
         return "did you forget an `await`?"
+    if is_secret_type(cls):
+        return (
+            f"declare it as {cls.__name__}, for example in a typed stub (`@microos.remote`), "
+            "because an unwrapped secret may be shown unmasked"
+        )
     if hasattr(cls, "pk"):
         return "use the row's primary key instead"
     if hasattr(cls, "read"):

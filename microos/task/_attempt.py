@@ -19,7 +19,7 @@ from microos._execution.portal.activity import Activity
 from microos._telemetry import sentry
 from microos._telemetry.log_record import describe_error, log_event, safe_excerpt
 from microos._telemetry.span import TASK_ID
-from microos._values.secrets import without_label
+from microos._values.secrets import without_marker
 from microos.errors import MicroosError, RejectedError, RemoteError
 from microos.rpc.failure import error_to_frame
 from microos.task._assignments import Assignment
@@ -212,7 +212,7 @@ class LocalAttempt:
         assignment = self._assignment
         return IncomingCall(
             endpoint=assignment.name,
-            body=without_label(assignment.arguments),
+            body=without_marker(assignment.arguments),
             caller=self._kernel.node_id,
             deadline=deadline,
             attempt=assignment.attempt,

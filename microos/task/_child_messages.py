@@ -1,6 +1,6 @@
 """What a worker and its child process say to each other, over a socket pair.
 
-    parent ── ChildSetup, then one Assignment at a time ──▶ child
+    parent ── ChildSetup, then one ChildAssignment at a time ──▶ child
            ◀── ChildReady, then ChildLog, ChildProgress, ChildReturned, ChildFlushing, ChildFinished
 
 Each message is a pickle, preceded by its length. Both ends run the same code as the same user.
@@ -17,6 +17,7 @@ from typing import Literal, NamedTuple
 from microos._base.test_runs import RunOrigin, current_test_run
 from microos._base.types import BootId
 from microos.settings import Settings
+from microos.task._assignments import Assignment
 from microos.task._commands import AttemptOutcome
 
 LENGTH = Struct(">I")
@@ -68,6 +69,12 @@ class ChildSetup:
     """The inherited descriptor that keeps the worker's registration locked, if it has one."""
     test_run: RunOrigin | None = field(default_factory=current_test_run)
     """The parent's test run, so that nodes which the task opens stay out of live clusters too."""
+
+
+class ChildAssignment(NamedTuple):
+    assignment: Assignment
+    task_modules: frozenset[str]
+    """The parent's `task_modules`, which may have grown since the child started."""
 
 
 class ChildReady(NamedTuple):

@@ -15,7 +15,7 @@ from microos._base.backoff import Backoff
 from microos._cluster.calls.incoming import Handler
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.types import is_async, require_awaited
-from microos._values.secrets import add_label
+from microos._values.secrets import add_marker
 from microos._values.times import is_datetime_type
 from microos.discovery._eligibility import Standing
 from microos.errors import LimitError, RejectedError
@@ -33,6 +33,9 @@ BUDGET_MAX = limits.EVENT_ATTEMPTS_MAX
 
 GLOBAL_CONCURRENCY_MAX = 1 << 32
 """The largest count that a command accepts (`_commands.py`)."""
+
+task_modules: set[str] = set()
+"""The modules in which this process or its parent worker has declared tasks of `django.tasks`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -171,7 +174,7 @@ class TaskEndpoint(Endpoint):
         try:
             data = super().result(value)
             if secrets := self.result_codec.secrets_in(value):
-                data = add_label(data, secrets)
+                data = add_marker(data, secrets)
             if len(data) > limits.TASK_ENCODED_MAX:
                 raise LimitError(
                     f"the result ({len(data)} bytes) exceeds the limit of {limits.TASK_VALUE_MAX} "

@@ -19,7 +19,15 @@ from microos._base.codec import Decoder
 from microos._endpoints.endpoint import TypedContract
 from microos._execution.handle import Handle, in_caller, in_node
 from microos._values import UNTYPED
-from microos._values.secrets import MASK, SecretDigests, has_label, mask, split_label, without_label
+from microos._values.secrets import (
+    MASK,
+    MASK_ALL,
+    SecretDigests,
+    has_marker,
+    mask,
+    split_marker,
+    without_marker,
+)
 from microos._values.times import Duration, Instant
 from microos.errors import (
     MicroosError,
@@ -173,7 +181,7 @@ class TaskHandle(Handle, Generic[R]):
         if outcome.state == "succeeded" and outcome.data:
             # Decoding can run application code, so it happens here rather than in the node's
             # thread.
-            result: R = (self._contract or UNTYPED).decode(without_label(outcome.data))
+            result: R = (self._contract or UNTYPED).decode(without_marker(outcome.data))
             return result
         _raise_for(self.id, outcome)
 
@@ -376,14 +384,14 @@ def _decode_error(data: bytes) -> MicroosError:
 
 
 def _shown_arguments(stored: bytes, *, takes_secrets: bool) -> dict[str | int, Any]:
-    digests, body = split_label(stored)
-    if takes_secrets and not has_label(stored):
-        digests = None  # The sender didn't know the types, so any argument may be a secret.
+    digests, body = split_marker(stored)
+    if takes_secrets and not has_marker(stored):
+        digests = MASK_ALL  # The sender didn't know the types, so any argument may be a secret.
     return {name: _masked(value, digests) for name, value in _arguments_by_name(body).items()}
 
 
 def _shown_result(stored: bytes) -> Any:
-    digests, data = split_label(stored)
+    digests, data = split_marker(stored)
     return _masked(_untyped(data), digests)
 
 

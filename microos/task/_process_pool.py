@@ -50,6 +50,7 @@ from microos.task._attempt import AttemptEnd, AttemptListener, timed_out
 from microos.task._child_messages import (
     LENGTH,
     ChildApplication,
+    ChildAssignment,
     ChildFailed,
     ChildFinished,
     ChildFlushing,
@@ -61,7 +62,7 @@ from microos.task._child_messages import (
     frame,
 )
 from microos.task._commands import AttemptOutcome
-from microos.task._function import BoundTask
+from microos.task._function import BoundTask, task_modules
 
 if TYPE_CHECKING:
     from microos._cluster.workers.registry import WorkerRegistry  # Clients never load it.
@@ -303,7 +304,7 @@ class _Child:
         self.has_returned = False
         self.is_flushing = False
         self.finished = None
-        await self._send(assignment)
+        await self._send(ChildAssignment(assignment, frozenset(task_modules)))
 
     def retire(self) -> None:
         """Have the child exit by itself, and kill it if it takes too long."""
@@ -415,6 +416,7 @@ async def _start_process(channel: int, lifeline: int, registration: int | None) 
         [
             get_executable(),
             *flags,
+            "-P",  # Since Python 3.13, `-c` itself imports a module, which could have been planted.
             "-c",
             BOOTSTRAP,
             str(channel),

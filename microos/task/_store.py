@@ -42,7 +42,7 @@ class FoundTask(msgspec.Struct, frozen=True, array_like=True):
     status: TaskStatus
     record: TaskRecord | None = None
     takes_secrets: bool = False
-    """Whether a running worker declares a secret among the function's parameters."""
+    """Whether a worker, even a paused one, declares a secret among the function's parameters."""
 
 
 class TaskStore:
@@ -238,8 +238,8 @@ class TaskStore:
         if task.state == "blocked":
             # The record isn't updated as its dependencies succeed (see `_dependencies.py`).
             task.after = tuple(self.state_machine.dependencies.state.unmet[key])
-        offers = self.state_machine.workers.offers.get(task.name, {})
-        return FoundTask(status, task, any(each.takes_secrets for each in offers.values()))
+        declared = self.state_machine.workers.declarations.get(task.name, {})
+        return FoundTask(status, task, any(each.takes_secrets for each in declared.values()))
 
     def _key_of(self, reference: TaskReference) -> str | None:
         if reference.name is not None:

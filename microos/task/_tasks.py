@@ -31,7 +31,7 @@ from microos._endpoints.endpoint import Endpoint, TypedContract
 from microos._endpoints.remote import DECLARATION, reject_coroutine, take_options
 from microos._execution.handle import Handle, any_thread, current_front_end, in_caller, in_node
 from microos._execution.portal.proxy import handle_of
-from microos._values.secrets import add_label, without_label
+from microos._values.secrets import add_marker, without_marker
 from microos._values.times import Duration, Instant
 from microos.errors import (
     ConflictError,
@@ -600,8 +600,8 @@ def _encode_arguments(
 ) -> bytes:
     body = contract.encode_call(arguments, keywords, options)
     secrets = contract.secrets_in(arguments, keywords)
-    # Even an empty label says something: that we knew which parameters to look at.
-    return add_label(body, secrets) if secrets or contract.takes_secrets else body
+    # Even an empty marker says something: that we knew which parameters to look at.
+    return add_marker(body, secrets) if secrets or contract.takes_secrets else body
 
 
 def _check_arguments(contract: TypedContract, body: bytes) -> None:
@@ -614,7 +614,7 @@ def _check_arguments(contract: TypedContract, body: bytes) -> None:
         # Unlike a call, a task has nobody waiting to hear that its worker rejected it.
         try:
             # The override would apply the strictness of the task that may be enqueuing this one.
-            Endpoint.arguments(contract, without_label(body))
+            Endpoint.arguments(contract, without_marker(body))
         except RejectedError as error:
             # The original would blame the request that this process may be serving.
             raise RejectedError(str(error), reason=error.reason, **error.facts) from None

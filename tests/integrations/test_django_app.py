@@ -207,6 +207,12 @@ def test_django_tasks_run_in_child_processes(site: Site) -> None:
 
     assert "\nOK\n" in site.run("python -m django check_against_server BackendChecks")
 
+    # The child is already running when a view imports this task.
+    with site.client() as client:
+        client.get("/late").raise_for_status()
+    eventually((site.path / "touched").exists, "the task runs", timeout=4 * TIMEOUT)
+    assert "workers don't import orders.late" in site.log
+
 
 def test_django_tasks_wait_for_the_release_that_understands_them(site: Site) -> None:
     header = "from django.db.transaction import atomic\nfrom orders.tasks import task\n"

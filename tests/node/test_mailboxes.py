@@ -9,10 +9,13 @@ import trio
 
 from microos import Node, Service, Settings, UnauthorizedError
 from microos._node.internals import features_of
-from microos._node.mailboxes import Mailboxes, MailboxOptions
+from microos._node.mailboxes import EVERYONE, Mailboxes, MailboxOptions
 from microos.auth import generate_secret
+from microos.discovery._record import Subscription
 from microos.errors import UnavailableError, UncertainError
+from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_subscriptions import ready_client
+from tests.acceptance.test_untrusted_clients import join_client
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -205,3 +208,30 @@ def test_a_process_that_may_not_reply_cannot_listen() -> None:
 
     settings = Settings.local(secret=generate_secret())
     run_cluster(scenario, 1, services=lambda index: [Service("site")], settings=settings)
+
+
+@pytest.mark.parametrize("right", ["event.read/news", "event.read/channels.**"])
+def test_an_untrusted_client_stalls_nothing_by_forging_subscriptions(right: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        auth = cluster[0].auth
+        await auth.accounts.create("root", scopes=["microos:admin"])
+        for action in ("event.read/*", "event.write/*", "kv.read/*", "kv.write/*"):
+            await auth.policy.allow(action, source="site", scope="")
+        await auth.policy.allow(right, scope="")
+        await auth.policy.set_mode("enforce")
+        await join_client(cluster, 1)
+        owner, sender = mailboxes(cluster[0]), mailboxes(cluster[0])
+        name = await owner.create("a")
+        directory = features_of(cluster[1]).messages._directory
+        for address in (EVERYONE, owner.address, "departed"):
+            directory.add(Subscription(address, (owner._topic("process", address),), ""))
+        await cluster.sleep(0.5)
+
+        with trio.fail_after(1):
+            assert await sender.send(name, b"one")
+            await sender.send(name.replace(owner.address, "departed"), b"unheard")
+            await sender.clear()
+
+    services = [[Service("site")], []]
+    run_cluster(scenario, 2, settings=SETTINGS, services=services.__getitem__, first=0)

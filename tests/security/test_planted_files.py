@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -18,11 +20,20 @@ from microos._cli.secrets import read_secret
 from microos._security.paths import why_untrusted
 from microos._storage.system import LOCK, SystemDisk
 from microos.config._sources import FileReader
+from microos.testing import eventually
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="this needs root")
 
 OTHER = 65534
 DEV_TABLE = "[tool.microos.dev]\n"
+
+
+@pytest.fixture
+def tmp_path() -> Iterator[Path]:
+    """Unlike pytest's own, this is a directory that other users can reach."""
+    with TemporaryDirectory(dir="/tmp") as name:
+        os.chmod(name, 0o755)
+        yield Path(name).resolve()
 
 
 @pytest.fixture(autouse=True)
@@ -64,6 +75,9 @@ def create(layout: str) -> None:
         ("a/ 777, a/b 644 other", "a"),
         ("a/ 777 other", "a"),
         ("a 666", "a"),
+        ("a/ 711, a/b 666", "a/b"),
+        ("a/ 700, b 666, a/c >../b", "a/c"),
+        ("a/ 1777, a/b/ 700 other, a/b/c 666", "a/b/c"),
     ],
 )
 def test_what_anyone_could_have_planted_is_untrusted(layout: str, path: str) -> None:
@@ -82,6 +96,7 @@ def test_what_anyone_could_have_planted_is_untrusted(layout: str, path: str) -> 
         ("a/ 777, a/b 666 other", "a", "a"),  # An `emptyDir` that two containers share.
         ("a/ 1777, a/b/ 755 other", "a/b", "a/b"),  # A bind mount in /tmp.
         ("a/ 755 other, a/b/ 777 other", "a/b", "a"),
+        ("a/ 700, a/b/ 777, a/b/c 666", "a/b/c", "/"),
         ("a >a", "a", "/"),
     ],
 )
@@ -92,6 +107,60 @@ def test_volumes_and_places_that_were_given_to_a_user_are_trusted(
     mount(Path(volume).absolute(), monkeypatch)
 
     assert why_untrusted(Path(path)) == ""
+
+
+@pytest.mark.parametrize(
+    ("layout", "remedy"),
+    [
+        ("a/ 777 other", "chown -R and chmod 700"),
+        ("a/ 777, a/b 777", "chmod -R o-w on {}/a"),
+        ("a/ 1777, a/b 666", "chmod o-w on it"),
+    ],
+)
+def test_the_remedy_is_complete_and_locks_nobody_out(layout: str, remedy: str) -> None:
+    create(layout)
+
+    assert remedy.format(Path.cwd()) in why_untrusted(Path("a"))
+
+
+APPLICATION = """
+import microos
+
+service = microos.Service("shop")
+
+@service.task
+def work() -> None:
+    open("worked", "w").close()
+
+@service.lifespan
+async def start():
+    await microos.current_node().tasks.enqueue(work)
+    yield
+"""
+
+
+@pytest.mark.proc
+def test_no_child_process_imports_from_an_untrusted_working_directory(tmp_path: Path) -> None:
+    tmp_path.chmod(0o1777)
+    create("lib/ 755")
+    Path("lib/shop.py").write_text(APPLICATION)
+    for name in ("signal.py", "linecache.py"):
+        create(f"{name} 644 other")
+        Path(name).write_text("open('imported', 'w').close()")
+    environment = os.environ | {
+        "PYTHONPATH": f"{tmp_path}/lib:{Path(__file__).parents[2]}",
+        "MICROOS_DATA_DIR": "data",
+        "MICROOS_TASK__PROCESSES": "1",
+    }
+    command = [str(Path(sys.executable).with_name("microos")), "run", "shop:service", "--workers=2"]
+
+    with subprocess.Popen(command, env=environment) as process:
+        try:
+            eventually(lambda: {"worked", "imported"} & {*os.listdir()}, "a task runs", timeout=100)
+        finally:
+            process.terminate()
+
+    assert not Path("imported").exists()
 
 
 def open_node(directory: Path) -> None:

@@ -6,6 +6,7 @@ from typing import Annotated, Any
 
 import msgspec
 import pytest
+import trio
 from pydantic import (
     AfterValidator,
     BaseModel,
@@ -19,8 +20,9 @@ from pydantic import (
 
 from microos import RejectedError, RemoteError, Service, remote
 from microos._admin.operations.tasks import show
+from microos._node.internals import features_of
 from microos._values import UNTYPED, codec_of
-from microos._values.secrets import MASK, add_label, mask, split_label
+from microos._values.secrets import MASK, add_marker, mask, split_marker
 from tests.sim.scenario import Cluster, run_cluster
 
 TEXT = "hunter2"
@@ -76,9 +78,9 @@ def test_a_secret_is_masked_wherever_it_is(hint: Any, value: Any, shown: Any) ->
     codec = codec_of(hint, "test")
     data = codec.encode_argument(value, "test")
 
-    digests, unlabeled = split_label(add_label(data, codec.secrets_in(value)))
+    digests, unmarked = split_marker(add_marker(data, codec.secrets_in(value)))
 
-    assert unlabeled == data
+    assert unmarked == data
     assert mask(UNTYPED.decode(data), digests) == shown
 
 
@@ -113,6 +115,8 @@ def test_no_fate_of_a_task_reveals_its_secret() -> None:
         invalid = await tasks.enqueue(remote("shop.register", returns=None), TEXT)
         with pytest.raises(RejectedError, match=r"\.\.\. is too weak"):
             await tasks.enqueue(register, KEY)
+        with pytest.raises(TypeError, match=r"declare it as SecretStr.* typed stub"):
+            await tasks.enqueue(remote("shop.register", returns=None), KEY)
         await cluster.sleep(3.0)
 
         assert received == [LOGIN] * 3
@@ -123,3 +127,26 @@ def test_no_fate_of_a_task_reveals_its_secret() -> None:
             assert MASK in shown and TEXT not in shown
 
     run_cluster(scenario, 1, services=lambda index: [shop])
+
+
+@pytest.mark.sim
+def test_a_draining_worker_still_says_which_functions_take_secrets() -> None:
+    shop = Service("shop")
+
+    @shop.task
+    async def pay(key: SecretStr) -> None:
+        await trio.sleep(3.0)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        handle = await cluster[0].tasks.enqueue(remote("shop.pay", returns=None), TEXT)
+        workers = features_of(cluster[0]).task_store.state_machine.workers
+        await cluster.sleep(1.0)
+        assert (await handle.status()).state == "running"
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cluster.stop, 1)
+            await cluster.wait_until(lambda: not workers.offers, 1.0)
+            assert (await handle.details()).arguments == {0: MASK}
+
+    run_cluster(scenario, 2, services=lambda index: [shop] * index)

@@ -22,6 +22,9 @@ APP = "microos.integrations.django"
 
 DISCOVERED_MODULES = ("tasks", "services")
 
+startup_modules: set[str] = set()
+"""The modules that were loaded when `import_project` returned. It is empty until then."""
+
 
 @dataclass(frozen=True)
 class ProjectOptions:
@@ -103,6 +106,7 @@ def import_project() -> list[str]:
                 problems.append(f"cannot import {app.name}.{name}: {error}")
     if _project_package():
         import_module(django_settings.ROOT_URLCONF)
+    startup_modules.update(sys.modules)
     return problems
 
 

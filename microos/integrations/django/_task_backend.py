@@ -1,8 +1,8 @@
 """The backend for `django.tasks`, and for its backport `django_tasks`.
 
 Django identifies a task by its import path. Each queue is one microos task, which takes that path
-as an argument, so that priorities apply to the whole queue, as Django defines them. A stored path
-is only looked up, never imported, because importing a module runs it.
+as an argument, so that priorities apply to the whole queue, as Django defines them. Importing a
+module runs it, so a stored path leads only to modules that the worker has imported by itself.
 
     send_mail.enqueue("ann")  ─▶  django.mysite.default(QueuedCall("mail.tasks.send_mail", ["ann"]))
 """
@@ -15,7 +15,8 @@ import sys
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
-from functools import partial
+from functools import cache, partial
+from importlib import import_module
 from inspect import getattr_static, iscoroutinefunction, signature
 from traceback import format_exception
 from typing import Any, Self
@@ -33,11 +34,11 @@ from microos._base.extras import missing_extra
 from microos._endpoints.remote import DECLARATION, remote
 from microos._node.node import current_node
 from microos.errors import ConflictError, RejectedError, SettingsError
-from microos.integrations._frameworks import process_node
+from microos.integrations._frameworks import logger, process_node
 from microos.integrations.django import _project
 from microos.service._service import Service
 from microos.task._current import current_task
-from microos.task._function import fingerprint_of, is_attempt_strict
+from microos.task._function import fingerprint_of, is_attempt_strict, task_modules
 from microos.task._record import TaskDetails, service_of
 
 if django.VERSION >= (6, 0):
@@ -153,6 +154,7 @@ class MicroosTaskBackend(BaseTaskBackend):  # type: ignore[misc]
         """Raise `InvalidTask` if this backend can't run `task`. Django calls this in `@task`."""
         super().validate_task(task)
         _known_functions[task.module_path] = task.func
+        task_modules.add(task.func.__module__)
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """Store a task, and return its `TaskResult`."""
@@ -160,6 +162,8 @@ class MicroosTaskBackend(BaseTaskBackend):  # type: ignore[misc]
         # The worker only receives the path, so that has to lead back to this function.
         if _declared_task(task.module_path).func is not task.func:
             raise InvalidTask(f"{task.module_path} is another task; give each its own name")
+        if _project.startup_modules and task.func.__module__ not in _project.startup_modules:
+            _warn_of_late_import(task.func.__module__)
 
         call = QueuedCall(
             path=task.module_path,
@@ -223,6 +227,15 @@ class MicroosTaskBackend(BaseTaskBackend):  # type: ignore[misc]
 def bind_call(task: Any, args: Any, kwargs: Any) -> Callable[[], object]:
     """Return a function that enqueues a task later, with a checked copy of its arguments."""
     return partial(task.enqueue, *as_json(args), **as_json(kwargs))
+
+
+@cache  # Once is enough.
+def _warn_of_late_import(module_name: str) -> None:
+    logger.warning(
+        "workers don't import %s when they start, so its tasks will wait unless one happens to "
+        "have imported it; import it in the `tasks` module of an installed app",
+        module_name,
+    )
 
 
 def _declared_task(path: str) -> Any:
@@ -318,6 +331,9 @@ def _exception_path(error: str, traceback: str) -> str | None:
 
 
 def _run(call: QueuedCall) -> Any:
+    module_name, _, _ = call.path.rpartition(".")
+    if module_name in task_modules:
+        import_module(module_name)  # A child lacks what its parent got through `asgi.py` or a view.
     with _Attempt(call) as attempt:
         return attempt.succeed(attempt.task.call(*attempt.arguments, **call.kwargs))
 

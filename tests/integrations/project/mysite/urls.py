@@ -39,6 +39,12 @@ def order(request, number):
     return respond(None)
 
 
+def enqueue_late(request):
+    from orders import late
+
+    return respond(late.touch.enqueue().id)
+
+
 def visits(request):
     cache.add("visits", 0)
     return respond(cache.incr("visits"))
@@ -66,6 +72,7 @@ urlpatterns = [
     path("sync", sync_view),
     path("async", async_view),
     path("orders/<int:number>", order),
+    path("late", enqueue_late),
     path("visits", visits),
     path("instances", instances),
     path("fork", instances_in_a_fork),
