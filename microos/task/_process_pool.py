@@ -416,7 +416,7 @@ async def _start_process(channel: int, lifeline: int, registration: int | None) 
         [
             get_executable(),
             *flags,
-            "-P",  # Since Python 3.13, `-c` itself imports a module, which could have been planted.
+            "-P",  # Some versions of Python import `linecache` before the program sets its path.
             "-c",
             BOOTSTRAP,
             str(channel),
