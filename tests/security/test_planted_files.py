@@ -140,7 +140,10 @@ async def start():
 
 
 @pytest.mark.proc
-def test_no_child_process_imports_from_an_untrusted_working_directory(tmp_path: Path) -> None:
+@pytest.mark.parametrize("options", [[], ["--workers=2"]])
+def test_no_child_process_imports_from_an_untrusted_working_directory(
+    tmp_path: Path, options: list[str]
+) -> None:
     tmp_path.chmod(0o1777)
     create("lib/ 755")
     Path("lib/shop.py").write_text(APPLICATION)
@@ -152,7 +155,7 @@ def test_no_child_process_imports_from_an_untrusted_working_directory(tmp_path: 
         "MICROOS_DATA_DIR": "data",
         "MICROOS_TASK__PROCESSES": "1",
     }
-    command = [str(Path(sys.executable).with_name("microos")), "run", "shop:service", "--workers=2"]
+    command = [str(Path(sys.executable).with_name("microos")), "run", "shop:service", *options]
 
     with subprocess.Popen(command, env=environment) as process:
         try:
