@@ -118,7 +118,12 @@ def _describe_log(report: RecoveryReport) -> Iterator[str]:
     yield f"This node's log ends at term {report.term}, index {report.index}."
     if report.damage:
         yield f"Damage: {report.damage}."
-        known = f" (at least {report.lost})" if report.lost else ", if there were any,"
+        if report.lost:
+            known = f" (at least {report.lost})"
+        elif report.is_cut_short:
+            known = " (an unknown number, because the log's end is missing)"
+        else:
+            known = ", if there were any,"
         yield f"Everything up to that index is salvaged. Later entries{known} are lost."
     for events in report.lost_events:
         yield f"Lost, unless another survivor has a copy: {events}."
@@ -135,16 +140,22 @@ def _describe_log(report: RecoveryReport) -> Iterator[str]:
     yield "Recovering from this node may lose:"
     yield "- changes to config, accounts, policy, events and durable buckets after that index"
     yield "- in-memory values whose replicas were all on lost nodes or on this one"
+    if report.peers:
+        yield f"Other members may have a more complete log: {', '.join(report.peers)}."
+        yield (
+            "A recovery makes them discard it. If they still have a quorum, start this node with "
+            "an empty data directory and with them as seeds instead."
+        )
 
 
 def _describe_next_steps(report: RecoveryReport) -> Iterator[str]:
     yield f"Recovered; this node will bootstrap epoch {report.epoch + 1}. Start it now."
-    if report.others or len(report.voters) > 1:
+    if not report.is_alone:
         yield "For each node that won't return, run `microos ring force-remove ID`."
         yield "`microos ring show` lists the IDs of all replica owners. The former members were:"
         yield from (f"  {node_id}  {name}" for node_id, name in report.others)
     yield "`microos doctor` reports the recovery until you run `microos forget history`."
-    yield f"The old log was saved as epoch-{report.epoch}-*; delete it once the cluster is healthy."
+    yield f"The old log was saved as {report.originals}; delete it once the cluster is healthy."
 
 
 def _print_lines(lines: Iterable[str]) -> None:

@@ -123,6 +123,7 @@ async def open_local_node(
     key_store: OpenKeyStore | None = None,
     role: str = "",
     files: NodeFiles | None = None,
+    opens_log: bool = True,
 ) -> LocalNode:
     """Load a node's files and open its sockets, which `Kernel.close` releases.
 
@@ -132,7 +133,8 @@ async def open_local_node(
             called with the node's address as soon as the port is bound.
         key_store: Opens the directory with the credential that the clients on this machine share.
         role: The start of a generated name. Defaults to `service`.
-        files: The files of a node that won't be started, whose log then stays closed.
+        files: The node's files, if the caller has already loaded its identity.
+        opens_log: Whether to open the log, which may change its files. Only then can the node run.
 
     Raises:
         UnavailableError: If every port in `bind` is in use.
@@ -140,10 +142,9 @@ async def open_local_node(
         UnauthorizedError: If the join token is rejected.
     """
     # Load what the previous run has left behind.
-    recovered_log = None
     if files is None:
         files = await NodeFiles.load(runtime, settings.cluster)
-        recovered_log = await files.recover()
+    recovered_log = await files.recover() if opens_log else None
     remembered = await files.remembered()
     has_saved_keys = recovered_log is not None and await _has_saved_keys(runtime)
 

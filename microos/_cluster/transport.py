@@ -446,7 +446,7 @@ class NodeTransport:
         await self._clock.sleep_until(self._clock.now() + DUPLICATE_EXIT_DELAY)
         raise StorageError(
             f"duplicate node ID: an older process at {original} uses the same ID, so this process "
-            "is exiting; if the data directory was copied from another node, start with an empty "
-            "one",
+            "is exiting; either data directory may be the copy, so stop both nodes, compare them "
+            "with `microos-node recover --dry-run`, and move the outdated one aside",
             reason="locked",
         )

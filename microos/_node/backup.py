@@ -28,7 +28,7 @@ from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._cluster.kernel import Kernel
 from microos._security.keyring import DecryptionError, Keyring
-from microos._storage.files import FORMAT
+from microos._storage.files import FORMAT, without_advice
 from microos._storage.snapshot import MAGIC, decode_snapshot, encode_snapshot
 from microos._telemetry.log_record import log_event
 from microos.auth import _state_machine as accounts
@@ -173,7 +173,7 @@ async def _event_files(events: EventLog, room: int) -> list[bytes]:
     for closed in list(events.state_machine.closed):  # The list can change while we are loading.
         chunk = await events.load(closed)
         if chunk is None:
-            events.require_evicted(closed)
+            events.raise_unless_evicted(closed)
         else:
             file = encode(EventFile(closed.file, chunk.encode()))
             files.append(file)
@@ -214,8 +214,7 @@ async def restore(
         )
     except (StorageError, RemoteProtocolError) as error:
         problem = _describe_problem(error)
-        cause, _, _ = problem.partition(";")  # The audit trail doesn't need the remedy.
-        rejections.record("reject backup", "restore", cause)
+        rejections.record("reject backup", "restore", without_advice(problem))
         raise RejectedError(
             f"the backup cannot be restored; nothing was changed: {problem}",
             reason="unauthenticated" if isinstance(error, DecryptionError) else "bad_request",

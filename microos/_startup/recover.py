@@ -57,7 +57,7 @@ async def recover_in_runtime(
     files = NodeFiles(runtime, replace(identity, node_id=log.node_id))
     label = identity.label or "local"
     settings = Settings.local(cluster=label, bind="127.0.0.1:0", data_dir=directory)
-    kernel = Kernel(await open_local_node(runtime, settings, files=files))
+    kernel = Kernel(await open_local_node(runtime, settings, files=files, opens_log=False))
     try:
         return await _recover(kernel, log, confirmed=confirmed)
     finally:
@@ -87,7 +87,7 @@ async def _recover(kernel: Kernel, log: SalvagedLog, *, confirmed: bool) -> Reco
         return report
 
     # In a larger cluster, another survivor may still supply the events.
-    if set(state.configuration.members()) == {log.node_id}:
+    if not report.peers:
         events.state_machine.discard({each.first for each in damaged_chunks})
     features.inventory.state_machine.replaced = ReplacedHistory(
         forked_at=pack_position(report.epoch + 1, state.applied),

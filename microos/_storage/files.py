@@ -50,8 +50,8 @@ FIRST_STATE = "first-state"
 """The file that holds a new epoch's initial snapshot, until the Raft log has its own copy."""
 
 RECOVERY_ADVICE = (
-    "if other machines hold the cluster's data, use an empty data directory to start as a new "
-    "node; otherwise, run `microos-node recover` to salvage what is intact"
+    "if other machines hold the cluster's data, use an empty data directory with the other "
+    "machines as seeds; otherwise, run `microos-node recover` to salvage what is intact"
 )
 
 SMALL_MAX = 4 * limits.MIB
@@ -81,6 +81,11 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
     """The cluster epoch, starting at 1, or 0 until the node has joined a cluster."""
     label: str | None = ""
     """The cluster label from the settings, or None if it was lost with a damaged file."""
+    is_log_pending: bool = False
+    """Whether this ID has yet to create its log in this epoch. If not, a missing log is lost.
+
+    0.4.0 didn't write this field, but created the log as soon as it had saved the cluster's ID.
+    """
 
 
 _decode_identity: Decoder[DirectoryIdentity] = Decoder(DirectoryIdentity)
@@ -355,6 +360,11 @@ def storage_error(error: OSError, what: str) -> StorageError:
         reason="failed",
         file=what,
     )
+
+
+def without_advice(error: Exception | str) -> str:
+    """Return the problem that an error states, without the remedy after its semicolon."""
+    return str(error).partition(";")[0]
 
 
 def _header_for(content: bytes) -> bytes:

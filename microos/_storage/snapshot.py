@@ -121,6 +121,23 @@ def decode_snapshot(data: bytes, name: str = "snapshot") -> tuple[SnapshotMark, 
     return mark, tuple(payloads[1:])
 
 
+def repair_padding(data: bytes) -> bytes:
+    """Return a snapshot file with zeros in the padding of its intact chunks.
+
+    The result still has to pass the file's checksum, because only that rules out a chunk of
+    another snapshot at the same offset.
+    """
+    repaired = bytearray(data)
+    offset = HEAD_SIZE
+    number = 0
+    while (payload := _payload_at(data, offset, len(data) - TRAILER_SIZE, number)) is not None:
+        payload_end = offset + _CHUNK.size + len(payload)
+        offset = payload_end + _padding(payload)
+        repaired[payload_end:offset] = bytes(_padding(payload))
+        number += 1
+    return bytes(repaired)
+
+
 def check_snapshot(data: bytes, mark: SnapshotMark) -> None:
     """Raise `CorruptionError` if a snapshot file is damaged, without copying its chunks."""
     name = snapshot_name(mark)

@@ -159,7 +159,11 @@ class ChunkStore:
         self._needed = needed
 
     async def remove_old(self, kept: frozenset[str] = frozenset()) -> None:
-        """Delete every chunk file that is neither in `kept` nor part of the current state."""
+        """Delete every chunk file that is neither in `kept` nor part of the current state.
+
+        Those that an operator has given up are renamed instead, because they may be repairable.
+        """
+        discarded = self._state_machine.discarded
         async with self._writing:
             with wrap_os_errors("old events"):
                 for name in await self._disk.names():
@@ -167,7 +171,12 @@ class ChunkStore:
                     # recompute the set of live files for each deletion.
                     if is_numbered(name, "events-") and name not in kept | self._current():
                         self._files.discard(name)
-                        await self._disk.remove(name)
+                        if name in discarded:
+                            await self._disk.rename(name, f"forgotten-{name}")
+                        else:
+                            await self._disk.remove(name)
+                if discarded:
+                    discarded.intersection_update(await self._disk.names())
 
     def _current(self) -> set[str]:
         return {closed.file for closed in self._state_machine.closed}

@@ -330,7 +330,7 @@ class Events(Handle):
             return page.events
 
         page = await self._store.search(event_filter, limit=limit, offset=offset, reverse=reverse)
-        self._reads.report_missing(page, event_filter)
+        self._reads.report_evicted(page, event_filter)
         return page.events
 
     async def chain(self, key: str, *, timeout: float = inf) -> list[Event[Any]]:

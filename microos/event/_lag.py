@@ -9,7 +9,7 @@ from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos.event._group_state_machine import ConsumerGroup, GroupStateMachine
 from microos.event._reader import PageIterator, StoreReads
 from microos.event._record import StoredEvent, decode_record
-from microos.event._store import EventBroker, until_gap
+from microos.event._store import EventBroker, suppress_gap
 
 LAG_MAX = 10_000
 """The cap on a group's reported lag, because counting it requires scanning the event log."""
@@ -56,7 +56,7 @@ class LagMeter:
         if group is None:
             return 0, 0.0
         lag, oldest = LAG_MAX, 0.0  # Unavailable events can't be counted, and hold the group up.
-        with until_gap():
+        with suppress_gap():
             lag, oldest = await self._in_store(name, group)
         if self._broker is not None:
             broker_lag, broker_oldest = await self._broker.lag(name, group, with_age=with_age)

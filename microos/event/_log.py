@@ -205,7 +205,7 @@ class EventLog:
         while self._kernel.log.is_local:  # This node may become an observer at any time.
             if after < self.state_machine.last:
                 page = await self._next_page(after, event_filter)
-                if page.events or page.missing or self._clock.now() >= until:
+                if page.events or page.evicted or self._clock.now() >= until:
                     return page
                 after = page.position
             elif self._clock.now() < until:
@@ -226,9 +226,9 @@ class EventLog:
             events.extend(part)
             return bool(events)
 
-        missing = await self._scan(event_filter, after, take)
+        evicted = await self._scan(event_filter, after, take)
         position = events[-1].position if events else max(after, end)
-        return EventPage(tuple(events), position, missing)
+        return EventPage(tuple(events), position, evicted)
 
     async def search(
         self, event_filter: EventFilter, *, limit: int, offset: int = 0, reverse: bool = False
@@ -243,9 +243,9 @@ class EventLog:
             return EventPage((), end)  # This is how `RemoteLog.end` asks for the end.
         results = _SearchResults(limit=limit, offset=offset)
         start = end + 1 if reverse else 0
-        missing = await self._scan(event_filter, start, results.take, reverse=reverse)
+        evicted = await self._scan(event_filter, start, results.take, reverse=reverse)
         position = results.events[-1].position if results.is_full else end
-        return EventPage(tuple(results.events), position, missing)
+        return EventPage(tuple(results.events), position, evicted)
 
     async def _scan(
         self,
@@ -267,7 +267,7 @@ class EventLog:
         Raises:
             UnavailableError: If the scan reaches a chunk that no node can supply.
         """
-        missing = 0
+        evicted = 0
         # A candidate is either a chunk in memory, or only the descriptor of a closed one.
         for number, candidate in enumerate(self._chunks(event_filter, start, reverse=reverse)):
             # Yield between chunks too. Otherwise, skipping thousands of them would block the loop.
@@ -279,8 +279,8 @@ class EventLog:
             if chunk is None:
                 assert isinstance(candidate, ClosedChunk)
                 if candidate in self.state_machine.closed:  # Otherwise, it has just expired.
-                    self.require_evicted(candidate)
-                    missing += 1
+                    self.raise_unless_evicted(candidate)
+                    evicted += 1
                 continue
 
             indexes = chunk.indexes(start, reverse=reverse)
@@ -288,9 +288,9 @@ class EventLog:
                 batch = indexes[begin : begin + limits.EVENT_BATCH_SIZE]
                 is_done = take(chunk.select(event_filter, batch))
                 if is_done:
-                    return missing
+                    return evicted
                 await trio.lowlevel.checkpoint()
-        return missing
+        return evicted
 
     def _chunks(
         self, event_filter: EventFilter, after: int, *, reverse: bool = False
@@ -321,6 +321,8 @@ class EventLog:
         if client.token_error:
             # Filtering for an anonymous reader would make a consumer skip its events.
             kernel.access.reject("the event log", client.token_error)
+        # A search has no `after`, and its wildcards just skip unreadable topics. A subscription
+        # costs work at every publication, so its caller must be allowed to read something.
         require = require_read if request.after is None else require_subscribable
         require(kernel.access, request.event_filter.patterns)
         readable = self._only_readable(request.event_filter)  # A wildcard may match other topics.
@@ -377,7 +379,7 @@ class EventLog:
             del self._loaded[next(iter(self._loaded))]
         return chunk
 
-    def require_evicted(self, closed: ClosedChunk) -> None:
+    def raise_unless_evicted(self, closed: ClosedChunk) -> None:
         """Raise `UnavailableError` for a chunk that `load` didn't find, unless that is by design.
 
         Without any data directory, `limits.EVENTS_IN_MEMORY` is part of the retention policy.
@@ -396,6 +398,11 @@ class EventLog:
     def unavailable(self) -> list[ClosedChunk]:
         """Return the retained chunks that this node has found on no node, oldest first."""
         return self._replication.unavailable()
+
+    @property
+    def read_error(self) -> str:
+        """Why this node can't read its own copy of an unavailable chunk, or empty."""
+        return self._replication.read_error
 
     async def discard_unavailable(self, timeout: float) -> list[str]:
         """Remove and describe the chunks that a last attempt finds on no node."""

@@ -85,7 +85,7 @@ class StoreReads:
     async def read(self, after: int, event_filter: EventFilter) -> EventPage:
         """Return the next page of events after a position, without waiting for new ones."""
         page = await self.store.read(after, event_filter, until=self._clock.now())
-        self.report_missing(page, event_filter)
+        self.report_evicted(page, event_filter)
         return page
 
     def readable(self, events: Sequence[StoredEvent]) -> Sequence[StoredEvent]:
@@ -119,7 +119,7 @@ class StoreReads:
                 continue
 
             # Move past the page even if the caller may read none of it.
-            self.report_missing(page, event_filter)
+            self.report_evicted(page, event_filter)
             cursor = LogCursor(page.position, cursor.history_number)
             events = self.readable(page.events)
             if events:
@@ -132,8 +132,8 @@ class StoreReads:
         last_shared = self._kernel.state_machines.forked_at - 1
         return LogCursor(min(cursor.position, last_shared), self.history_number)
 
-    def report_missing(self, page: EventPage, event_filter: EventFilter) -> None:
-        if page.missing:
+    def report_evicted(self, page: EventPage, event_filter: EventFilter) -> None:
+        if page.evicted:
             self.report_failure(event_filter.patterns[0], EVICTED)
 
     def report_failure(self, topic: str, reason: str) -> None:

@@ -63,7 +63,7 @@ from microos.event._record import (
     decode_record,
     original_id,
 )
-from microos.event._store import READ_WAIT, EventBroker, EventStore, until_gap
+from microos.event._store import READ_WAIT, EventBroker, EventStore, suppress_gap
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
     PLATFORM_PREFIX,
@@ -330,9 +330,9 @@ class EventFailures:
 
     async def oldest_position(self) -> int | None:
         """Return the position of the oldest event: None if there is none, or 0 if it's unknown."""
-        with on_behalf_of(None), until_gap():
+        with on_behalf_of(None), suppress_gap():
             page = await self._store.search(_EVERYTHING, limit=1)
-            if not page.missing:
+            if not page.evicted:
                 return page.events[0].position if page.events else None
         return 0
 

@@ -185,6 +185,8 @@ class ChunkReplication:
         """Whether this node has joined the cluster, and so knows all of its peers."""
         self._unavailable: set[str] = set()
         """The files that were reported as unavailable."""
+        self.read_error = ""
+        """Why this node couldn't read one of them, or empty if they are all missing or damaged."""
         self._storage_error = ""
         """Why the last round couldn't store a chunk, or empty if nothing went wrong."""
         self._windows: dict[NodeId, TransferWindow] = {}
@@ -267,24 +269,33 @@ class ChunkReplication:
         """
         stall = _Stall()
         has_stored = False
+        has_checked_all = False
         while True:
             self._wakeup = trio.Event()
             # Flush chunks to disk first, because a snapshot from the leader may replace the Raft
             # log entries needed to rebuild them.
             with suppress(StorageError):
                 await self._store.flush()
+            # A read error may have passed, or an operator may have restored a file. While peers
+            # are supplying chunks, looking for each one on disk again would only delay them.
             if not has_stored:
                 await self._store.reread(self._missing())
             missing = self._missing()
             if not missing:
                 self._unavailable.clear()
+                self.read_error = ""
                 return
 
             peers = [member.node_id for member in self._peers()]
             inventories = await self._request_inventories(peers)
             has_stored = await self._fetch_all(missing, inventories)
+            has_gap = self._has_joined and not all(_holders(each, inventories) for each in missing)
             if has_stored:
                 stall = _Stall()
+            elif has_gap and not has_checked_all:
+                # Damage rarely stops at one file, and the operator should learn of all of it.
+                await self._store.reread(self._store.assigned())
+                has_checked_all = True
             else:
                 now = self._clock.now()
                 # Check before adding this round, so that the first fruitless one never suffices:
@@ -321,6 +332,7 @@ class ChunkReplication:
                 advice=GAP_ADVICE,
             )
         self._unavailable = files
+        self.read_error = self._store.read_error
 
     async def _request_inventories(self, nodes: Sequence[NodeId]) -> dict[NodeId, ChunkInventory]:
         """Return the inventories of the nodes that respond."""

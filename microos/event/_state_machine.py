@@ -205,6 +205,8 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         self._recent_size = 0
         self._unsaved: dict[str, bytes] = {}
         """The contents of the chunk files that haven't been written to disk yet."""
+        self.discarded: set[str] = set()
+        """The files that an operator has given up, until this node has set them aside."""
         self.load(_EventLogSnapshot())
 
     def load(self, state: _EventLogSnapshot) -> None:
@@ -392,6 +394,8 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         self.closed = deque(closed for closed in self.closed if closed.first not in firsts)
         for closed in removed:
             self._deduct(closed)
+            if self.keeps_files:
+                self.discarded.add(closed.file)
         return removed
 
     def _deduct(self, closed: ClosedChunk) -> None:

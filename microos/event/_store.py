@@ -43,7 +43,7 @@ EVICTED = "older events were skipped because they didn't fit in memory; set data
 
 
 @contextmanager
-def until_gap() -> Iterator[None]:
+def suppress_gap() -> Iterator[None]:
     """End the block at unavailable events. This is for status displays, which must keep working."""
     try:
         yield
@@ -58,7 +58,7 @@ class EventPage(msgspec.Struct, frozen=True, array_like=True):
     events: tuple[StoredEvent, ...]
     position: int
     """Every matching event up to this position is in this page or an earlier one."""
-    missing: int = 0
+    evicted: int = 0
     """The number of skipped chunks, which a cluster without data directories had no memory for."""
 
 

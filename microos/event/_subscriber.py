@@ -675,7 +675,7 @@ class GroupConsumer:
         self._last_read_error = ""
         while True:
             page = await self._next_page(core)
-            if page.missing:
+            if page.evicted:
                 self._report_failure("", EVICTED)
 
             for stored in page.events:

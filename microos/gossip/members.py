@@ -183,6 +183,8 @@ class SavedMember(msgspec.Struct, frozen=True, array_like=True):
     name: str
     address: Address
     state: MemberState
+    may_vote: bool = True
+    """False for a client or an observer. 0.4.0 didn't record this."""
 
 
 class MemberFile(msgspec.Struct, frozen=True, array_like=True):

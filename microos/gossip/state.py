@@ -30,6 +30,7 @@ from microos.gossip.broadcast import MESSAGES_MAX, BroadcastQueue, Subject, pack
 from microos.gossip.digest import RepairScheduler
 from microos.gossip.members import (
     CLIENT,
+    OBSERVER,
     SAVED_MAX,
     GossipTable,
     LocalMember,
@@ -557,7 +558,10 @@ class GossipState:
         for entry in self.other_entries():
             is_dialable = entry.address.host and not entry.is_leaf
             if is_dialable and entry.state is not MemberState.LEFT:
-                members.append(SavedMember(entry.node_id, entry.name, entry.address, entry.state))
+                may_vote = CLIENT not in entry.labels and OBSERVER not in entry.labels
+                members.append(
+                    SavedMember(entry.node_id, entry.name, entry.address, entry.state, may_vote)
+                )
         # Keep the member list from the previous run until at least one peer has been discovered.
         saved = tuple(members[:SAVED_MAX]) or self.former_members
         self.has_saved_others = bool(saved)

@@ -18,6 +18,11 @@ CATCH_UP_TIME = 300.0
 def _check_unavailable_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     chunks = max((node.symptoms.unavailable_chunks for node in snapshot.nodes), default=0)
     if chunks:
+        read_errors = (
+            f" (on {node.name}: {node.symptoms.chunk_read_error})"
+            for node in snapshot.nodes
+            if node.symptoms.chunk_read_error
+        )
         yield Finding(
             "events_unavailable",
             "critical",
@@ -26,6 +31,7 @@ def _check_unavailable_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             problem=(
                 f"no reachable node can read {pluralize(chunks, 'file')} of retained events, so "
                 "the subscriptions and consumer groups that need them are waiting"
+                f"{next(read_errors, '')}"
             ),
             advice=GAP_ADVICE,
         )

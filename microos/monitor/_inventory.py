@@ -109,7 +109,7 @@ class UpdateInventory(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class ForgetOutage(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    kind: Literal["service", "node", "history"]
+    kind: Literal["service", "node"]
     key: _Name
     """The service's name or the voter's ID."""
 
@@ -124,6 +124,10 @@ class ReplacedHistory(msgspec.Struct, frozen=True, array_like=True, tag=3):
     is_acknowledged: bool = False
 
 
+class ForgetHistory(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """Acknowledges the latest `ReplacedHistory`."""
+
+
 class InventoryChanged(msgspec.Struct, frozen=True):
     """A command has changed the inventory."""
 
@@ -134,7 +138,7 @@ class _InventoryState(msgspec.Struct, frozen=True, array_like=True):
     replaced: ReplacedHistory | None = None
 
 
-Command = UpdateInventory | ForgetOutage | ReplacedHistory
+Command = UpdateInventory | ForgetOutage | ReplacedHistory | ForgetHistory
 
 
 class InventoryStateMachine(TypedStateMachine[Command, None, _InventoryState]):
@@ -165,6 +169,8 @@ class InventoryStateMachine(TypedStateMachine[Command, None, _InventoryState]):
     def authorize(self, command: Command, access: Authorizer) -> None:
         if isinstance(command, ForgetOutage):
             access.require_scope(f"forget.{command.kind}", FORGET_SCOPE)
+        elif isinstance(command, ForgetHistory):
+            access.require_scope("forget.history", FORGET_SCOPE)
         else:
             super().authorize(command, access)
 
@@ -180,7 +186,7 @@ class InventoryStateMachine(TypedStateMachine[Command, None, _InventoryState]):
         elif isinstance(command, ReplacedHistory):
             if self.replaced is None or self.replaced.forked_at != command.forked_at:
                 self.replaced = command
-        elif command.kind == "history":
+        elif isinstance(command, ForgetHistory):
             if self.replaced is not None:
                 self.replaced = replace(self.replaced, is_acknowledged=True)
         elif command.kind == "service":
@@ -324,7 +330,7 @@ class Inventory:
 
     async def forget_history(self, timeout: float) -> None:
         """Acknowledge that the cluster's history was replaced, if it was."""
-        await self._forget(ForgetOutage("history", ""), timeout)
+        await self._forget(ForgetHistory(), timeout)
 
     def to_wall(self, at: float) -> float:
         """Convert a time on the node's monotonic clock to Unix time."""
@@ -504,5 +510,5 @@ class Inventory:
             return
         raise RejectedError(f"node {node!r} {problem}", reason="needed")
 
-    async def _forget(self, command: ForgetOutage, timeout: float) -> None:
+    async def _forget(self, command: ForgetOutage | ForgetHistory, timeout: float) -> None:
         await self._kernel.log.execute(InventoryStateMachine, command, timeout=timeout)

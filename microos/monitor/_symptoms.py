@@ -74,6 +74,8 @@ class Symptoms(msgspec.Struct, frozen=True):
     ejections: Annotated[tuple[Ejection, ...], _Bounded] = ()
     unavailable_chunks: int = 0
     """The number of chunks of retained events that this node has found on no node."""
+    chunk_read_error: str = ""
+    """Why this node can't read its own copy of one of them, or empty."""
 
 
 _decode: Decoder[Symptoms] = Decoder(Symptoms)
@@ -105,6 +107,7 @@ def collect_symptoms(kernel: Kernel, routing: Routing, kv: Kv, events: EventLog 
         embedded_buckets=_embedded_buckets(kernel)[:ITEMS_MAX],
         ejections=tuple(routing.ejections()[:ITEMS_MAX]),
         unavailable_chunks=0 if events is None else len(events.unavailable()),
+        chunk_read_error="" if events is None else events.read_error,
     )
 
 
@@ -133,7 +136,9 @@ def read_symptoms(body: bytes, *, is_trusted: bool) -> Symptoms | None:
         if is_trusted:
             return symptoms
         # An untrusted client speaks only for itself, so it can't accuse other hosts.
-        return msgspec.structs.replace(symptoms, rejected=(), unavailable_chunks=0)
+        return msgspec.structs.replace(
+            symptoms, rejected=(), unavailable_chunks=0, chunk_read_error=""
+        )
     return None
 
 

@@ -272,6 +272,7 @@ def test_the_later_of_two_processes_with_the_same_id_exits(seed: int) -> None:
         await cluster.wait_until(lambda: bool(said), 10.0, "the duplicate has exited")
 
         assert f"an older process at {original.ip}:{PORT} uses the same ID" in said[0]
+        assert "either data directory may be the copy" in said[0]
         await cluster.ready()
         await cluster[number].config.set("orders", 1)
         conflicts = {n.node: n.what for n in cluster.notes if isinstance(n.what, DuplicateNodeId)}

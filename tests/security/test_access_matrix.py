@@ -77,7 +77,12 @@ from microos.kv._durable_state_machine import (
     DurableStateMachine,
 )
 from microos.log._recent import recent
-from microos.monitor._inventory import ForgetOutage, InventoryStateMachine, UpdateInventory
+from microos.monitor._inventory import (
+    ForgetHistory,
+    ForgetOutage,
+    InventoryStateMachine,
+    UpdateInventory,
+)
 from microos.ring.entry import name_of
 from microos.ring.epochs import DecommissionOwners
 from microos.rpc.messages import APPLICATION
@@ -484,6 +489,7 @@ RAW_REQUESTS: list[Attempt] = [
     lambda node: submit(node, OwnershipStateMachine, DecommissionOwners(())),
     lambda node: submit(node, InventoryStateMachine, UpdateInventory()),
     lambda node: submit(node, InventoryStateMachine, ForgetOutage("service", "shop")),
+    lambda node: submit(node, InventoryStateMachine, ForgetHistory()),
     lambda node: submit(node, DurableNames, DeclareDurableBucket("other")),
     lambda node: submit(node, DurableStateMachine, DurableIncrement(DURABLE_KEY, 1, 0, True)),
     lambda node: submit(

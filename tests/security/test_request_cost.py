@@ -303,7 +303,8 @@ def long_records(log: Log, n: int) -> list[Any]:
     services = tuple(inventory.ExpectedService(name, "", 0.0) for name in names(n))
     log.fill([inventory.UpdateInventory(services), *[audited] * n])
     owners = tuple(ReplicaOwner(NodeId(name), BOOT) for name in names(n))
-    return [audited, inventory.ForgetOutage("service", "n0000"), DecommissionOwners(owners)]
+    forgotten = [inventory.ForgetOutage("service", "n0000"), inventory.ForgetHistory()]
+    return [audited, *forgotten, DecommissionOwners(owners)]
 
 
 def full_tables(log: Log, n: int) -> list[Any]:

@@ -18,16 +18,21 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 import microos
+from microos._base.codec import encode
 from microos._base.limits import KIB
+from microos._cli.recover import _describe_log, _describe_next_steps
+from microos._cluster.consensus.disk.files import NodeFiles
 from microos._cluster.formation.recovery import RecoveryReport
 from microos._cluster.membership.driver import MEMBER_FILE_INTERVAL
-from microos._storage.files import load_identity, quarantine, save_identity
+from microos._node.internals import features_of
+from microos._storage.files import load_identity, quarantine, save_identity, write_small
 from microos._storage.wal import WriteAheadLog
 from microos.errors import MicroosError, StorageError, UnavailableError
 from microos.event import _state_machine as event_state_machine
+from microos.raft.entry import InitialCluster
 from microos.service import Service
 from microos.settings import Settings
 from microos.settings._settings import tune
@@ -40,6 +45,7 @@ pytestmark = pytest.mark.slow
 
 RUNBOOK = Path(__file__).parents[2] / "docs/runbooks/damaged-files.md"
 FAULTS = ["flipped", "truncated", "zeroed", "removed", "unreadable"]
+WHOLE_LOG = "`wal-*`, `snap-*` and `log-end` together"
 FILES = {
     "`identity`": ("identity", 0),
     "`cluster`": ("cluster", 0),
@@ -155,6 +161,9 @@ def damage(cluster: Cluster, row: str, fault: str) -> str:
     """Damage a file of the first machine, and return its name."""
     disk = cluster.machines[0].memory_disk
     files = disk.seen()
+    if row == WHOLE_LOG:
+        disk.restore({name: files[name] for name in files if not re.match("wal-|snap-|log-", name)})
+        return "wal-*"
     pattern, position = FILES[row]
     name = matching(files, pattern)[position]
     if fault == "unreadable":
@@ -261,7 +270,7 @@ def documented_cases() -> Iterator[tuple[str, str, int, str]]:
     lines = RUNBOOK.read_text(encoding="utf-8").splitlines()
     rows = [line.strip("| ").split(" | ") for line in lines]
     table = {row[0]: row[1:] for row in rows}
-    for row in FILES:
+    for row in (*FILES, WHOLE_LOG):
         for fault, cell in zip(FAULTS, table[row], strict=True):
             for voters, outcome in zip((1, 3), cell.split(" / "), strict=True):
                 if outcome != "–":
@@ -322,7 +331,137 @@ async def test_the_other_files_of_a_real_directory_cost_no_durable_data(
                 assert await orders(node) == 1
 
 
+# Telling what is lost, and who else may have it.
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("evidence", ["later entries", "members", "none"])
+def test_a_damaged_founder_rejoins_the_cluster_that_has_grown(evidence: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        disk = cluster.machines[0].memory_disk
+        await (await start(cluster)).config.set("early", 1)
+        members_when_alone = disk.seen()["members"]
+        await start(cluster, 1)
+        await start(cluster, 2)
+        await cluster.wait_until(lambda: len(cluster[0].statistics().voters) == 3, 60.0)
+        await cluster[0].config.set("order0", 1)
+        cluster.crash(0)
+        files = {name: data.replace(b"early", b"earlx") for name, data in disk.seen().items()}
+        if evidence == "later entries":
+            files["members"] = members_when_alone
+        else:
+            files = {name: files[name] for name in files if not name.startswith("wal-")}
+        if evidence == "none":
+            del files["members"]
+        disk.restore(files)
+
+        if evidence != "none":
+            report = await recover_files(cluster, confirmed=False)
+            assert report.peers
+            assert ", ".join(report.peers) in " ".join(_describe_log(report))
+        assert await orders(await start(cluster)) == 1
+        assert cluster.logged("node.quarantined")
+
+    run_cluster(scenario, 3, first=0, seeds=1, settings=settings_for())
+
+
+@pytest.mark.sim
+def test_workers_are_not_taken_for_other_machines() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await start(cluster)
+        await start(cluster, 1, raft={"observer": True}, data_dir=None)
+        await cluster.sleep(MEMBER_FILE_INTERVAL + 1)
+        cluster.crash(0)
+
+        assert await refuses_to_open(cluster, damage(cluster, "An older `wal-*`", "flipped"))
+        report = await recover(cluster)
+        assert report.others
+        assert not report.peers
+        assert "force-remove" not in " ".join(_describe_next_steps(report))
+
+    run_from_directories(scenario)
+
+
+@pytest.mark.sim
+def test_a_needless_quarantine_can_be_salvaged() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        damage(cluster, "`members`", "removed")
+        damage(cluster, "An older `wal-*`", "flipped")
+        await cluster.open(0)
+        await cluster.sleep(30.0)
+        assert "microos-node recover" in cluster[0].statistics().reason
+        cluster.crash(0)
+
+        assert "quarantine-1-*" in " ".join(_describe_next_steps(await recover(cluster)))
+        assert await events(await start(cluster)) == EVENTS
+
+    run_from_directories(scenario)
+
+
+@pytest.mark.sim
+def test_a_removed_log_is_noticed_with_the_identity_of_an_older_release() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        disk = cluster.machines[0].memory_disk.attach()
+        identity = await load_identity(disk)
+        assert identity is not None
+        await write_small(disk, "identity", encode(astuple(identity)[:5]))
+
+        assert await refuses_to_open(cluster, damage(cluster, WHOLE_LOG, "removed"))
+
+    run_from_directories(scenario)
+
+
+@pytest.mark.sim
+def test_a_crash_while_creating_a_log_is_not_taken_for_its_removal() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        machine = cluster.machines[0]
+        remaining = inf
+
+        def is_interrupted(operation: str, name: str) -> bool:
+            nonlocal remaining
+            remaining -= operation in ("rename", "sync", "syncdir")
+            return remaining < 0
+
+        async def load() -> NodeFiles:
+            disk = machine.memory_disk.attach()
+            return await NodeFiles.load(replace(runtime, disk=disk), "shop")
+
+        runtime = features_of(await start(cluster)).kernel.runtime
+        cluster.crash(0)
+        fail_when(cluster, is_interrupted)
+        for steps in count():
+            machine.memory_disk.restore({})
+            files = await load()
+            remaining = steps
+            with suppress(StorageError):
+                for epoch in (1, 2):
+                    await (await files.join(InitialCluster(bytes(16), epoch))).wal.close()
+                break
+            machine.memory_disk.crash(cluster.sim.random(f"crash {steps}"))
+            remaining = inf
+            restarted = await load()
+            await restarted.recover()
+            assert restarted.identity.node_id == files.identity.node_id
+        assert steps > 10
+
+    run_cluster(scenario, 1, first=0, settings=settings_for())
+
+
 # Salvaging a log.
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("fault", ["truncated", "removed"])
+def test_recovery_says_that_the_end_of_the_log_is_missing(fault: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        damage(cluster, "The last `wal-*`", fault)
+
+        report = await recover(cluster)
+
+        assert report.is_cut_short
+        assert "if there were any" not in " ".join(_describe_log(report))
+
+    run_from_directories(scenario)
 
 
 @pytest.mark.sim
@@ -356,7 +495,8 @@ def test_recovery_loses_nothing_that_is_stored_twice(
         cluster.machines[0].memory_disk.restore(files | {name: bytes(size) + files[name][size:]})
 
         assert await refuses_to_open(cluster, name)
-        assert (await recover(cluster)).lost == 0
+        report = await recover(cluster)
+        assert (report.lost, report.is_cut_short) == (0, False)
         assert await orders(await start(cluster)) == ORDERS
 
     run_cluster(scenario, 1, settings=settings_for(snapshot_after=20))
@@ -419,6 +559,32 @@ def test_recovery_reports_damaged_events_and_keeps_the_rest() -> None:
 
 
 # Damage that a running node comes across.
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("fault", ["flipped", "removed"])
+def test_all_unavailable_events_are_reported_together_and_their_files_kept(fault: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        disk = cluster.machines[0].memory_disk
+        files = disk.seen()
+        unreadable = matching(files, "events-*")[4]
+        damage(cluster, "`events-*`", fault)
+        fail_when(cluster, lambda *attempt: attempt == ("read", unreadable))
+        node = await start(cluster)
+        with pytest.raises(UnavailableError):
+            await node.backup(events=True)
+        await cluster.sleep(2.0)
+
+        (finding,) = [f for f in await node.monitor.findings() if f.check == "events_unavailable"]
+        assert "2 files" in finding.problem
+        assert f"{unreadable}: input/output error" in finding.problem
+
+        await cluster.ask(0, "forget.events")
+        await cluster.wait_until(lambda: unreadable not in disk.seen(), 30.0)
+        assert disk.seen()[f"forgotten-{unreadable}"] == files[unreadable]
+        assert len(await events(node)) == len(EVENTS) - 2
+
+    run_from_directories(scenario)
 
 
 @pytest.mark.sim

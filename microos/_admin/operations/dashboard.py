@@ -299,10 +299,10 @@ async def _latest_events(node: Node) -> list[EventNotice]:
     if not features_of(node).kernel.access.has_scope("event.search", "microos:event:read"):
         return []
 
-    from microos.event._store import until_gap
+    from microos.event._store import suppress_gap
 
     notices = []
-    with until_gap():
+    with suppress_gap():
         for event in await node.events.search("microos.**", limit=8, reverse=True):
             kind = event.topic.removeprefix("microos.")
             if kind in EVENT_MESSAGES:  # Without a template, there is nothing to show.

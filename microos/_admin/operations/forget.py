@@ -94,7 +94,7 @@ def _show_lost(result: Any, _: Arguments) -> Output:
 @operation(
     "forget.events",
     scope=ADMIN,
-    confirm="events that no running node can read will be deleted, even from nodes that return",
+    confirm="events that no running node can read will be given up, even on nodes that return",
     show=_show_lost,
 )
 async def events(node: Node, *, timeout: float) -> ForgottenEvents:
@@ -102,7 +102,7 @@ async def events(node: Node, *, timeout: float) -> ForgottenEvents:
 
     Subscriptions and consumer groups wait at such events, and `microos doctor` reports
     `events_unavailable`. This command lets them continue, and prints what is lost. First start
-    every node that may still have a copy.
+    every node that may still have a copy. What is left of the files is kept as `forgotten-*`.
 
     Example:
         microos forget events

@@ -111,12 +111,12 @@ class _TopicFlows:
 
     async def add_publishers(self) -> None:
         """Add the origins of the latest events to each topic that has been collected so far."""
-        from microos.event._store import until_gap
+        from microos.event._store import suppress_gap
 
         events = self._cluster.node.events
         since = self._cluster.now / 1000 - self._cluster.period
         for topic in self.topics.values():
-            with until_gap():
+            with suppress_gap():
                 latest = await events.search(topic.name, since=since, limit=32, reverse=True)
                 topic.publishers = sorted({self._publisher_name(event.origin) for event in latest})
 

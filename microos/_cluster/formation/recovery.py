@@ -18,6 +18,7 @@ import msgspec
 from microos._base.types import Index
 from microos._cluster.consensus.disk.files import NodeFiles
 from microos._cluster.consensus.disk.salvage import SalvagedLog
+from microos._storage.files import QUARANTINE
 from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.members import MemberState
 from microos.raft.composite import CompositeStateMachine
@@ -55,6 +56,12 @@ class RecoveryReport(msgspec.Struct, frozen=True):
     """The voters' names. Unknown voters are listed by ID, and the local node as `this node`."""
     others: tuple[tuple[str, str], ...]
     """The ID and name of every other member in this node's saved member list."""
+    peers: tuple[str, ...]
+    """The names of the other nodes that may hold the log, and would discard it."""
+    is_alone: bool
+    """Whether the recovered state has no other voter or learner."""
+    originals: str
+    """A pattern for the names under which the old log's files are kept."""
     unconfirmed: int
     """The number of trailing entries that are kept although they may never have been committed."""
     skipped: tuple[SkippedEntry, ...]
@@ -62,6 +69,8 @@ class RecoveryReport(msgspec.Struct, frozen=True):
     """What is wrong with the log's files, if anything."""
     lost: int = 0
     """The number of entries that the damage is known to cost. There may have been more."""
+    is_cut_short: bool = False
+    """Whether the log's last records are known to be gone."""
     lost_events: tuple[str, ...] = ()
     """A description of each file of events that is damaged or missing."""
 
@@ -104,6 +113,7 @@ async def _create_report(
     names[files.identity.node_id] = "this node"
     others = [member for member in members if member.state is not MemberState.LEFT]
     last_index = log.log.last_index
+    prefix = f"{QUARANTINE}-{log.quarantine}" if log.quarantine else f"epoch-{files.identity.epoch}"
     return RecoveryReport(
         cluster=files.identity.cluster.hex(),
         epoch=files.identity.epoch,
@@ -111,10 +121,14 @@ async def _create_report(
         index=last_index,
         voters=tuple(names.get(node_id, node_id) for node_id in voters(state.configuration)),
         others=tuple((member.node_id, member.name) for member in others),
+        peers=tuple(sorted(names.get(node_id, node_id) for node_id in log.peers(members))),
+        is_alone=state.configuration.members() == (log.node_id,),
+        originals=f"{prefix}-*",
         unconfirmed=max(0, last_index - log.commit),
         skipped=skipped,
         damage=log.damage,
         lost=log.lost,
+        is_cut_short=log.is_cut_short,
     )
 
 

@@ -17,7 +17,7 @@ from microos._cluster.consensus.sessions.session import NodeSession
 from microos._node.node import Node, current_node
 from microos.errors import MicroosError
 from microos.event._record import PARTITIONS, Event, key_hash
-from microos.event._store import until_gap
+from microos.event._store import suppress_gap
 from microos.service._service import Service
 from microos.testing._sim.simulation import SECOND, exponential
 from tests.sim.application import ApplicationProcess
@@ -132,7 +132,7 @@ class EventUsers:
         expected = self._checker.kept(PATTERN)
         await self._sleep(1.0)
         found: set[int] = set()
-        with until_gap():  # The checker then reports the events as missing.
+        with suppress_gap():  # The checker then reports the events as missing.
             found = {event.position for event in await node.events.search(PATTERN, limit=READ_ALL)}
         self._checker.readable(node.name, (expected & self._checker.kept(PATTERN)) - found)
 

@@ -31,6 +31,7 @@ from microos._storage.files import (
     RECOVERY_ADVICE,
     CorruptionError,
     DirectoryIdentity,
+    is_part_of_log,
     last_quarantine,
     load_identity,
     quarantine,
@@ -38,6 +39,7 @@ from microos._storage.files import (
     read_small,
     replace_file,
     save_identity,
+    without_advice,
     wrap_os_errors,
     write_small,
 )
@@ -143,9 +145,10 @@ class NodeFiles:
             return None
         cluster = await self._load_cluster()
         try:
+            await self._raise_if_log_removed()
             log = await self._open_log(cluster)
         except CorruptionError as error:
-            problem, _, _ = str(error).partition(";")
+            problem = without_advice(error)
             if await self._is_sole_voter(cluster):
                 message = f"{problem}; {RECOVERY_ADVICE}"
                 raise CorruptionError(message, reason=error.reason, **error.facts) from error
@@ -155,12 +158,26 @@ class NodeFiles:
             self.quarantined = f"an earlier run has set it aside as quarantine-{number}-*"
         return log
 
+    async def _raise_if_log_removed(self) -> None:
+        with wrap_os_errors("the data directory"):
+            names = await self._disk.names()
+        has_segment = any(is_part_of_log(name) and name.endswith(".wal") for name in names)
+        if not has_segment and not self.identity.is_log_pending:
+            raise CorruptionError("the write-ahead log files (wal-*) are missing")
+
     async def _is_sole_voter(self, cluster: InitialCluster) -> bool:
-        """Return whether no other node votes, according to what is left of a corrupt log."""
+        """Return whether nothing that is left of a corrupt log's directory suggests another voter.
+
+        In doubt, the answer is no. A needless quarantine can still be salvaged, but a needless
+        recovery makes healthy voters discard their logs.
+        """
         from microos._cluster.consensus.disk.salvage import salvage_log  # See `_open_log`.
 
         salvaged = await salvage_log(self._disk, self.identity)
         voters = salvaged.log.configuration.voters or cluster.voters
+        remembered = await self.remembered()
+        if remembered is None or salvaged.peers(remembered.members):
+            return False
         return voters == (self.identity.node_id,)
 
     async def _load_cluster(self) -> InitialCluster:
@@ -196,9 +213,10 @@ class NodeFiles:
         # Write the cluster file before the identity file, so that the initial voter set survives a
         # crash between the two writes.
         await write_small(self._disk, CLUSTER_FILE, encode(cluster))
-        self.identity = msgspec.structs.replace(
-            self.identity, cluster=cluster.id, epoch=cluster.epoch
-        )
+        if (cluster.id, cluster.epoch) != (self.identity.cluster, self.identity.epoch):
+            self.identity = msgspec.structs.replace(
+                self.identity, cluster=cluster.id, epoch=cluster.epoch, is_log_pending=True
+            )
         await save_identity(self._disk, self.identity)
         return await self._open_log(cluster)
 
@@ -245,6 +263,8 @@ class NodeFiles:
             is_founder = has_first_state and self.identity.node_id in cluster.voters
             await archive_older_epoch(self._disk, self.identity, is_founder=is_founder)
         wal, loaded = await WriteAheadLog.open(self._disk, self.identity)
+        if self.identity.is_log_pending:
+            await self._record_creation(wal)
 
         if loaded.mark is not None:
             # The log has been in use, and continues from its snapshot.
@@ -270,6 +290,16 @@ class NodeFiles:
             with wrap_os_errors(FIRST_STATE):
                 await self._disk.remove(FIRST_STATE)
         return OpenLog(cluster.epoch, wal, RaftLog(loaded.entries, mark), hard_state, snapshot)
+
+    async def _record_creation(self, wal: WriteAheadLog) -> None:
+        """Record that the log exists, before it holds any vote or entry. On error, close it."""
+        identity = msgspec.structs.replace(self.identity, is_log_pending=False)
+        try:
+            await save_identity(self._disk, identity)
+        except StorageError:
+            await wal.close()
+            raise
+        self.identity = identity
 
     async def _begin(
         self, wal: WriteAheadLog, hard_state: HardState, mark: SnapshotMark, state: Sequence[bytes]
@@ -298,7 +328,9 @@ def _new_identity(
     runtime: Runtime, label: str | None, cluster: bytes, epoch: int
 ) -> DirectoryIdentity:
     node_id = NodeId(runtime.entropy(16).hex())
-    return DirectoryIdentity(node_id=node_id, cluster=cluster, epoch=epoch, label=label)
+    return DirectoryIdentity(
+        node_id=node_id, cluster=cluster, epoch=epoch, label=label, is_log_pending=True
+    )
 
 
 async def replay(log: OpenLog, state_machines: Sequence[StateMachine]) -> CompositeStateMachine:

@@ -24,8 +24,10 @@ from microos._storage.files import (
     is_part_of_log,
     last_quarantine,
     read_file,
+    without_advice,
     wrap_os_errors,
 )
+from microos._storage.log_end import read_log_end
 from microos._storage.records import (
     HEADER_SIZE,
     RecordKind,
@@ -34,11 +36,12 @@ from microos._storage.records import (
     intact_records,
 )
 from microos._storage.recovery import SUFFIX, segment_name
-from microos._storage.snapshot import decode_snapshot, read_snapshot
+from microos._storage.snapshot import decode_snapshot, read_snapshot, repair_padding
 from microos._storage.wal import read_log
 from microos.errors import StorageError
+from microos.gossip.members import SavedMember
 from microos.raft.composite import CompositeStateMachine
-from microos.raft.entry import HardState, RaftEntry, SnapshotMark
+from microos.raft.entry import EntryKind, HardState, RaftEntry, SnapshotMark, decode_configuration
 from microos.raft.log import RaftLog
 
 _Snapshot = tuple[SnapshotMark, tuple[bytes, ...]]
@@ -61,6 +64,20 @@ class SalvagedLog(msgspec.Struct, kw_only=True):
     """What is wrong with the files, if anything."""
     lost: int = 0
     """The number of entries that are known to have followed `log`. There may have been more."""
+    is_cut_short: bool = False
+    """Whether `log-end` proves that the last records are gone."""
+    later_members: frozenset[NodeId] = frozenset()
+    """The members of the configurations that followed `log`."""
+    quarantine: int = 0
+    """The number of the quarantine that holds the files, or 0."""
+
+    def peers(self, remembered: Sequence[SavedMember]) -> set[NodeId]:
+        """Return the other nodes that may hold this log, given those in the member file."""
+        # Learners count, because the entry that promoted them may be lost.
+        members = {*self.log.configuration.members(), *self.later_members}
+        if self.damage or not self.snapshot:
+            members.update(each.node_id for each in remembered if each.may_vote)
+        return members - {self.node_id}
 
 
 async def salvage_identity(disk: Disk) -> DirectoryIdentity | None:
@@ -96,18 +113,25 @@ async def salvage_log(disk: Disk, identity: DirectoryIdentity) -> SalvagedLog:
     except StorageError as error:
         if error.reason not in ("damaged", "foreign"):
             raise
-        damage, _, _ = str(error).partition(";")  # The remedy is meant for a starting node.
+        damage = without_advice(error)  # The remedy is meant for a starting node.
 
     with wrap_os_errors("the Raft log"):
         names = await disk.names()
         files = await _read_files(disk, prefix="") if damage else {}
         # An interrupted quarantine has renamed only some of the files.
         is_quarantined = QUARANTINE in names or not damage
-        if is_quarantined and (number := await last_quarantine(disk)):
+        number = await last_quarantine(disk) if is_quarantined else 0
+        if number:
             files |= await _read_files(disk, prefix=f"{QUARANTINE}-{number}-")
             damage = f"the log was damaged, and has been set aside as {QUARANTINE}-{number}-*"
         salvaged = _piece_together(files, identity)
         salvaged.damage = damage
+        salvaged.quarantine = number
+        if not number:  # Otherwise, `log-end` describes the log that replaced this one.
+            end = await read_log_end(disk, identity)
+            last_segment = files.get(segment_name(end.sequence), b"")
+            # No record ends with a zero.
+            salvaged.is_cut_short = bool(damage) and len(last_segment.rstrip(b"\0")) < end.offset
 
         # An interrupted recovery has saved its result, and may have renamed the files that it read.
         if FIRST_STATE in names:
@@ -143,6 +167,7 @@ def _piece_together(files: Mapping[str, bytes], identity: DirectoryIdentity) -> 
         base = _founding_snapshot(marks, identity.epoch)
     if base is None:
         salvaged.log = RaftLog((), marks[-1] if marks else None)  # This still names the voters.
+        salvaged.later_members = _members_after(salvaged.log.last_index, records)
         return salvaged
 
     mark, salvaged.snapshot = base
@@ -151,6 +176,7 @@ def _piece_together(files: Mapping[str, bytes], identity: DirectoryIdentity) -> 
         _decode_hard_state(each).commit for each in _payloads(records, RecordKind.HARD_STATE)
     ]
     salvaged.log = RaftLog(entries, mark)
+    salvaged.later_members = _members_after(salvaged.log.last_index, records)
     salvaged.commit = max([mark.index, *commits])
     salvaged.lost = max(0, max(last_written, salvaged.commit) - salvaged.log.last_index)
     return salvaged
@@ -160,11 +186,24 @@ def _payloads(records: Sequence[WalRecord | None], kind: RecordKind) -> list[byt
     return [record.payload for record in records if record is not None and record.kind == kind]
 
 
+def _members_after(index: int, records: Sequence[WalRecord | None]) -> frozenset[NodeId]:
+    """Return the members of every configuration beyond an index, regardless of gaps."""
+    members: set[NodeId] = set()
+    for mark in map(_decode_mark, _payloads(records, RecordKind.MARK)):
+        if mark.index > index:
+            members.update(mark.configuration.members())
+    for entries in map(_decode_entries, _payloads(records, RecordKind.ENTRIES)):
+        for entry in entries:
+            if entry.index > index and entry.kind == EntryKind.CONFIGURATION:
+                members.update(decode_configuration(entry.data).members())
+    return frozenset(members)
+
+
 def _newest_snapshot(files: Mapping[str, bytes]) -> _Snapshot | None:
     for name in sorted(files, reverse=True):
         if name.endswith(".snap"):
             with suppress(CorruptionError):
-                return decode_snapshot(files[name])
+                return decode_snapshot(repair_padding(files[name]))
     return None
 
 

@@ -14,6 +14,7 @@ import trio
 from microos._base.platform import release_free_memory
 from microos._base.types import Index
 from microos._cluster.runtime import Runtime
+from microos._storage.files import without_advice
 from microos._storage.snapshot import RELEASE_MEMORY_ABOVE, drop_older, write_snapshot
 from microos._storage.wal import WriteAheadLog
 from microos._telemetry.log_record import log_event
@@ -100,7 +101,7 @@ class RaftSnapshots:
         if mark != self._mark or self._is_taking_snapshot or now < self._may_replace_at:
             return
         self._may_replace_at = now + SNAPSHOT_BACKOFF
-        problem, _, _ = str(error).partition(";")
+        problem = without_advice(error)
         log_event(self._runtime.observe, "error", "node.snapshot_unreadable", reason=problem)
         self._is_taking_snapshot = True
         self._nursery.start_soon(self._snapshot)
