@@ -110,6 +110,7 @@ EXEMPT = {
     "_admin/tls_socket.py": ("*", "the control client's socket within TLS"),
     "_admin/client.py": ("*", "the client side of the control connection"),
     "_task_process.py": ("*", "a real child process"),
+    "task/_function.py": ("task_modules", "only the Django backend and real children add to it"),
     "task/_importability.py": ("*", "inspects the real process; simulated tasks have no children"),
     "task/_process_pool.py": ("*", "real child processes"),
     "testing/": ("*", "controls real processes and the simulator"),

@@ -186,7 +186,7 @@ class Worker:
 def _start_children_with_safe_path() -> None:
     """Keep `multiprocessing`'s `python -c` from importing files in the working directory.
 
-    Another user may have planted a `signal.py` there. There is no public way to pass `-P`, and
+    Another user may have planted a `signal` module there. There is no public way to pass `-P`, and
     `PYTHONSAFEPATH` would also reach the scripts that the application runs, and break them.
     """
     flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]

@@ -227,7 +227,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         elif self._accepting is None:
             self._on_promised(owner, response, now)
         else:
-            self._on_accepted(owner)
+            self._on_accepted(owner, now)
 
     def _on_promised(self, owner: ReplicaOwner, response: ReplicaResponse, now: float) -> None:
         is_in_sync = not response.code & ReplicaCode.UNSYNCED
@@ -240,11 +240,13 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         else:
             self._retry_if_lost(now)
 
-    def _on_accepted(self, owner: ReplicaOwner) -> None:
+    def _on_accepted(self, owner: ReplicaOwner, now: float) -> None:
         self._acks += 1
         self.votes.add(owner)
         if self.votes.done:
             self.context.finish(self, self._outcome)
+        else:
+            self._retry_if_lost(now)  # This may be the last response to a ballot that has failed.
 
     def _owner_failed(self, owner: ReplicaOwner, now: float) -> None:
         self.votes.failed(owner)

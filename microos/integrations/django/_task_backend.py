@@ -333,7 +333,7 @@ def _exception_path(error: str, traceback: str) -> str | None:
 def _run(call: QueuedCall) -> Any:
     module_name, _, _ = call.path.rpartition(".")
     if module_name in task_modules:
-        import_module(module_name)  # A child lacks what its parent got through `asgi.py` or a view.
+        import_module(module_name)  # A child lacks what its parent imported later, as in a view.
     with _Attempt(call) as attempt:
         return attempt.succeed(attempt.task.call(*attempt.arguments, **call.kwargs))
 
