@@ -256,6 +256,8 @@ class AdmissionController:
             UnavailableError: If the remaining live voters would not form a majority.
         """
         deadline = self._clock.now() + timeout
+        if self._must_register():  # The cluster has only just been created.
+            await self._register()
         while True:
             if with_secret and len(self.keys.credentials.cluster.secrets) >= KEYS_MAX:
                 await self._reencryption.run_once()  # The oldest secret is about to be dropped.
