@@ -137,7 +137,7 @@ def test_each_kind_of_fault_ejects_an_instance_from_that_endpoint(middleware: An
     async def scenario(cluster: Cluster) -> None:
         failures = {fault: (await served(cluster[0], fault, 100))["failed"] for fault in FAULTS}
         assert all(4 <= count <= 9 for count in failures.values()), failures
-        assert (await served(cluster[0], "works", 40))[BROKEN] > 10
+        assert (await served(cluster[0], "works", 200))[BROKEN] > 50
 
         counters = {each.endpoint: each for each in cluster[0].router.statistics().endpoints}
         assert counters["prices.result"].error == failures["result"]

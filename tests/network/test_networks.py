@@ -94,7 +94,8 @@ def test_a_cluster_forms_from_dual_stack_names(lan: Lan, topology: Topology) -> 
     assert {*b.addresses} <= {*a.run(f"getent ahosts {b.fqdn}").split()}
 
     cluster.start()
-    cluster.caller.insist("lock", "formed", 5)  # The third name doesn't resolve yet.
+    with pytest.raises(UnavailableError):  # The third name doesn't resolve yet.
+        cluster.caller.ask("lock", "formed", 5)
     lan.register(c)
     cluster.check_health()
 
