@@ -188,7 +188,8 @@ class HealthEvaluator:
 
     async def _settle(self) -> None:
         """Let a node that has only just started join the ring, which takes it a moment."""
-        while self._kernel.transport.links.me().age < SETTLE_TIME:
+        settled_age = self._kernel.finder.listening_time + SETTLE_TIME
+        while self._kernel.transport.links.me().age < settled_age:
             with suppress(MicroosError):
                 if (
                     self._kernel.statistics().ready

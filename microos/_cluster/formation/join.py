@@ -82,6 +82,8 @@ class ClusterFinder:
         members.on_change(self._members_changed)
         self.bootstrapper: Bootstrapper | None = None
         """The running bootstrapper, or None if no bootstrap is in progress."""
+        self.listening_time = 0.0
+        """The seconds for which this node looks for a cluster before it creates one alone."""
 
     def problems(self) -> list[str]:
         """Return a description of each known configuration problem that blocks the bootstrap."""
@@ -205,7 +207,8 @@ class ClusterFinder:
         has_fixed_port = parse_port_range(settings.bind).first != 0
         may_have_peers = bool(settings.seeds) or (settings.secret is not None and has_fixed_port)
         clock = self._runtime.clock
-        quiet_until = clock.now() + (settings.raft.quiet if may_have_peers else 0.0)
+        self.listening_time = settings.raft.quiet if may_have_peers else 0.0
+        quiet_until = clock.now() + self.listening_time
         heeds_witnesses = may_have_peers and settings.bootstrap == "seeds"
         while clock.now() < quiet_until or (heeds_witnesses and self._witnesses()):
             await clock.sleep_until(clock.now() + POLL_INTERVAL)
