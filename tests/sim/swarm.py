@@ -229,19 +229,23 @@ class Config(msgspec.Struct, kw_only=True):
 
     has_platform_events: bool = False
 
+    overtime: int = 0
+    """Seconds by which the quiet tail is extended, which leaves the faults as they are."""
+
     def zone(self, node: int) -> str:
         return self.zones[node] if self.zones else ""
 
     @property
     def end_ns(self) -> int:
-        return self.seconds * SECOND
+        return (self.seconds + self.overtime) * SECOND
 
     @property
     def tail_ns(self) -> int:
         """When the quiet tail starts."""
+        planned = self.seconds * SECOND
         if self.ballast:
-            return self.end_ns - ROLLOUT_TAIL * SECOND
-        return self.end_ns - max(self.end_ns // 3, min(TAIL_MIN, self.end_ns))
+            return planned - ROLLOUT_TAIL * SECOND
+        return planned - max(planned // 3, min(TAIL_MIN, planned))
 
     def sync_time(self, bits: int, now: int) -> int:
         """Turn 64 random bits into the duration, in nanoseconds, of an fsync starting now."""

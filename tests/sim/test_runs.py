@@ -61,7 +61,11 @@ def test_node_layer_passes_a_seeded_run(seed: int, nodes: int) -> None:
 def test_guarantees_hold_while_a_member_sends_random_messages(seed: int, layer: str) -> None:
     while not has_fault("fuzz", seed, 3, SECONDS, layer):
         seed += 1000
-    verdict = run_seed(seed, 3, SECONDS, layer)
+    config, plan = draw(seed, 3, SECONDS, layer)
+    # A forged incarnation outlasts the faults, because a node that restarts only catches up with it
+    # by one leap per second.
+    config.overtime = 4
+    verdict = run(config, plan)
 
     assert verdict.failure is None, verdict
     assert verdict.operations > 0
