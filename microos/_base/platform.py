@@ -3,6 +3,7 @@
     Need                        Linux                        macOS
     durable writes              fdatasync, fsync             F_FULLFSYNC
     preallocation               posix_fallocate              none; the caller writes zeros
+    noticing a remount          a tag on the cached inode    none
     other processes             /proc/PID                    ps
     boot ID                     /proc/sys/kernel/random      sysctl kern.bootsessionuuid
     stalled connections         TCP_INFO                     none; TCP's own timeout applies
@@ -72,6 +73,10 @@ _SIOCGIFADDR = 0xC0206921 if IS_MACOS else 0x8915
 
 _PR_SET_CHILD_SUBREAPER = 36
 
+_F_GET_RW_HINT = 1035
+_F_SET_RW_HINT = 1036
+_RWH_WRITE_LIFE_SHORT = struct.pack("Q", 2)
+
 _TCP_INFO = struct.Struct("xxBB")
 """`tcpi_retransmits` and `tcpi_probes` of `struct tcp_info` (linux/tcp.h)."""
 
@@ -135,6 +140,25 @@ def write_at(descriptor: int, buffers: Sequence[memoryview], offset: int) -> int
     if hasattr(os, "pwritev"):  # Python lacks it if it was built for a macOS older than 11.
         return os.pwritev(descriptor, buffers, offset)
     return os.pwrite(descriptor, b"".join(buffers), offset)
+
+
+def tag_in_memory(descriptor: int) -> None:
+    """Tag a file in a way that lasts no longer than the kernel's cache of its unsynced writes.
+
+    The tag is a write lifetime hint (fcntl(2)), which Linux keeps with the cached inode and never
+    stores. Unlike a mount ID, it is the same in every container.
+    """
+    if sys.platform == "linux":
+        with suppress(OSError):
+            fcntl.fcntl(descriptor, _F_SET_RW_HINT, _RWH_WRITE_LIFE_SHORT)
+
+
+def has_lost_tag(path: str) -> bool:
+    """Return whether a file lacks the tag of `tag_in_memory`, on a system that supports it."""
+    if sys.platform == "linux":
+        with open(path, "rb", buffering=0) as file, suppress(OSError):
+            return fcntl.fcntl(file, _F_GET_RW_HINT, bytes(8)) != _RWH_WRITE_LIFE_SHORT
+    return False
 
 
 def _create_memory_file() -> int | None:
@@ -320,6 +344,11 @@ def boot_id() -> str:
 @cache
 def _boot_session() -> str:
     return _run_tool("sysctl", "-n", "kern.bootsessionuuid").strip()
+
+
+def clock_id() -> str:
+    """Return an ID that processes share if `time.perf_counter` reads the same in them."""
+    return " ".join([boot_id(), *_read_proc("self", "timens_offsets").split()])
 
 
 def has_network_namespaces() -> bool:

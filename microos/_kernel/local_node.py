@@ -31,15 +31,12 @@ from microos._kernel.net.handshake import RegisteredMember
 from microos._kernel.net.network import StreamListener, UdpSocket
 from microos._kernel.port import bind
 from microos._kernel.runtime import Runtime
-from microos._kernel.storage.files import is_numbered, wrap_os_errors
+from microos._kernel.storage.files import wrap_os_errors
 from microos.gossip.members import MemberFile
 from microos.settings import Settings
 
 HOST_LABEL_LENGTH = 63
 """The maximum length of a DNS label (RFC 1035), and thus of a Kubernetes pod's host name."""
-
-SAVED_KEYS = "keys-"
-"""The prefix of the file in which a stopping node leaves its keys (`kv/_memory/saved_keys.py`)."""
 
 _UNSAFE_IN_NAME = re.compile(r"[:/\x00-\x1f\x7f]")
 """Control characters, and those that make the command line take a name for an address."""
@@ -146,7 +143,7 @@ async def open_local_node(
         files = await NodeFiles.load(runtime, settings.cluster)
     recovered_log = await files.recover() if opens_log else None
     remembered = await files.remembered()
-    has_saved_keys = recovered_log is not None and await _has_saved_keys(runtime)
+    has_saved_keys = recovered_log is not None and not settings.client and _has_saved_keys(runtime)
 
     # Nobody dials a client that has no services.
     needs_port = bool(service) or not settings.client
@@ -248,10 +245,9 @@ def _id_suffix(node_id: NodeId) -> str:
     return f"-{node_id[:8]}"
 
 
-async def _has_saved_keys(runtime: Runtime) -> bool:
+def _has_saved_keys(runtime: Runtime) -> bool:
     with wrap_os_errors("the data directory"):
-        names = await runtime.disk.names()
-    return any(is_numbered(name, SAVED_KEYS) for name in names)
+        return runtime.tables is not None and bool(runtime.tables.names())
 
 
 def _shared_keyring(settings: Settings) -> Keyring | None:

@@ -31,6 +31,7 @@ from microos._kernel.net.network import Network
 from microos._kernel.net.shared_loopback import SharedLoopback
 from microos._kernel.net.system import SystemNetwork
 from microos._kernel.storage.disk import Disk
+from microos._kernel.storage.tables import TableDirectory
 
 if TYPE_CHECKING:
     from microos._kernel.workers.registry import WorkerRegistry  # Clients never load it.
@@ -65,6 +66,8 @@ class Runtime(msgspec.Struct, frozen=True):
     loop: LoopMonitor = msgspec.field(default_factory=LoopMonitor)
     """Monitors the application's event loop."""
 
+    tables: TableDirectory | None = None
+    """The tables in the directory that this node holds or, as a client, may read."""
     simulates_data_path: bool = False
     """Whether to run an application's data path in the node's own loop, as the simulator does."""
     is_shared: bool = False
@@ -87,6 +90,7 @@ def system(
     observe: Callable[[str, object], None],
     *,
     data_dir: Path | None = None,
+    tables: TableDirectory | None = None,
     is_shared: bool = False,
     workers: WorkerRegistry | None = None,
     is_worker: bool = False,
@@ -129,6 +133,7 @@ def system(
         counters=counters,
         work=trio.to_thread.run_sync,
         cpu_time=cpu_time,
+        tables=tables,
         is_shared=is_shared,
         workers=workers,
         is_worker=is_worker,

@@ -301,7 +301,7 @@ def _build_store(kernel: Kernel) -> tuple[Buckets, Kv]:
         durable_store = DurableStore(kernel, do_nothing)
 
     losses = DataLossReporter(kernel, ring_store)
-    if not settings.client:
+    if ring_store.mirror is not None:
         SavedKeys(kernel, ring_store, losses.report_now)  # It registers itself with the kernel.
     near_cache = NearCache(kernel, ring_store.watches)
     buckets = Buckets(kernel, ring_store, durable_store, near_cache, settings.kv.timeout, engines)

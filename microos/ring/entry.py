@@ -36,6 +36,7 @@ from math import ceil, inf
 from microos._base import limits
 from microos._base.types import NodeId, Version
 from microos.errors import RemoteProtocolError
+from microos.ring.ring import seed_of, slot_of
 
 HEADER_SIZE = 24
 VERSION_SIZE = 16
@@ -246,6 +247,12 @@ def ttl_to_ms(ttl: float | None) -> int:
 def name_of(bucket: str, key: bytes) -> bytes:
     """Return a key's storage name, which is unique across buckets."""
     return bucket.encode() + SEPARATOR + key
+
+
+def slot_of_name(name: bytes) -> int:
+    """Return the slot of the key with this storage name."""
+    bucket, _, key = name.partition(SEPARATOR)
+    return slot_of(seed_of(bucket.decode(errors="replace")), key)
 
 
 def bucket_of(name: bytes, *, is_prefix: bool = False) -> str:

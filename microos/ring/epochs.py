@@ -252,7 +252,7 @@ class FenceSlots(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
 
 class RestoreRing(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """Start an epoch whose only member has loaded what all current owners saved (`saved.py`)."""
+    """Start an epoch whose only member has loaded the sole owner's mirror (`mirror.py`)."""
 
     member: RingMember
     seen: Revision

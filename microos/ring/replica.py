@@ -216,6 +216,8 @@ class Replica:
         if ring.positions[slot] > revision or slot not in self.synced:
             return ABSTAINS
         entry = self.store.peek(slot, name, int(now * 1000.0))
+        if name in (self.store.unpublished or ()):
+            return ABSTAINS  # Another process could still read the previous entry from the mirror.
         # Writes replace an entry in one step, but a ring change in the node's thread may have been
         # halfway through emptying the slot. It sets `ring` before it clears its flag, so checking
         # in the opposite order notices every change that has overlapped with the lines above.

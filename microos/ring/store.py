@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from itertools import islice, takewhile
 from typing import Any
 
@@ -36,6 +36,7 @@ from microos.ring.entry import (
     NO_EXPIRY,
     NO_VERSION,
     OVERHEAD_MAX,
+    SEPARATOR,
     TOMBSTONE,
     VERSION_SIZE,
     cost_of,
@@ -62,6 +63,14 @@ FILL_SHARE = 10
 ran out of memory may each have rejected different writes, so the union of their entries can be
 larger than the limit.
 """
+
+SECOND_CHANCES_MAX = 10_000
+"""How many values one eviction may pass over, which bounds it to some milliseconds."""
+
+
+def watermark_name(slot: int) -> bytes:
+    """Return the name of a slot's GC watermark. No key has it, because buckets have names."""
+    return SEPARATOR + b"%d" % slot
 
 
 class EntryStore:
@@ -100,6 +109,12 @@ class EntryStore:
         """The names of the keys that some node is watching. `StoreCore` sets this."""
         self.changed: dict[bytes, None] = {}
         """The watched keys whose entries have changed. `StoreCore` drains this after reading it."""
+
+        # While the store is mirrored (`mirror.py`), the driver sets these.
+        self.unpublished: dict[bytes, int] | None = None
+        """The slot of each name whose entry or GC watermark has changed since it was mirrored."""
+        self.was_read_elsewhere: Callable[[bytes], bool] | None = None
+        """Returns whether a value has been read from the mirror since the last call."""
 
     @property
     def deadline(self) -> float:
@@ -216,10 +231,20 @@ class EntryStore:
         if self._evictable and not is_tombstone(entry):
             size_limit = self.size_max - self.size_max // TOMBSTONE_RESERVE - cost_of(name, entry)
             while self._evictable and self.size - self.tombstone_size > size_limit:
-                oldest, oldest_slot = next(iter(self._evictable.items()))
+                oldest, oldest_slot = self._least_recently_used()
                 self.apply(oldest_slot, oldest, to_tombstone(self._slots[oldest_slot][oldest]))
                 self.evicted += 1
         return self.has_room(slot, name, entry)
+
+    def _least_recently_used(self) -> tuple[bytes, int]:
+        """Return the name and slot to evict. A read from the mirror earns a second chance."""
+        if self.was_read_elsewhere is not None:
+            for _ in range(SECOND_CHANCES_MAX):
+                oldest = next(iter(self._evictable))
+                if not self.was_read_elsewhere(oldest):
+                    break
+                self._evictable.move_to_end(oldest)
+        return next(iter(self._evictable.items()))
 
     def apply(self, slot: int, name: bytes, entry: bytes) -> bool:
         """Store an entry if it is newer than the current one, and return whether it was stored."""
@@ -231,6 +256,8 @@ class EntryStore:
             return False
         if name in self.watched:
             self.changed[name] = None
+        if self.unpublished is not None:
+            self.unpublished[name] = slot  # `Replica.peek` relies on this preceding the change.
 
         # Most writes overwrite a value that can neither expire nor be evicted with another such
         # value, which affects neither the indexes nor the timers. XORing the old entry's hash into
@@ -319,6 +346,8 @@ class EntryStore:
         if version <= (before or NO_VERSION):
             return False
         self._gc_watermarks[slot] = version
+        if self.unpublished is not None:
+            self.unpublished[watermark_name(slot)] = slot
         digest = self._digests.get(slot, 0) ^ xxh3(version)
         if before is not None:
             digest ^= xxh3(before)  # XORing a hash for the second time removes it.
@@ -363,6 +392,8 @@ class EntryStore:
         ]
 
     def _remove(self, slot: int, name: bytes, entry: bytes) -> None:
+        if self.unpublished is not None:
+            self.unpublished[name] = slot
         self._uncharge(slot, name, entry)
         if not is_tombstone(entry):
             self._names.remove(name)

@@ -50,6 +50,13 @@ class KvSettings(Section, frozen=True, kw_only=True):
     exceed the limit is rejected, but deleting an existing key is always allowed.
     """
 
+    mirror: bool = True
+    """Whether a cluster's only member also keeps its in-memory keys in a file in its directory.
+    Its workers then read them without a request, and they survive a restart or a crash, though not
+    a power cut. Only your user can read the file, but it isn't encrypted. Turn this off if the keys
+    must never reach the disk.
+    """
+
     near_cache_memory: _Memory = 64 * 1024 * 1024
     """The memory limit in bytes for this process's near cache, which evicts the least recently used
     keys. Each key incurs about 2 KiB of overhead in addition to its name and value.

@@ -20,7 +20,7 @@ from tests.support.public_api import assignments, exports
 ROOT = Path(__file__).parents[2] / "microos"
 
 # The required distributions. All others are optional.
-REQUIRED = {"cryptography", "msgspec", "sortedcontainers", "tblib", "trio", "xxhash"}
+REQUIRED = {"cryptography", "lmdb", "msgspec", "sortedcontainers", "tblib", "trio", "xxhash"}
 
 MODULES = sorted(p for p in ROOT.rglob("*.py") if p != ROOT / "__init__.py")
 

@@ -49,6 +49,8 @@ class Site:
             for host, agent in self.agents.items()
         }
         self.warnings: list[str] = []
+        self.starts_alone = False
+        """Whether the first host forms a cluster without waiting for the others."""
         self._has_data_dir = has_data_dir
         self._services = services
         for machine, host in zip(machines, hosts + distinct, strict=True):
@@ -64,6 +66,8 @@ class Site:
         )
         if len(self.directories) > 1:
             seeds = [f"10.0.0.{each + 1}:{PORT}" for each in self.directories]
+            if self.starts_alone:
+                seeds = seeds[:1] if host else []
             settings = settings.replace(bind=f"{machine.ip}:{PORT}-{PORT + 9}", seeds=seeds)
 
         if machine is directory.agent:

@@ -24,6 +24,8 @@ from contextvars import Context, ContextVar, copy_context
 from inspect import iscoroutinefunction
 from typing import Any, TypeVar
 
+import trio
+
 F = TypeVar("F", bound=Callable[..., Any])
 H = TypeVar("H", bound="Handle")
 R = TypeVar("R")
@@ -113,7 +115,7 @@ current_front_end: ContextVar[Any] = ContextVar("current_front_end", default=Non
 def in_caller(function: F) -> F:
     """Mark a coroutine function that runs in the caller's thread.
 
-    It may only await `in_node` and `DataPaths.run`.
+    It may only await `in_node`, `checkpoint` and `DataPaths.run`.
     """
     _in_caller.add(id(function.__code__))
     return function
@@ -148,6 +150,15 @@ def in_node(call: Coroutine[Any, Any, R]) -> Awaitable[R]:
     if front_end is None:  # This is the node's thread already.
         return call
     return front_end.submit(call)  # type: ignore[no-any-return]
+
+
+async def checkpoint() -> None:
+    """Let other tasks run and notice a cancellation, in an operation that needs no I/O."""
+    front_end = current_front_end.get()
+    if front_end is None:
+        await trio.lowlevel.checkpoint()
+    else:
+        await front_end.checkpoint()
 
 
 def in_node_now(function: Callable[[], object]) -> None:

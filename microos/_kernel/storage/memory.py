@@ -85,6 +85,9 @@ class MemoryDisk:
         """If true, every operation that needs more space fails with ENOSPC."""
         self.capacity = inf
         """Limit on the total size of all files, in bytes."""
+        self.tables: dict[str, object] = {}
+        """The simulator's tables (`testing/_sim/tables.py`), which aren't made of bytes."""
+        self.power_cuts = 0
         self._names: dict[str, _Inode] = {}
         self._durable: dict[str, _Inode] = {}
         self._unsynced: list[_CreateOp | _RenameOp | _RemoveOp] = []
@@ -115,6 +118,7 @@ class MemoryDisk:
         """Simulate power loss. Each unsynced change is kept, lost or torn at random."""
         self._owner = None
         self._was_killed = False
+        self.power_cuts += 1
         for change in self._unsynced:
             if random.random() < 0.5:
                 _apply_to_names(self._durable, change)
@@ -151,6 +155,7 @@ class MemoryDisk:
         self._owner = None
         self._was_killed = False
         self._unsynced.clear()
+        self.tables = {}
         self._durable = {name: _Inode(data) for name, data in files.items()}
         self._names = dict(self._durable)
 

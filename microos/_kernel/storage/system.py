@@ -55,8 +55,9 @@ class SystemDisk:
     """A directory in the file system, which stays locked until `close` or process exit."""
 
     def __init__(
-        self, thread: DiskThread, directory: int, lock: int, predecessor_ended: bool
+        self, path: Path, thread: DiskThread, directory: int, lock: int, predecessor_ended: bool
     ) -> None:
+        self.path = path
         self.predecessor_ended = predecessor_ended
         self._thread = thread
         self._directory = directory
@@ -85,7 +86,7 @@ class SystemDisk:
         except BaseException:
             thread.stop()
             raise
-        return SystemDisk(thread, *opened)
+        return SystemDisk(path, thread, *opened)
 
     async def open(self, name: str, *, create: bool = False) -> SystemFile:
         return SystemFile(self, await self._run(partial(self._open_blocking, name, create)))

@@ -307,7 +307,7 @@ class DirectorySharing:
         emit = self._kernel.telemetry.emit
         advice = "check whether the kernel has killed it for lack of memory"
         if ended.role == "agent":
-            advice = f"the agent has crashed, and lost this machine's in-memory keys; {advice}"
+            advice = f"the agent has crashed, and a new one has taken over; {advice}"
             log_event(emit, "warning", "agent.replaced", pid=ended.pid, advice=advice)
         else:
             log_event(emit, "warning", "task.runner_died", pid=ended.pid, advice=advice)

@@ -26,6 +26,7 @@ import trio
 from microos._base import forks, platform
 from microos._base.clock import SystemClock
 from microos._base.security.access import POLICY_LOAD_TIMEOUT
+from microos._base.security.user_credential import is_own_data_dir
 from microos._base.telemetry.identity import identify
 from microos._base.telemetry.log_record import DiagnosticConverter, log_event
 from microos._base.telemetry.metric_registry import MetricFamily, process_registry
@@ -45,6 +46,7 @@ from microos._kernel.runtime import Runtime, system
 from microos._kernel.storage.disk import Disk
 from microos._kernel.storage.memory import MemoryDisk
 from microos._kernel.storage.system import SystemDisk
+from microos._kernel.storage.tables import TableDirectory
 from microos._node.features import Features
 from microos._node.internals import features_of
 from microos._node.node import Node
@@ -127,6 +129,7 @@ async def run_on_this_machine(plan: NodePlan, make_adapter: AdapterFactory) -> A
         plan.disk or MemoryDisk().attach(),
         plan.observe,
         data_dir=plan.credential_dir,
+        tables=_tables_of(plan),
         is_shared=plan.registry is not None and plan.disk is not None,
         workers=plan.registry,
         is_worker=_is_worker_with_fixed_ports(plan.settings),
@@ -201,6 +204,21 @@ def make_observer(observe: Callable[[str, object], None] | None) -> Callable[[st
             converter.forget(event.node_id)
 
     return report
+
+
+def _tables_of(plan: NodePlan) -> TableDirectory | None:
+    """Return the tables that this node writes as a directory's member, or reads as its client."""
+    if plan.disk is not None:
+        directory = plan.disk.path
+    elif plan.is_directory_client and plan.registry is not None:
+        directory = plan.registry.directory
+    elif plan.settings.client and plan.credential_dir and is_own_data_dir(plan.credential_dir):
+        directory = plan.credential_dir
+    else:
+        return None
+    from microos._kernel.storage.lmdb_tables import LmdbTables  # Other nodes needn't load LMDB.
+
+    return LmdbTables(directory)
 
 
 async def _choose_address(plan: NodePlan, runtime: Runtime) -> Settings:

@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 from microos._base import limits
 from microos._base.security.access import RESERVED_PREFIXES, Authorizer
 from microos._base.types import Version
-from microos._kernel.execution.handle import Executor, in_caller, run_inline
+from microos._kernel.execution.handle import Executor, checkpoint, in_caller, run_inline
 from microos.errors import MicroosError, RejectedError, UncertainError
 from microos.kv._bucket import Bucket, BucketOptions, is_visible, require_access
 from microos.kv._bulk import BulkWrite, batches, bulk_operation_of
@@ -73,6 +73,12 @@ class RingBucket(Bucket[T]):
     @in_caller
     async def _read(self, key: bytes, consistency_one: bool, wait: float) -> bytes | None:
         self._check("kv.read")
+        mirror = self._driver.mirror_reader
+        if mirror is not None and mirror.is_available():
+            await checkpoint()
+            if entries := mirror.read(f"get {self.name}", (self._prefix + key,)):
+                return entries[0]
+
         deadline = self._driver.deadline_after(wait)
         begin = self._read_starter(key, consistency_one, deadline)
         entry = await self._driver.run_on_path(
@@ -101,6 +107,12 @@ class RingBucket(Bucket[T]):
         self, keys: Sequence[bytes], consistency_one: bool, wait: float
     ) -> list[Any]:
         """Read keys in concurrent groups, and then reread those whose result was inconclusive."""
+        mirror = self._driver.mirror_reader
+        if mirror is not None and mirror.is_available():
+            await checkpoint()
+            if found := mirror.read(f"get_many {self.name}", [self._prefix + key for key in keys]):
+                return found
+
         slots_and_names = [(slot_of(self._seed, key), self._prefix + key) for key in keys]
         deadline = self._driver.deadline_after(wait)
 

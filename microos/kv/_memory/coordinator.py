@@ -31,6 +31,7 @@ from microos.errors import (
     UncertainError,
 )
 from microos.kv._memory.gateway_channel import GatewayChannel
+from microos.kv._memory.mirror import KeyMirror
 from microos.ring.core import StoreCore, StoreEffects
 
 HISTORY_REPLACED = (
@@ -62,6 +63,8 @@ class StoreCoordinator:
         self._on_error = on_error
         self._core: StoreCore | None = None
         """The current core, or None until the subclass has created one."""
+        self.mirror: KeyMirror | None = None
+        """The copy of the core's replicas in the data directory, if it has both."""
         self._waiting: dict[int, Waiter[object]] = {}
         """The callers of the running operations, by operation number."""
         self._pumping = False
@@ -219,6 +222,8 @@ class StoreCoordinator:
         try:
             while core.has_effects:
                 effects = core.take()
+                if self.mirror is not None:
+                    self.mirror.publish()  # Any effect may reveal a change.
                 # Deliver results first, outside the `try` block, so that an exception can't leave
                 # waiting tasks blocked forever.
                 for number, result in effects.done:

@@ -32,6 +32,7 @@ from microos._kernel.kernel import Kernel
 from microos._kernel.large_writes import LargeWriteQueue
 from microos._kernel.shutdown.handover import HandoverBacklog
 from microos._kernel.statistics import QueueStatistics, names_of
+from microos._kernel.storage.tables import TableDirectory
 from microos.errors import NoQuorumError
 from microos.kv._memory.coordinator import (
     HISTORY_REPLACED,
@@ -44,6 +45,8 @@ from microos.kv._memory.handover import (
     missing_replicas,
     wait_for_last_epoch,
 )
+from microos.kv._memory.mirror import KeyMirror
+from microos.kv._memory.mirror_reader import MirrorReader
 from microos.kv._memory.path_store import WRITER_BYTES, PathStore, StoreStatus
 from microos.kv._memory.watches import KeyWatches
 from microos.ring.core import (
@@ -192,7 +195,19 @@ class StoreDriver(StoreCoordinator):
         )
         self.large_writes = create_large_write_queue(kernel, "kv.large_writes")
         self._watches = KeyWatches(self.scheduler, lambda: self.core, self._channel.send)
+        self.mirror_reader: MirrorReader | None = None
+        """Lets a trusted client read the keys of its directory's member in place."""
+        if runtime.tables is not None:
+            self._use_tables(runtime.tables)
         self._register_hooks()
+
+    def _use_tables(self, tables: TableDirectory) -> None:
+        kernel = self._kernel
+        if kernel.settings.client:
+            if not kernel.local.is_untrusted:
+                self.mirror_reader = MirrorReader(kernel, tables, self.durations)
+        elif kernel.settings.data_dir is not None or kernel.runtime.is_shared:
+            self.mirror = KeyMirror(kernel, tables)
 
     def _register_hooks(self) -> None:
         kernel = self._kernel
@@ -275,7 +290,10 @@ class StoreDriver(StoreCoordinator):
     def _handover_backlog(self) -> HandoverBacklog | None:
         self.core.anti_entropy.shorten_grace(self.scheduler.now())
         self._alarm.moved()
-        return handover_backlog(self._kernel, self.core)
+        backlog = handover_backlog(self._kernel, self.core)
+        if backlog is not None and self.mirror is not None and self.mirror.is_complete:
+            return replace(backlog, is_at_risk=False)
+        return backlog
 
     def _announce_progress(self, core: StoreCore) -> None:
         """Announce fill progress, so that draining nodes see it even before a slot is complete."""
@@ -300,7 +318,7 @@ class StoreDriver(StoreCoordinator):
             self._hope_ends_at = min(returning.values(), default=inf)
             members = LiveMembersChanged.from_views(views, tuple(returning))
             core.receive(members, self.scheduler.now())
-            self._publish(members=members)
+            self._update_status(members=members)
             self._has_draining_owner = bool(draining_owners(core.ring, views))
             self._watches.reroute()
             self._pump(core)
@@ -310,13 +328,16 @@ class StoreDriver(StoreCoordinator):
         core = self._core
         if core is not None:
             core.receive(RingChanged(self._kernel.ring.current()[0]), self.scheduler.now())
-            self._publish(ring=core.ring)
+            self._update_status(ring=core.ring)
             core.anti_entropy.exchange_clocks()
             self._watches.reroute()
             self._pump(core)
 
-    def _publish(self, **changes: object) -> None:
+    def _update_status(self, **changes: object) -> None:
+        """Tell the mirror and the data paths about a change, before the core acts on it."""
         assert self.status is not None
+        if self.mirror is not None:
+            self.mirror.follow(self.status.replica)
         self.status = replace(self.status, **changes)
         for path in list(self._kernel.paths.open):
             if self in path.parts:
@@ -426,6 +447,8 @@ class StoreDriver(StoreCoordinator):
         assert core is not None
         self._last_handle += 1
         response = core.serve(request, sender, self.scheduler.now(), self._last_handle, timeout_ms)
+        if self.mirror is not None:
+            self.mirror.publish()  # The response may reveal a change.
         if response is None:
             self._responders[self._last_handle] = later
             self._alarm.moved()  # A poll sets a timer without having any effects.
@@ -436,6 +459,8 @@ class StoreDriver(StoreCoordinator):
     # Running the core.
 
     def _after_effects(self, core: StoreCore) -> None:
+        if self.mirror is not None:
+            self.mirror.publish()  # Expiry and purges change the store without any effect.
         self._changed.set()
         revision, ready = core.report()
         reporting = self._reporting

@@ -43,13 +43,13 @@ from microos.ring.entry import (
     HEADER_SIZE,
     KEEPS_EXPIRY,
     NO_VERSION,
-    SEPARATOR,
     VERSION_SIZE,
     bucket_of,
     expiry_of,
     is_tombstone,
     name_of,
     pack_entry,
+    slot_of_name,
     tombstone,
 )
 from microos.ring.get import UNDECIDED
@@ -72,7 +72,6 @@ from microos.ring.messages import (
     WatchKeysRequest,
     decode_client_request,
 )
-from microos.ring.ring import seed_of, slot_of
 from microos.ring.scan import ScanPage
 
 BUDGET_MAX_MS = 3_600_000
@@ -122,7 +121,7 @@ class StoreGateway:
         self._require_embedded(bucket)
         if bucket in self._durable.names:
             raise durable_bucket_error(bucket)
-        return _slot_of(name)
+        return slot_of_name(name)
 
     def _admit(self, call: IncomingCall, count: int = 1) -> Callable[[], None]:
         """Count operations against their machine's limit, and return a function that ends them."""
@@ -291,7 +290,7 @@ class StoreGateway:
         declined = []
         for name, bucket in bucket_by_name.items():
             if bucket in covered_buckets:
-                accepted.append((_slot_of(name), name))  # The client's slot isn't trusted.
+                accepted.append((slot_of_name(name), name))  # The client's slot isn't trusted.
             else:
                 declined.append(name)
 
@@ -334,11 +333,6 @@ class StoreGateway:
 
     def _may_read(self, buckets: Iterable[str]) -> bool:
         return all(map(partial(self._access.may_see, "kv.read"), buckets))
-
-
-def _slot_of(name: bytes) -> int:
-    bucket, _, key = name.partition(SEPARATOR)
-    return slot_of(seed_of(bucket.decode()), key)
 
 
 def _header(core: StoreCore) -> dict[str, Any]:

@@ -1,7 +1,11 @@
 """Keeps in-memory buckets across a restart of the ring's sole owner.
 
-    stop    nobody can take the keys ─▶ freeze the replicas ─▶ write them to `keys-BOOT`
-    start   read the file ─▶ remove it, durably ─▶ commit `RestoreRing`, and own every slot
+    stop    nobody can take the keys ─▶ freeze the replicas ─▶ seal the mirror (`mirror.py`)
+    start   load the mirror ─▶ copy it ─▶ commit `RestoreRing` ─▶ remove the old one, and serve
+
+A mirror is trusted if it was sealed, or if the operating system can't have lost a write to it.
+The ring names its owner by boot ID, and so does a mirror. One from any earlier run is therefore
+never used, and whenever a process is killed, the mirror that the ring names is complete.
 
 While the member is loading, it announces that, so that the leader doesn't give the slots up and
 operations wait instead of failing. If anything is missing or damaged, it withdraws the
@@ -12,34 +16,27 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
+from functools import partial
 
 import trio
 
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.kernel import Kernel
-from microos._kernel.local_node import SAVED_KEYS
 from microos._kernel.membership.ring_ownership import OwnershipStateMachine
-from microos._kernel.storage.files import (
-    TEMPORARY_SUFFIX,
-    is_numbered,
-    read_file,
-    replace_file,
-    wrap_os_errors,
-)
-from microos.errors import MicroosError, StorageError
+from microos.errors import MicroosError
 from microos.kv._memory.driver import StoreDriver
 from microos.kv._memory.handover import count_application_keys, recipients_of
+from microos.kv._memory.mirror import tables_of
 from microos.ring.epochs import RestoreRing
-from microos.ring.ring import Ring
-from microos.ring.saved import (
-    SavedReplicas,
-    UnusableReplicasError,
-    check_complete,
-    decode_file,
-    freeze,
-    is_sole_owner,
-    load,
+from microos.ring.mirror import (
+    HEADER,
+    MirrorHeader,
+    decode_header,
+    fill,
+    newest_stamp,
+    sole_owner_of,
 )
+from microos.ring.ring import ReplicaOwner, Ring
 from microos.ring.store import EntryStore
 
 POLL_INTERVAL = 0.02
@@ -54,6 +51,10 @@ RETRY_DELAY = 0.2
 """Seconds before `RestoreRing` is submitted again."""
 
 
+class UnusableMirrorError(Exception):
+    """The previous run's mirror may lack a write or a delete. The message says why."""
+
+
 class SavedKeys:
     """Saves this node's replicas when it stops, and restores those of the previous run.
 
@@ -66,7 +67,9 @@ class SavedKeys:
     ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
+        assert driver.mirror is not None
         self._driver = driver
+        self._mirror = driver.mirror
         self._on_restored = on_restored
         self._restore_ended = trio.Event()
         kernel.shutdown.add_saver("kv", self._save)
@@ -79,10 +82,9 @@ class SavedKeys:
     async def _save(self) -> bool:
         """Save the replicas if they are the whole ring, and return whether that has happened."""
         kernel = self._kernel
-        has_directory = kernel.settings.data_dir is not None or kernel.runtime.is_shared
-        if not has_directory or recipients_of(kernel):
+        if not kernel.settings.kv.mirror or recipients_of(kernel):
             return False
-        if not is_sole_owner(kernel.ring.owner, kernel.ring.current()[0]):
+        if sole_owner_of(kernel.ring.current()[0]) != kernel.ring.owner:
             return False
 
         # A client can repeat a write that we turn away, but not one that we leave unanswered.
@@ -92,13 +94,8 @@ class SavedKeys:
             while core.is_coordinating:
                 await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
 
-        parts = freeze(core.replica, self._clock.now(), self._clock.wall())
-        name = f"{SAVED_KEYS}{kernel.ring.owner.boot:016x}"
-        try:
-            with wrap_os_errors(name):
-                await replace_file(kernel.runtime.disk, name, parts)
-        except StorageError as error:
-            log_event(kernel.telemetry.emit, "error", "kv.keys_not_saved", reason=str(error))
+        core.replica.is_frozen = True
+        if not await self._mirror.seal(core.replica):
             return False
         keys = count_application_keys(core.replica.store)
         log_event(kernel.telemetry.emit, "info", "kv.keys_saved", keys=keys)
@@ -107,7 +104,7 @@ class SavedKeys:
     # Starting.
 
     async def _finish_restore(self, deadline: float) -> None:
-        """Delay an early shutdown, so that keys whose file is gone get saved again."""
+        """Delay an early shutdown, so that a mirror that wasn't sealed gets sealed now."""
         with self._clock.timeout_at(deadline), self._kernel.quorum_check.until_cluster_gone():
             await self._kernel.readiness.wait_ready()
         if self._kernel.readiness.is_ready:
@@ -118,17 +115,22 @@ class SavedKeys:
         """Load the previous run's keys and take over the ring, or let the ring start empty."""
         await self._kernel.readiness.wait_ready()  # Only then is the ring known to be the latest.
         try:
-            saved = await self._consume_file()
-            await self._take_over_ring(saved)
-        except (UnusableReplicasError, StorageError) as error:
-            self._driver.core.replica.restored = None
+            owner = self._former_owner()
+            await self._load(owner)
+            await self._take_over_ring(owner)
+        except UnusableMirrorError as error:
             self._let_ring_start_empty(reason=str(error))
         else:
-            self._report(saved)
+            keys = count_application_keys(self._driver.core.replica.store)
+            log_event(self._kernel.telemetry.emit, "info", "kv.keys_restored", keys=keys)
             await self._on_restored()
         self._restore_ended.set()
 
     def _let_ring_start_empty(self, reason: str) -> None:
+        replica = self._driver.core.replica
+        replica.restored = None
+        self._mirror.follow(replica)
+        self._mirror.remove_predecessors()
         # The leader holds the slots for this node for as long as it announces saved keys.
         self._kernel.members.adverts.withdraw_saved_keys()
         log_event(
@@ -137,28 +139,74 @@ class SavedKeys:
             "kv.saved_keys_discarded",
             reason=reason,
             advice=(
-                "in-memory buckets start empty; to keep them, stop the server with SIGTERM "
-                "and give it time to exit"
+                "in-memory buckets start empty; stop the server with SIGTERM before you reboot or "
+                "move its directory, and use durable buckets for what must survive a power cut"
             ),
         )
 
-    async def _consume_file(self) -> SavedReplicas:
-        """Read the file, and remove it whether or not it is usable."""
-        disk = self._kernel.runtime.disk
-        with wrap_os_errors(f"{SAVED_KEYS}*"):
-            names = [name for name in await disk.names() if is_numbered(name, SAVED_KEYS)]
-            try:
-                if len(names) != 1:
-                    raise UnusableReplicasError("several processes have each saved a part of them")
-                if names[0].endswith(TEMPORARY_SUFFIX):
-                    raise UnusableReplicasError("the save didn't finish")
-                return decode_file(names[0], await read_file(disk, names[0]))
-            finally:
-                # This must be durable before any key is served. Otherwise a crash could bring back
-                # the file, and with it values that have been deleted in the meantime.
-                for name in names:
-                    await disk.remove(name)
-                await disk.sync()
+    def _former_owner(self) -> ReplicaOwner:
+        if not self._kernel.settings.ring.participate:
+            raise UnusableMirrorError("ring.participate has been turned off")
+        owner = sole_owner_of(self._kernel.ring.current()[0])
+        if owner is None:
+            raise UnusableMirrorError("the ring has other owners than the process that saved them")
+        return owner
+
+    async def _load(self, owner: ReplicaOwner) -> None:
+        """Load the former owner's mirror into `Replica.restored`, and mirror that in turn."""
+        header, contents = await self._read_mirror(owner)
+        replica = self._driver.core.replica
+        # New writes must get later timestamps than the restored ones.
+        replica.stamps.observe(newest_stamp(contents), self._clock.now())
+
+        store = EntryStore(self._kernel.settings.kv.memory)
+        now = self._clock.now()
+        await self._run_steps(fill(store, contents, owner_now=self._time_on(header), now=now))
+
+        # The replica switches to this store once the ring names this process as its restorer.
+        replica.restored = store
+        self._mirror.follow(replica)
+        await self._mirror.finish_draft()
+
+    async def _read_mirror(self, owner: ReplicaOwner) -> tuple[MirrorHeader, dict[bytes, bytes]]:
+        runtime = self._kernel.runtime
+        assert runtime.tables is not None
+        try:
+            names = tables_of(owner, runtime.tables)
+            if not names:
+                raise UnusableMirrorError("the file is from another run than the last one")
+            contents, is_latest = await runtime.work(partial(runtime.tables.load, names[0]))
+        except OSError as error:
+            raise UnusableMirrorError(f"the file can't be used: {error}") from error
+
+        if HEADER not in contents:
+            raise UnusableMirrorError("the file is incomplete")
+        header = decode_header(contents.pop(HEADER))
+        if not (header.is_final or is_latest):
+            raise UnusableMirrorError(
+                "the file wasn't closed, and may have missed writes, because it is a copy or has "
+                "left the operating system's cache, as it does at a reboot or a remount"
+            )
+        return header, contents
+
+    def _time_on(self, header: MirrorHeader) -> float | None:
+        """Return what the former owner's clock would read now, if that can be known."""
+        if not header.is_final:
+            return header.now + self._clock.timer() - header.timer
+        # The machine may have rebooted, so only the wall clock can tell how much time has passed.
+        downtime = self._clock.wall() - header.wall
+        if downtime >= 0.0:
+            return header.now + downtime
+        log_event(
+            self._kernel.telemetry.emit,
+            "warning",
+            "kv.downtime_unknown",
+            advice=(
+                "the wall clock is earlier than when the keys were saved, so those with a TTL "
+                "have been dropped; synchronize the clock before the application starts"
+            ),
+        )
+        return None
 
     async def _run_steps(self, steps: Iterator[None]) -> None:
         """Exhaust `steps`, letting the node's other tasks run now and then."""
@@ -168,24 +216,14 @@ class SavedKeys:
                 await trio.lowlevel.checkpoint()
                 pause_at = self._clock.now() + TIME_SLICE
 
-    async def _take_over_ring(self, saved: SavedReplicas) -> None:
-        """Become the only owner of every slot, with the saved keys."""
+    async def _take_over_ring(self, former_owner: ReplicaOwner) -> None:
+        """Become the only owner of every slot, with the loaded keys."""
         kernel = self._kernel
-        if not kernel.settings.ring.participate:
-            raise UnusableReplicasError("ring.participate has been turned off")
-        store = EntryStore(kernel.settings.kv.memory)
-        await self._run_steps(load(saved, store, self._clock.now(), self._clock.wall()))
-
-        replica = self._driver.core.replica
-        # New writes must get later timestamps than the restored ones. The replica switches to the
-        # restored store once the ring names this process as its restorer.
-        replica.stamps.observe(saved.stamp, self._clock.now())
-        replica.restored = store
-
         # Submit the command until the ring does name this process, which ends `is_restoring`.
         while kernel.ring.is_restoring:
             ring, _ = kernel.ring.current()
-            check_complete(saved, ring)
+            if sole_owner_of(ring) != former_owner:
+                raise UnusableMirrorError("other nodes have taken over the ring")
             await self._submit_restore(ring)
             if kernel.ring.is_restoring:  # The command has failed, or hasn't been applied yet.
                 await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
@@ -198,18 +236,3 @@ class SavedKeys:
         command = RestoreRing(own_view.as_member(), ring.revision)
         with suppress(MicroosError):
             await kernel.log.execute(OwnershipStateMachine, command, timeout=COMMIT_TIMEOUT)
-
-    def _report(self, saved: SavedReplicas) -> None:
-        emit = self._kernel.telemetry.emit
-        keys = count_application_keys(self._driver.core.replica.store)
-        log_event(emit, "info", "kv.keys_restored", keys=keys)
-        if self._clock.wall() < saved.wall:
-            log_event(
-                emit,
-                "warning",
-                "kv.downtime_unknown",
-                advice=(
-                    "the wall clock is earlier than when the keys were saved, so those with a TTL "
-                    "have been dropped; synchronize the clock before the application starts"
-                ),
-            )

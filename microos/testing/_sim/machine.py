@@ -17,6 +17,7 @@ from microos.testing._sim.gate import Gate
 from microos.testing._sim.memory_network import MemoryNetwork
 from microos.testing._sim.process import SimulatedProcess
 from microos.testing._sim.simulation import MILLISECOND, Simulation
+from microos.testing._sim.tables import SimulatedTables
 
 PORT = 7946
 STALL_STEP = 10 * MILLISECOND
@@ -136,6 +137,7 @@ class NodeMachine(SimulatedMachine):
             entropy=process.entropy,
             network=process.network,
             disk=disk,
+            tables=SimulatedTables(self.memory_disk, process.gate),
             observe=observe,
             simulates_data_path=self.has_data_path,
             user_credential=credential,

@@ -39,6 +39,7 @@ from microos.errors import UnavailableError
 from microos.service._service import Service
 from microos.settings import Settings
 from microos.testing._sim.machine import NodeMachine
+from microos.testing._sim.tables import SimulatedTables
 
 
 class SharedDirectory:
@@ -125,7 +126,8 @@ class SimulatedWorker(WorkerRegistry):
             disk = MemoryDisk()
             settings = as_client_of(await self._wait_for_member(), settings)
         runtime = self._machine.runtime(self._process, observe, disk.attach())
-        runtime = replace(runtime, is_shared=is_member, workers=self)
+        tables = SimulatedTables(shared.disk, self._process.gate)
+        runtime = replace(runtime, tables=tables, is_shared=is_member, workers=self)
 
         async with open_in_runtime(runtime, settings, services, make_adapter=make_adapter) as node:
             kernel = features_of(node).kernel

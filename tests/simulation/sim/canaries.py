@@ -290,6 +290,69 @@ CANARIES = (
         violates=("test UncertainError",),
     ),
     Canary(
+        name="responds-before-publishing",
+        breaks="A write is acknowledged while workers can still read the old value in place.",
+        module="microos.kv._memory.driver",
+        text="self.mirror.publish()  # The response may reveal a change.",
+        replacement="pass",
+        scenario="tests/unit/kv/memory/test_mirror.py::"
+        "test_a_bloated_table_is_replaced_without_a_gap",
+    ),
+    Canary(
+        name="publishes-after-the-effects",
+        breaks="A deferred response leaves before its change is in the mirror.",
+        module="microos.kv._memory.coordinator",
+        text="self.mirror.publish()  # Any effect may reveal a change.",
+        replacement="pass",
+        scenario="tests/unit/kv/memory/test_mirror.py::"
+        "test_an_agent_that_dies_at_any_write_to_a_table_loses_nothing_that_it_has_acknowledged",
+    ),
+    Canary(
+        name="peeks-before-publishing",
+        breaks="A member's thread sees a value that its workers can't read yet.",
+        module="microos.ring.replica",
+        text="if name in (self.store.unpublished or ()):",
+        replacement="if False:",
+        scenario="tests/unit/ring/test_mirror.py::"
+        "test_other_threads_see_a_change_only_once_it_is_published",
+    ),
+    Canary(
+        name="keeps-a-mirror-that-missed-a-write",
+        breaks="A full disk leaves old values for workers to read.",
+        module="microos.kv._memory.mirror",
+        text="        self._withdraw()\n        if not self._retry_delay:",
+        replacement="        if not self._retry_delay:",
+        scenario="tests/unit/kv/memory/test_mirror.py::"
+        "test_a_write_that_the_table_refuses_withdraws_it_until_there_is_space",
+    ),
+    Canary(
+        name="keeps-the-mirror-among-peers",
+        breaks="Workers read one replica of three.",
+        module="microos.kv._memory.mirror",
+        text="return replica.store if is_alone else None",
+        replacement="return replica.store",
+        scenario="tests/unit/kv/memory/test_mirror.py::"
+        "test_reads_are_fresh_while_the_cluster_grows_to_three_machines",
+    ),
+    Canary(
+        name="keeps-the-previous-mirror",
+        breaks="Workers read a dead agent's values after its successor has changed them.",
+        module="microos.kv._memory.mirror",
+        text="            self.remove_predecessors()",
+        replacement="            pass",
+        scenario="tests/unit/kv/memory/test_mirror.py::"
+        "test_a_new_agent_withdraws_the_table_of_the_old_one",
+    ),
+    Canary(
+        name="trusts-a-mirror-after-a-power-cut",
+        breaks="A deleted session comes back.",
+        module="microos.kv._memory.saved_keys",
+        text="if not (header.is_final or is_latest):",
+        replacement="if False:",
+        scenario="tests/unit/kv/memory/test_saved_keys.py::"
+        "test_a_power_cut_brings_back_no_session_even_if_old_files_reappear",
+    ),
+    Canary(
         name="revives-a-finished-straggler",
         breaks="A command that arrives late lets an earlier one be applied a second time.",
         module="microos.raft.sessions",

@@ -27,11 +27,6 @@ barrier = multiprocessing.Barrier(count)
 shop = microos.Service("shop")
 
 
-def wait_until(condition):
-    while not condition():
-        time.sleep(0.05)
-
-
 @shop.lifespan
 def finish_late():
     yield
@@ -51,9 +46,6 @@ for number in range(count):
     if not os.fork():
         with microos.blocking.open(shop) as node:
             if number == 0:
-                if generation == "after the crash":
-                    wait_until(node.kv.last_loss)
-                    node.wait_ready()
                 found = node.kv.bucket("sessions", str).get_many(keys, timeout=30.0)
                 print(json.dumps(found), flush=True)
             node.wait_ready()
@@ -74,7 +66,7 @@ def deploy(machine: Machine, count: int, generation: str, *, crashes: bool = Fal
 
 @pytest.mark.guarantee("restarting-one-machine", "Saved keys")
 @pytest.mark.guarantee("what-survives-what", "One machine")
-def test_workers_that_stop_together_keep_their_keys_unless_the_agent_crashes(
+def test_workers_that_stop_together_keep_their_keys_even_if_the_agent_crashes(
     tmp_path: Path,
 ) -> None:
     machine = Machine(tmp_path)
@@ -94,7 +86,7 @@ def test_workers_that_stop_together_keep_their_keys_unless_the_agent_crashes(
         assert problems == []
 
         assert deploy(machine, 3, "third", crashes=True) == dict.fromkeys(logged_in, "second")
-        assert deploy(machine, 1, "after the crash") == {}
-        assert "ring.replicas_lost" in machine.log
+        assert deploy(machine, 1, "after the crash") == dict.fromkeys(logged_in, "third")
+        assert "ring.replicas_lost" not in machine.log
     finally:
         machine.close()

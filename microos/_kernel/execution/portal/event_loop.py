@@ -208,6 +208,9 @@ class AsyncioFrontEnd(FrontEnd):
             raise
         return self.result(request)
 
+    def checkpoint(self) -> Awaitable[None]:
+        return asyncio.sleep(0)
+
     def send(
         self, coroutine: Coroutine[Any, Any, Any]
     ) -> tuple[PortalRequest, asyncio.Future[None]]:

@@ -121,6 +121,9 @@ class FrontEnd(Adapter, Protocol):
     def submit(self, coroutine: Coroutine[Any, Any, Any]) -> Awaitable[Any]:
         """Run a coroutine in the node's thread, on behalf of an `in_caller` coroutine."""
 
+    def checkpoint(self) -> Awaitable[None]:
+        """Do what `submit` would do besides running a coroutine, such as raising if cancelled."""
+
     def run_now(self, function: Callable[[], Any]) -> Any:
         """Run a function in the node's thread, and wait for its result."""
 

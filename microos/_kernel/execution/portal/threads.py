@@ -23,9 +23,16 @@ from typing import Any, NamedTuple, NoReturn, Protocol
 import trio
 
 from microos._base import forks, limits, shared_state
+from microos._base.callbacks import do_nothing
 from microos._base.exceptions import mark_as_request_error
 from microos._base.telemetry.log_record import log_event
-from microos._kernel.execution.handle import Handle, call_depth, current_front_end, runs_in_caller
+from microos._kernel.execution.handle import (
+    Handle,
+    call_depth,
+    current_front_end,
+    run_inline,
+    runs_in_caller,
+)
 from microos._kernel.execution.portal.activity import current_activity
 from microos._kernel.execution.portal.portal import (
     CANCELLED,
@@ -263,6 +270,10 @@ class BlockingFrontEnd(FrontEnd):
 
     async def submit(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         return self._run(coroutine, _NO_TIMEOUT)
+
+    async def checkpoint(self) -> None:
+        if is_thread_abandoned() or trio.lowlevel.in_trio_run():
+            await self.submit(run_inline(do_nothing))  # This raises the right error for both.
 
     def run_now(self, function: Callable[[], Any]) -> Any:
         """Run a function in the node's thread, and return its result.

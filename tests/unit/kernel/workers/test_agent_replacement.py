@@ -126,7 +126,7 @@ class BusySite(Site):
         self.cluster.start_soon(partial(write, "other", partial(other.put, "other", 1)))
         await self.cluster.sleep(0.05)
 
-    def run(self, disturb: Operation, *, keeps_keys: bool) -> None:
+    def run(self, disturb: Operation) -> None:
         async def scenario(cluster: Cluster) -> None:
             await self.start(self._workers)
             await cluster.sleep(6.0)
@@ -144,12 +144,11 @@ class BusySite(Site):
             assert await durable.get("count") == self.completed["durable"]
             for name in ("message", "event", "enqueue"):
                 assert self.calls[name] == self.completed[name], name
-            if keeps_keys:
-                memory = cluster[2].kv.bucket("memory", int)
-                keys = [f"key {number}" for number in range(self.completed["put"])]
-                assert await memory.get_many(keys) == dict.fromkeys(keys, 1)
-                assert await memory.get("count") == sum(self.completed[n] for n in COUNTING)
-                assert self.calls["cache"] == 1
+            memory = cluster[2].kv.bucket("memory", int)
+            keys = [f"key {number}" for number in range(self.completed["put"])]
+            assert await memory.get_many(keys) == dict.fromkeys(keys, 1)
+            assert await memory.get("count") == sum(self.completed[n] for n in COUNTING)
+            assert self.calls["cache"] == 1
 
         self.cluster._run(scenario)  # type: ignore[arg-type]
 
@@ -167,7 +166,7 @@ def test_requests_outlast_several_crashes_of_the_agent(hosts: int) -> None:
             site.kill(site.agents[0])
             await site.cluster.sleep(4.0)
 
-    site.run(crash, keeps_keys=hosts > 1)
+    site.run(crash)
 
 
 @pytest.mark.parametrize(("hosts", "has_data_dir"), [(1, True), (1, False), (3, True)])
@@ -181,7 +180,7 @@ def test_a_graceful_replacement_loses_no_write(hosts: int, has_data_dir: bool) -
             await site.stop(member)
             await site.cluster.sleep(5.0)
 
-    site.run(replace, keeps_keys=True)
+    site.run(replace)
 
 
 def test_requests_outlast_a_pause_of_the_agent() -> None:
@@ -191,10 +190,10 @@ def test_requests_outlast_a_pause_of_the_agent() -> None:
         site.cluster.pause(site.agents[0], 4.0)
         await site.cluster.sleep(6.0)
 
-    site.run(pause, keeps_keys=True)
+    site.run(pause)
 
 
-def test_a_long_pause_makes_requests_fail_at_once_but_loses_no_key() -> None:
+def test_a_long_pause_makes_writes_fail_at_once_but_loses_no_key() -> None:
     site = Site([0, 0], Settings.local())
 
     async def scenario(cluster: Cluster) -> None:
@@ -203,7 +202,8 @@ def test_a_long_pause_makes_requests_fail_at_once_but_loses_no_key() -> None:
         cluster.pause(site.agents[0], 40.0)
         await cluster.sleep(39.5)
         with pytest.raises(NoQuorumError):
-            await site.sessions().get("ann")
+            await site.sessions().put("bob", "fails")
+        assert await site.sessions().get("ann") == "stays"
         assert any("node.process_hung" in each for each in site.warnings)
 
         await cluster.sleep(2.0)

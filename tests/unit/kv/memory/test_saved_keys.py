@@ -1,9 +1,9 @@
-"""In-memory buckets survive a graceful restart of a ring that lives in one data directory."""
+"""In-memory buckets survive a restart of a ring that lives in one data directory."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
+from random import Random
 
 import pytest
 import trio
@@ -22,10 +22,6 @@ def sessions(cluster: Cluster, number: int = 0) -> Bucket[str]:
     return cluster[number].kv.bucket("sessions", str)
 
 
-def saved_files(files: dict[str, bytes]) -> dict[str, bytes]:
-    return {name: data for name, data in files.items() if name.startswith("keys-")}
-
-
 async def log_in(cluster: Cluster) -> None:
     await cluster.ready()
     await cluster[0].wait_ready()
@@ -41,7 +37,15 @@ async def start(cluster: Cluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.guarantee("restarting-one-machine", "Saved keys")
-def test_keys_survive_restarts_and_the_downtime_counts_toward_their_ttl() -> None:
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_keys_survive_restarts_and_the_downtime_counts_toward_their_ttl(is_killed: bool) -> None:
+    async def stop(cluster: Cluster) -> None:
+        if is_killed:
+            cluster.crash(0, power=False)
+        else:
+            await cluster.stop(0)
+            cluster.machines[0].memory_disk.crash(Random(0))
+
     async def scenario(cluster: Cluster) -> None:
         await log_in(cluster)
         await sessions(cluster).put("cy", "briefly", ttl=10.0)
@@ -49,15 +53,15 @@ def test_keys_survive_restarts_and_the_downtime_counts_toward_their_ttl() -> Non
         before = await sessions(cluster).read("ann")
 
         for _ in range(2):
-            await cluster.stop(0)
+            await stop(cluster)
             await cluster.sleep(20.0)
             cluster.start(0)  # This process is stopped again before it has loaded anything.
             await cluster.machines[0].opened.wait()
-        await cluster.stop(0)
+        await stop(cluster)
         await start(cluster)
 
         assert await sessions(cluster).read("ann") == before
-        assert not saved_files(cluster.machines[0].memory_disk.durable())
+        assert len(cluster.machines[0].memory_disk.tables) == 1
         assert await sessions(cluster).get("cy") is None
         await cluster.sleep(expires_at - 0.1 - cluster.now)
         assert await sessions(cluster).get("bob") == "for a minute"
@@ -73,53 +77,22 @@ def test_keys_survive_restarts_and_the_downtime_counts_toward_their_ttl() -> Non
 
 @pytest.mark.slow
 @pytest.mark.guarantee("restarting-one-machine", "Saved keys")
-def test_a_crash_brings_back_no_session_even_if_old_files_reappear() -> None:
+@pytest.mark.parametrize("has_latest", [False, True])
+def test_a_power_cut_brings_back_no_session_even_if_old_files_reappear(has_latest: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
         disk = cluster.machines[0].memory_disk
         await log_in(cluster)
         await cluster.stop(0)
-        old = saved_files(disk.durable())
+        old = dict(disk.tables)
         await start(cluster)
         await sessions(cluster).delete("ann")
         await cluster.sleep(0.1)
 
         cluster.crash(0)
-        disk.restore({**disk.durable(), **old})
+        disk.tables = {**disk.tables, **old} if has_latest else old
         await start(cluster)
 
         assert await sessions(cluster).get_many(["ann", "bob"]) == {}
-        await cluster.wait_until(lambda: cluster[0].kv.last_loss() is not None, 5.0)
-
-    run_cluster(scenario, 1)
-
-
-@pytest.mark.repetitive
-@pytest.mark.guarantee("restarting-one-machine", "Saved keys")
-@pytest.mark.parametrize(
-    "damage",
-    [
-        lambda name, data: {name: data[: len(data) // 2]},
-        lambda name, data: {name: data.replace(b"stays", b"stayz")},
-        lambda name, data: {f"{name}.new": data},
-    ],
-    ids=["torn", "corrupt", "killed while saving"],
-)
-def test_a_damaged_file_gives_an_empty_store_and_a_report(
-    damage: Callable[[str, bytes], dict[str, bytes]],
-) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        disk = cluster.machines[0].memory_disk
-        await log_in(cluster)
-        await cluster.stop(0)
-        files = disk.durable()
-        [name] = saved_files(files)
-        damaged = damage(name, files.pop(name))
-        disk.restore({**files, **damaged})
-
-        await start(cluster)
-
-        assert await sessions(cluster).get_many(["ann", "bob"]) == {}
-        assert not saved_files(disk.durable())
         await cluster.wait_until(lambda: cluster[0].kv.last_loss() is not None, 5.0)
 
     assert logged_fields(run_cluster(scenario, 1), "kv.saved_keys_discarded")
@@ -130,6 +103,7 @@ def test_a_full_disk_is_reported_and_does_not_fail_the_stop() -> None:
     async def scenario(cluster: Cluster) -> None:
         await log_in(cluster)
         cluster.disk(0, full=True)
+        await sessions(cluster).delete("ann")
         await cluster.stop(0)
 
     cluster = run_cluster(scenario, 1)

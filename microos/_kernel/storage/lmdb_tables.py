@@ -1,0 +1,330 @@
+"""Tables (`tables.py`) in LMDB, a B-tree in a memory-mapped file whose readers never wait.
+
+    NAME          the B-tree, in which each value has a checksum
+    NAME-lock     LMDB's list of readers
+    NAME-state    digests of the contents, the identity of the files, and the readers' marks
+
+| Hazard | Remedy |
+|---|---|
+| LMDB can crash on a damaged file | `load` checks it in Python first; `open` needs a live writer |
+| Damage can hide a key, or the last commit | the digest, which is kept outside the B-tree |
+| A paused reader keeps pages from being reused | `needs_replacing` |
+| A killed reader stays in the list | the next one removes it |
+| A forked child would release its parent's snapshot | readers are closed before a fork |
+| Touching a hole in a mapped file is fatal on a full disk | the two small files have none |
+| Keys have at most 511 bytes | a longer one is hashed, and continues in its record |
+
+Source: Chu, "MDB: A Memory-Mapped Database and Backend for OpenLDAP" (LDAPCon 2011), and the
+caveats in `lmdb.h`.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import mmap
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from hashlib import sha256
+from pathlib import Path
+from struct import Struct
+from weakref import ref
+
+import lmdb
+
+from microos._base import limits, platform
+from microos._base.forks import close_in_children
+from microos._base.hashing import xxh3
+from microos._kernel.storage.files import is_numbered
+from microos._kernel.storage.tables import TABLE_PREFIX, LoadedTable
+
+LOCK_SUFFIX = "-lock"
+STATE_SUFFIX = "-state"
+
+LOCK_SIZE = 128 * limits.KIB
+"""This has room for about 2,000 concurrent readers."""
+
+KEY_MAX = 511
+KEY_START = KEY_MAX - sha256().digest_size
+"""How much of a long key precedes its hash."""
+
+GROWTH_MAX = 4
+GARBAGE_MIN = 32 * limits.MIB
+"""A file is replaced once it exceeds `GROWTH_MAX` times its contents by this many bytes."""
+
+MARKS = 512 * limits.KIB
+"""The state file starts with this many marks of one byte, and ends with four 64-bit numbers."""
+
+STATE_SIZE = MARKS + 4 * 8
+DIGEST = 0
+"""The XOR of all records' checksums."""
+NEXT_DIGEST = 1
+"""The same after the commit in progress, because the writer may be killed on either side of it."""
+FILE_IDENTITY = 2
+LOCK_IDENTITY = 3
+
+_RECORD_HEAD = Struct("<QH")
+"""A record's checksum, and how many bytes of a long key precede the value."""
+
+
+class LmdbTables:
+    """A `TableDirectory` in the file system."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory.resolve()
+
+    def names(self) -> list[str]:
+        names = os.listdir(self._directory)
+        return sorted(name for name in names if is_numbered(name, TABLE_PREFIX))
+
+    def create(self, name: str, size: int) -> LmdbWriter:
+        with _as_os_errors():
+            return LmdbWriter(self._directory / name, size)
+
+    def open(self, name: str) -> LmdbReader:
+        with _as_os_errors():
+            return LmdbReader(str(self._directory / name))
+
+    def load(self, name: str) -> LoadedTable:
+        path = str(self._directory / name)
+        _require_sound_structure(path)
+        _, state = _map_state(path)
+        with _as_os_errors():
+            values, digest = _read_everything(path)
+        if digest not in (state[DIGEST], state[NEXT_DIGEST]):
+            raise OSError("it is damaged, or has missed a write")
+        is_same_file = bool(platform.boot_id()) and state[FILE_IDENTITY] == _identity_of(path)
+        return LoadedTable(values, is_latest=is_same_file and not platform.has_lost_tag(path))
+
+    def remove(self, name: str) -> None:
+        (self._directory / name).unlink(missing_ok=True)
+        # This also finds the files that a crash has left behind in the middle of a removal.
+        with suppress(OSError):
+            names = os.listdir(self._directory)
+            for each in names:
+                table = each.removesuffix(LOCK_SUFFIX).removesuffix(STATE_SUFFIX)
+                if is_numbered(table, TABLE_PREFIX) and table not in names:
+                    (self._directory / each).unlink()
+
+
+class LmdbWriter:
+    """A `TableWriter`."""
+
+    def __init__(self, path: Path, size: int) -> None:
+        self.name = path.name
+        self._path = str(path)
+        self._content_size = 0
+
+        _create_zeros(self._path + LOCK_SUFFIX, LOCK_SIZE)
+        _create_zeros(self._path + STATE_SUFFIX, STATE_SIZE)
+        self._marks, self._state = _map_state(self._path)
+
+        with ExitStack() as on_failure:
+            self._state_file = on_failure.enter_context(open(self._path + STATE_SUFFIX, "r+b", 0))
+            fcntl.flock(self._state_file, fcntl.LOCK_EX)  # See `_require_live_writer`.
+            _create_zeros(self._path, 0)
+            # The map only reserves addresses. It leaves room to grow during a replacement.
+            map_size = 4 * (GROWTH_MAX * size + GARBAGE_MIN)
+            self._environment = on_failure.enter_context(
+                lmdb.open(self._path, subdir=False, map_size=map_size, sync=False)
+            )
+            self._file = on_failure.enter_context(path.open("rb", buffering=0))
+            self._inode = os.fstat(self._file.fileno()).st_ino
+            platform.tag_in_memory(self._file.fileno())
+            # Readers stay away until now, so that none can be paused while we wait for its lock.
+            self._state[FILE_IDENTITY] = _identity_of(self._path)
+            self._state[LOCK_IDENTITY] = _identity_of(self._path + LOCK_SUFFIX)
+            on_failure.pop_all()
+        close_in_children(self, lambda writer: writer._state_file.close())
+
+    def write(self, changes: Mapping[bytes, bytes | None]) -> None:
+        state = self._state
+        digest = state[DIGEST]
+        try:
+            with self._environment.begin(write=True) as transaction:
+                for key, value in changes.items():
+                    stored_key, rest_of_key = _split(key)
+                    if value is None:
+                        old_record = transaction.pop(stored_key)
+                    else:
+                        checksum = xxh3(value, xxh3(key))
+                        record = _RECORD_HEAD.pack(checksum, len(rest_of_key)) + rest_of_key + value
+                        old_record = transaction.replace(stored_key, record)
+                        digest ^= checksum
+                        self._content_size += len(stored_key) + len(record)
+                    if old_record is not None:
+                        digest ^= int.from_bytes(old_record[:8], "little")
+                        self._content_size -= len(stored_key) + len(old_record)
+                state[NEXT_DIGEST] = digest
+        except lmdb.Error as error:
+            raise OSError(str(error)) from error
+        state[DIGEST] = digest
+
+    def take_mark(self, key: bytes) -> bool:
+        index = xxh3(key) % MARKS
+        if not self._marks[index]:
+            return False
+        self._marks[index] = 0
+        return True
+
+    def needs_replacing(self) -> bool:
+        try:
+            status = os.stat(self._path)
+        except OSError:
+            return True
+        is_bloated = status.st_size > GROWTH_MAX * self._content_size + GARBAGE_MIN
+        return is_bloated or status.st_ino != self._inode
+
+    def disown(self) -> None:
+        # Unlike a write to the map, this can't crash on a full copy-on-write file system.
+        with suppress(OSError):
+            os.pwrite(self._state_file.fileno(), bytes(STATE_SIZE - MARKS), MARKS)
+
+    def sync(self) -> None:
+        platform.sync_file(self._file.fileno())
+        self._marks.flush()
+        platform.sync_file(self._state_file.fileno())
+
+    def close(self) -> None:
+        self._state_file.close()
+        self._environment.close()
+        self._file.close()
+
+
+class LmdbReader:
+    """A `TableReader`."""
+
+    def __init__(self, path: str) -> None:
+        self._path = os.fsencode(path)
+        _require_live_writer(path)
+        self._marks, state = _map_state(path)
+        # With another lock file than the writer's, we would never see a new commit.
+        identities = (_identity_of(path), _identity_of(path + LOCK_SUFFIX))
+        if identities != (state[FILE_IDENTITY], state[LOCK_IDENTITY]):
+            raise OSError("its writer has other files, or another clock")
+
+        # A spare transaction keeps its place in the list of readers, which saves taking a mutex.
+        environment = lmdb.open(
+            path, subdir=False, readonly=True, map_size=0, max_spare_txns=1, mode=0o600
+        )
+        environment.reader_check()
+        self._environment: lmdb.Environment | None = environment
+        _readers.add(ref(self, _readers.discard))
+
+    def exists(self) -> bool:
+        return self._environment is not None and os.access(self._path, os.F_OK)
+
+    def get(self, key: bytes) -> bytes | None:
+        environment = self._environment
+        if environment is None:
+            raise OSError("it was closed for a fork")
+        stored_key, rest_of_key = _split(key)
+        try:
+            record = environment.begin().get(stored_key)
+        except lmdb.Error as error:
+            raise OSError(str(error)) from error
+        if record is None:
+            return None
+        value = bytes(record[_RECORD_HEAD.size + len(rest_of_key) :])
+        if int.from_bytes(record[:8], "little") != xxh3(value, xxh3(key)):
+            raise OSError("a value is damaged")
+        return value
+
+    def mark(self, key: bytes) -> None:
+        index = xxh3(key) % MARKS
+        if not self._marks[index]:  # Writing it again would make the page dirty.
+            self._marks[index] = 1
+
+
+_readers: set[ref[LmdbReader]] = set()
+
+
+def _close_readers() -> None:
+    for reference in _readers.copy():
+        if reader := reference():
+            reader._environment = None
+
+
+os.register_at_fork(before=_close_readers)
+
+
+def _split(key: bytes) -> tuple[bytes, bytes]:
+    """Return the key to use in LMDB, and the rest of a key that is too long for it."""
+    if len(key) < KEY_MAX:
+        return key, b""
+    return key[:KEY_START] + sha256(key).digest(), key[KEY_START:]
+
+
+def _read_everything(path: str) -> tuple[dict[bytes, bytes], int]:
+    """Return a table's contents, and their digest."""
+    values = {}
+    digest = 0
+    # Nobody writes to it any longer, so its lock file doesn't matter.
+    with lmdb.open(path, subdir=False, readonly=True, lock=False) as environment:
+        # `verify` overlooks a large value that is cut short, and reading past the end is fatal.
+        # Being short is no proof of damage, because LMDB doesn't write pages that it has freed.
+        size = (environment.info()["last_pgno"] + 1) * environment.stat()["psize"]
+        if os.stat(path).st_size < size:
+            os.truncate(path, size)
+
+        for stored_key, record in environment.begin().cursor():
+            key = bytes(stored_key)
+            value_start = _RECORD_HEAD.size + int.from_bytes(record[8:10], "little")
+            if len(key) == KEY_MAX:
+                key = key[:KEY_START] + record[_RECORD_HEAD.size : value_start]
+            values[key] = value = bytes(record[value_start:])
+            digest ^= xxh3(value, xxh3(key))
+    return values, digest
+
+
+def _require_sound_structure(path: str) -> None:
+    from lmdb.verify import verify  # Only a member that restarts needs it.
+
+    try:
+        problems = verify(path, subdir=False)
+    except Exception as error:  # Whatever it stumbles over, the node must start.
+        problems = [str(error)]
+    if problems:
+        raise OSError(f"it is damaged or in another format ({problems[0]})")
+
+
+def _require_live_writer(path: str) -> None:
+    """Raise unless the writer holds its lock. Without it, anything may have befallen the file."""
+    with open(path + STATE_SUFFIX, "rb", buffering=0) as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return
+    raise OSError("its writer has exited")
+
+
+def _identity_of(path: str) -> int:
+    """Return a number that differs for a copy, after a reboot, and on another clock."""
+    status = os.stat(path)
+    return xxh3(f"{platform.clock_id()} {status.st_dev} {status.st_ino}".encode())
+
+
+def _create_zeros(path: str, size: int) -> None:
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    with open(descriptor, "wb") as file:
+        file.write(bytes(size))
+
+
+def _map_state(path: str) -> tuple[mmap.mmap, memoryview]:
+    """Map a table's state file, and return its marks and its numbers."""
+    descriptor = os.open(path + STATE_SUFFIX, os.O_RDWR | os.O_NOFOLLOW)
+    try:
+        if os.fstat(descriptor).st_size != STATE_SIZE:
+            raise OSError("its state file is damaged")
+        mapped = mmap.mmap(descriptor, STATE_SIZE)
+    finally:
+        os.close(descriptor)
+    return mapped, memoryview(mapped)[MARKS:].cast("Q")
+
+
+@contextmanager
+def _as_os_errors() -> Iterator[None]:
+    try:
+        yield
+    except lmdb.Error as error:
+        raise OSError(str(error)) from error

@@ -1,0 +1,80 @@
+"""The interface to *tables*: files that map bytes to bytes, with one writer and many readers.
+
+    the directory's member ── write ──▶ table ◀── get ── other processes on the machine
+
+A write is atomic, and readers see it as soon as it returns. It isn't synced, so it survives the
+death of every process, but not a power cut. Only the process that has created a table writes to it.
+
+The calls are synchronous, because they take microseconds. Every failure is an `OSError`.
+`lmdb_tables.py` implements the interface, and `testing/_sim/tables.py` simulates it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple, Protocol
+
+TABLE_PREFIX = "keys-"
+"""A table's name is this, followed by two numbers (see `is_numbered`)."""
+
+
+class TableWriter(Protocol):
+    """A table that this process has created."""
+
+    name: str
+
+    def write(self, changes: Mapping[bytes, bytes | None]) -> None:
+        """Store all of the values or none. None deletes a key."""
+
+    def take_mark(self, key: bytes) -> bool:
+        """Return whether a reader has marked a key since the last call. Keys may share a mark."""
+
+    def needs_replacing(self) -> bool:
+        """Return whether the file is mostly garbage, or someone has deleted or replaced it."""
+
+    def disown(self) -> None:
+        """Make `load` reject the table, even if it turns up again after its removal."""
+
+    def sync(self) -> None:
+        """Make the table durable. This blocks, so call it through `Runtime.work`."""
+
+    def close(self) -> None: ...
+
+
+class TableReader(Protocol):
+    """Another process's table. It is thread-safe, and closes with its last reference."""
+
+    def exists(self) -> bool:
+        """Return false if the table has been removed, or must be opened again."""
+
+    def get(self, key: bytes) -> bytes | None: ...
+
+    def mark(self, key: bytes) -> None:
+        """Let the writer know that a key is in use."""
+
+
+class LoadedTable(NamedTuple):
+    """The contents of a table as they were after one of its writes."""
+
+    values: dict[bytes, bytes]
+    is_latest: bool
+    """Whether that was certainly the last write, and `Clock.timer` has kept running since."""
+
+
+class TableDirectory(Protocol):
+    """The tables in a data directory."""
+
+    def names(self) -> list[str]:
+        """Return the names of the tables, sorted."""
+
+    def create(self, name: str, size: int) -> TableWriter:
+        """Create an empty table for up to `size` bytes of keys and values."""
+
+    def open(self, name: str) -> TableReader:
+        """Open a table whose writer is running, and has the same `Clock.timer` as this process."""
+
+    def load(self, name: str) -> LoadedTable:
+        """Read a table that may be damaged. This blocks, so call it through `Runtime.work`."""
+
+    def remove(self, name: str) -> None:
+        """Remove a table if it exists. This works on a full disk."""

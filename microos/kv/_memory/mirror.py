@@ -1,0 +1,341 @@
+"""Mirrors the keys of a cluster's only member to a table in its data directory.
+
+    store ── each turn's changes ──▶ table ◀── workers read in place (`mirror_reader.py`)
+                                       └─────▶ the next process restores it (`saved_keys.py`)
+
+Invariants:
+
+- **Publish before anyone can know.** A change is in the table before any response, result or
+  notification reveals it. Until then, `Replica.peek` hides it from this process's other threads.
+- **Withdraw before anyone else can write.** Removing the table withdraws it. That happens before
+  this node acts on a ring with another owner, which can't take a slot without its help. A new
+  process likewise removes its predecessor's tables before it serves anything.
+- **Withdraw before acknowledging a write that the table has refused.**
+
+A new table starts as a *draft*, which gets the store's contents in batches, and every change too.
+Its header comes last. If it replaces a bloated table, that one stays in use until then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from math import inf
+from typing import NoReturn
+
+import trio
+
+from microos._base import limits
+from microos._base.clock import next_second
+from microos._base.codec import encode
+from microos._base.telemetry.log_record import log_event
+from microos._kernel.kernel import Kernel
+from microos._kernel.storage.files import storage_error
+from microos._kernel.storage.tables import TABLE_PREFIX, TableDirectory, TableWriter
+from microos.gossip.members import MemberState
+from microos.ring.mirror import HEADER, MirrorHeader, changes_in, contents_of, sole_owner_of
+from microos.ring.replica import Replica
+from microos.ring.ring import ReplicaOwner
+from microos.ring.store import EntryStore
+
+SMALL_STORE = 256 * limits.KIB
+"""A store of up to this many bytes is copied at once, so that a new node's first write is safe."""
+
+CHECK_INTERVAL = 2.0
+"""Seconds between checks of the table, and before the first retry after a failure."""
+
+RETRY_DELAY_MAX = 60.0
+
+CHECK_AFTER_WRITES = 32
+"""The table is also checked this often, because it grows with every write if a reader is paused."""
+
+SPARE_SPACE = 4 * limits.MIB
+"""A retry needs this much free space on top of the copy, or it would starve the Raft log again."""
+
+
+def tables_of(owner: ReplicaOwner, tables: TableDirectory) -> list[str]:
+    """Return the names of one process's tables. If any of them is complete, the first is."""
+    return [name for name in tables.names() if name.startswith(_prefix_of(owner))]
+
+
+def _prefix_of(owner: ReplicaOwner) -> str:
+    return f"{TABLE_PREFIX}{owner.boot:016x}"
+
+
+class KeyMirror:
+    """Keeps a table equal to the node's store, for as long as the node is alone."""
+
+    def __init__(self, kernel: Kernel, tables: TableDirectory) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._tables = tables
+        self._replica: Replica | None = None
+        self._store: EntryStore | None = None
+        """The store that should be mirrored. After a failure, it has no table for a while."""
+        self._table: TableWriter | None = None
+        self._draft: TableWriter | None = None
+        self._batches: Iterator[dict[bytes, bytes]] = iter(())
+        """What the draft still lacks."""
+        self._withdrawn: list[TableWriter] = []
+        """Tables to close in a thread, since that frees their blocks, which can take a while."""
+        self._table_count = 0
+        self._write_count = 0
+        self._retry_at = inf
+        self._retry_delay = 0.0
+        """Seconds that the last retry was put off for, or 0 if the last copy has succeeded."""
+        self._has_removed_predecessors = False
+        self._is_closed = False
+        self._has_work = trio.Event()
+        kernel.tasks.on_start(self._run)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the keys would survive this process."""
+        return self._table is not None
+
+    # Called by the driver.
+
+    def follow(self, replica: Replica) -> None:
+        """Start or stop mirroring, after a change to the ring, the members or the replica."""
+        if self._is_closed:
+            return
+        self._replica = replica
+        if replica.me in replica.ring.holdings and not self._has_removed_predecessors:
+            self.remove_predecessors()
+
+        store = self._store_to_mirror(replica)
+        if store is not self._store:
+            self._withdraw()
+            self._store = store
+            self._retry_at = inf
+            self._begin_draft()
+
+    def _store_to_mirror(self, replica: Replica) -> EntryStore | None:
+        if not self._kernel.settings.kv.mirror:
+            return None
+        if replica.restored is not None and replica.me not in replica.ring.holdings:
+            return replica.restored  # Its table must exist by the time that the ring names us.
+        if replica.is_frozen:
+            # The other members, if there are any, are stopping too or own no keys.
+            return replica.store if sole_owner_of(replica.ring) == replica.me else None
+        is_alone = list(replica.ring.holdings) == [replica.me] and not self._has_peers()
+        return replica.store if is_alone else None
+
+    def _has_peers(self) -> bool:
+        return any(
+            member.state <= MemberState.SUSPECT and not member.is_client
+            for member in self._kernel.members.all()
+            if member.node_id != self._kernel.node_id
+        )
+
+    def publish(self) -> None:
+        """Write the store's latest changes, or else withdraw the table."""
+        store = self._store
+        if store is None or not store.unpublished:
+            return
+        changes = changes_in(store)
+        try:
+            for table in (self._table, self._draft):
+                if table is not None:
+                    table.write(changes)
+        except OSError as error:
+            self._fail(error)
+            return
+        store.unpublished.clear()
+
+        self._write_count += 1
+        if self._write_count % CHECK_AFTER_WRITES == 0:
+            self._replace_if_needed()
+
+    # Called when the node starts or stops.
+
+    def remove_predecessors(self) -> None:
+        """Remove the tables of earlier processes, which workers may still be reading."""
+        try:
+            own = tables_of(self._kernel.ring.owner, self._tables)
+            for name in self._tables.names():
+                if name not in own:
+                    self._tables.remove(name)
+        except OSError as error:
+            self._stop_node(error)
+        self._has_removed_predecessors = True
+
+    async def finish_draft(self) -> None:
+        """Copy the rest of the store, letting the node's other tasks run in between."""
+        while self._draft is not None:
+            self._copy_batch()
+            await trio.lowlevel.checkpoint()
+
+    async def seal(self, replica: Replica) -> bool:
+        """Make a frozen replica's table durable, and return whether there is a table at all."""
+        self.follow(replica)
+        self.publish()
+        if self._table is None or self._table.needs_replacing():
+            self._begin_draft()
+        await self.finish_draft()
+        table = self._table
+        if table is None:
+            return False
+
+        self._detach()
+        self._is_closed = True
+        try:
+            table.write({HEADER: self._header()})
+            await self._kernel.runtime.work(table.sync)
+            await self._kernel.runtime.disk.sync()
+        except OSError as error:
+            # It hasn't missed a write, so it is as good as the table of a killed process.
+            self._report(error, "the keys will survive a restart, but not a reboot")
+        return True
+
+    # Drafts.
+
+    def _replace_if_needed(self) -> None:
+        if self._table is not None and not self._is_closed and self._table.needs_replacing():
+            self._begin_draft()
+
+    def _begin_draft(self) -> None:
+        store = self._store
+        if store is None or self._draft is not None:
+            return
+        self._retry_at = inf
+        self._table_count += 1
+        name = f"{_prefix_of(self._kernel.ring.owner)}-{self._table_count:016x}"
+        try:
+            self._draft = self._tables.create(name, max(store.size, store.size_max))
+        except OSError as error:
+            with suppress(OSError):
+                self._tables.remove(name)
+            self._fail(error)
+            return
+
+        if store.unpublished is None:
+            store.unpublished = {}
+        self._batches = contents_of(store)
+        while self._draft is not None and store.size <= SMALL_STORE:
+            self._copy_batch()
+        self._has_work.set()
+
+    def _copy_batch(self) -> None:
+        """Add a batch to the draft or, if there is none left, make the draft the table."""
+        assert self._draft is not None
+        assert self._store is not None
+        batch = next(self._batches, None)
+        try:
+            self._draft.write({HEADER: self._header()} if batch is None else batch)
+        except OSError as error:
+            self._fail(error)
+            return
+        if batch is not None:
+            return
+
+        self._remove(self._table)
+        self._table = self._draft
+        self._draft = None
+        self._store.was_read_elsewhere = self._table.take_mark
+        if self._retry_delay:
+            self._retry_delay = 0.0
+            log_event(self._kernel.telemetry.emit, "info", "kv.mirror_resumed")
+
+    def _header(self) -> bytes:
+        assert self._replica is not None
+        # In this order, a delay between the two makes readers doubt a TTL early rather than late.
+        timer = self._clock.timer()
+        now = self._clock.now()
+        return encode(MirrorHeader(timer, now, self._clock.wall(), self._replica.is_frozen))
+
+    # Withdrawing.
+
+    def _fail(self, error: OSError) -> None:
+        self._withdraw()
+        if not self._retry_delay:
+            self._report(error, "reads are slower, and a restart would lose the in-memory keys")
+        self._retry_delay = min(2 * self._retry_delay or CHECK_INTERVAL, RETRY_DELAY_MAX)
+        self._retry_at = self._clock.now() + self._retry_delay
+        self._has_work.set()
+
+    def _report(self, error: OSError, effect: str) -> None:
+        log_event(
+            self._kernel.telemetry.emit,
+            "error",
+            "kv.keys_not_saved",
+            reason=f"cannot write {TABLE_PREFIX}* in the data directory: {error}",
+            advice=f"{effect}; check the free disk space, or turn off kv.mirror",
+        )
+
+    def _withdraw(self) -> None:
+        self._remove(self._table)
+        self._table = None
+        self._remove(self._draft)
+        self._draft = None
+        self._batches = iter(())
+        self._detach()
+
+    def _detach(self) -> None:
+        if self._store is not None:
+            self._store.unpublished = None
+            self._store.was_read_elsewhere = None
+
+    def _remove(self, table: TableWriter | None) -> None:
+        if table is None:
+            return
+        try:
+            self._tables.remove(table.name)
+        except OSError as error:
+            self._stop_node(error)
+        table.disown()
+        self._withdrawn.append(table)
+        self._has_work.set()
+
+    def _stop_node(self, error: OSError) -> NoReturn:
+        """Give up, because workers would go on reading a table that we can't keep up to date."""
+        assert self._replica is not None
+        self._replica.is_frozen = True
+
+        async def crash() -> None:  # Our caller may only drop the request that it is serving.
+            raise storage_error(error, f"{TABLE_PREFIX}*") from error
+
+        self._kernel.tasks.spawn(crash)
+        raise storage_error(error, f"{TABLE_PREFIX}*") from error
+
+    # The background task.
+
+    async def _run(self) -> None:
+        try:
+            while True:
+                self._has_work = trio.Event()
+                await self._maintain()
+                check_at = next_second(self._clock.now() + CHECK_INTERVAL)
+                with self._clock.timeout_at(inf if self._store is None else check_at):
+                    await self._has_work.wait()
+        finally:
+            self._close()
+
+    async def _maintain(self) -> None:
+        self._replace_if_needed()
+        if self._clock.now() >= self._retry_at and await self._has_space():
+            self._begin_draft()
+        await self.finish_draft()
+        while self._withdrawn:
+            await self._kernel.runtime.work(self._withdrawn[0].close)
+            del self._withdrawn[0]
+
+    async def _has_space(self) -> bool:
+        try:
+            free, _ = await self._kernel.runtime.disk.space()
+        except OSError:
+            return False
+        is_wanted = self._table is None and not self._is_closed
+        return is_wanted and self._store is not None and free > 3 * self._store.size + SPARE_SPACE
+
+    def _close(self) -> None:
+        """Leave the table to the next process. Whatever it lacks must never be acknowledged."""
+        if self._replica is not None and self._store is not None:
+            self._replica.is_frozen = True
+            self.publish()
+        self._detach()
+        self._is_closed = True
+        for table in (self._table, self._draft, *self._withdrawn):
+            if table is not None:
+                table.close()
+        self._draft = None

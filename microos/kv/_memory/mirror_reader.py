@@ -1,0 +1,134 @@
+"""Reads keys in place, from the table of the cluster's only member (`mirror.py`).
+
+A table that exists has every change that anyone knows of, so reading it is linearizable. That
+stays true while its writer is paused or dead, because nobody else can write until it is removed.
+In any doubt, the caller asks the owner as usual.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from math import inf
+from typing import NamedTuple
+
+from microos._base.clock import next_second
+from microos._base.telemetry.durations import SpanDurations
+from microos._base.telemetry.metric import Counter
+from microos._kernel.kernel import Kernel
+from microos._kernel.storage.tables import TableDirectory, TableReader
+from microos.kv._memory.mirror import CHECK_INTERVAL, tables_of
+from microos.ring.entry import expiry_of, is_evictable, to_wire
+from microos.ring.mirror import HEADER, decode_header
+from microos.ring.ring import ReplicaOwner
+
+OPEN_INTERVAL = 0.25
+"""Minimum seconds between attempts to open a table."""
+
+
+class _OpenMirror(NamedTuple):
+    owner: ReplicaOwner
+    table: TableReader
+    clock_offset: float
+    """What to add to `Clock.timer` to get the time on the owner's clock."""
+
+
+class MirrorReader:
+    """Serves a trusted client's reads without a request, in whichever thread they are made."""
+
+    def __init__(self, kernel: Kernel, tables: TableDirectory, durations: SpanDurations) -> None:
+        self._kernel = kernel
+        self._tables = tables
+        self._timer = kernel.runtime.clock.timer
+        self._recorder = kernel.telemetry.recorder
+        self._durations = durations
+        self._reads = Counter(
+            "microos_kv_reads_in_place",
+            "Keys that this process has read from its member's file, without a request.",
+            registry=kernel.telemetry.metrics,
+        )
+        self._owner: ReplicaOwner | None = None
+        """The ring's owner, if it has only one and this node is running."""
+        self._mirror: _OpenMirror | None = None
+        self._open_at = -inf
+        self._has_stopped = False
+        kernel.ring.on_change(self._ring_changed)
+        kernel.tasks.on_start(self._run)
+
+    def is_available(self) -> bool:
+        """Return whether `read` is worth trying, and open the table if necessary."""
+        owner = self._owner
+        if self._mirror is None and owner is not None and self._timer() >= self._open_at:
+            self._open_at = self._timer() + OPEN_INTERVAL
+            with suppress(OSError):
+                self._mirror = self._open(owner)
+        return self._mirror is not None
+
+    def _open(self, owner: ReplicaOwner) -> _OpenMirror | None:
+        names = tables_of(owner, self._tables)
+        if not names:
+            return None
+        table = self._tables.open(names[0])
+        encoded_header = table.get(HEADER)
+        if encoded_header is None:
+            return None  # It is still a draft.
+        header = decode_header(encoded_header)
+        if header.is_final:
+            return None  # Its writer needn't be alone, and won't withdraw it any more.
+        return _OpenMirror(owner, table, header.now - header.timer)
+
+    def read(self, span_name: str, names: Sequence[bytes]) -> list[bytes | None] | None:
+        """Return the keys' entries in wire format, or None if the owner has to be asked."""
+        mirror = self._mirror
+        if mirror is None:
+            return None
+        owner, table, clock_offset = mirror
+        span = self._recorder.span("store", span_name, durations=self._durations)
+        if owner != self._owner or not table.exists():
+            self._mirror = None
+            return None
+
+        entries = []
+        for name in names:
+            try:
+                entry = table.get(name)
+            except OSError:
+                self._mirror = None
+                return None
+            if entry is not None:
+                if is_evictable(entry):
+                    table.mark(name)
+                if expiry_ms := expiry_of(entry):
+                    now_ms = int((self._timer() + clock_offset) * 1000.0)
+                    if expiry_ms <= now_ms + 1:
+                        return None  # Only the owner's clock decides that a key has expired.
+                    entry = to_wire(entry, now_ms)
+            entries.append(entry)
+
+        self._reads.inc(len(names))
+        span.end()  # A span that never ends isn't recorded.
+        return entries
+
+    def _ring_changed(self) -> None:
+        owners = list(self._kernel.ring.current()[0].holdings)
+        owner = owners[0] if len(owners) == 1 and not self._has_stopped else None
+        if owner != self._owner:
+            self._owner = owner
+            self._mirror = None
+            self._open_at = -inf
+
+    async def _run(self) -> None:
+        """Close a withdrawn table even if nothing is read, because that frees its disk space."""
+        clock = self._kernel.runtime.clock
+        try:
+            while True:
+                await clock.sleep_until(next_second(clock.now() + CHECK_INTERVAL))
+                self._close_if_withdrawn()
+        finally:
+            self._has_stopped = True
+            self._ring_changed()
+
+    def _close_if_withdrawn(self) -> None:
+        mirror = self._mirror
+        if mirror is not None and not mirror.table.exists():
+            self._mirror = None

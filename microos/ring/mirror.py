@@ -1,0 +1,121 @@
+"""The format of the *mirror*: a copy of the sole owner's entries in its data directory.
+
+    a key's name             its entry, with the expiry on the owner's clock
+    `watermark_name(slot)`   the slot's GC watermark
+    `HEADER`                 a `MirrorHeader`, which is only there once the copy is complete
+
+`kv/_memory/mirror.py` keeps it up to date.
+"""
+
+from collections.abc import Iterator
+
+import msgspec
+
+from microos._base import limits
+from microos._base.codec import Decoder
+from microos.ring.entry import (
+    EXPIRY_MAX,
+    NO_VERSION,
+    SEPARATOR,
+    is_tombstone,
+    shift_expiries,
+    slot_of_name,
+    stamp_of,
+)
+from microos.ring.ring import SLOTS, ReplicaOwner, Ring
+from microos.ring.store import EntryStore, watermark_name
+
+HEADER = SEPARATOR + b"header 1"
+"""The number is the format's version. To any other version, the mirror looks incomplete."""
+
+BATCH_NAMES = 256
+BATCH_BYTES = limits.MIB
+
+
+class MirrorHeader(msgspec.Struct, frozen=True, array_like=True):
+    """One instant on three of the owner's clocks (see `Clock`), and whether it has stopped."""
+
+    timer: float
+    now: float
+    wall: float
+    is_final: bool
+    """Whether the owner has frozen its replicas, and so acknowledged nothing after this."""
+
+
+decode_header: Decoder[MirrorHeader] = Decoder(MirrorHeader)
+
+
+def sole_owner_of(ring: Ring) -> ReplicaOwner | None:
+    """Return the only current owner of all slots, which therefore has every write, if any."""
+    owners = ring.current(0)
+    if len(owners) == 1 and all(ring.current(slot) == owners for slot in range(SLOTS)):
+        return owners[0]
+    return None
+
+
+def changes_in(store: EntryStore) -> dict[bytes, bytes | None]:
+    """Return the store's unpublished changes, with None for an entry that has been removed."""
+    assert store.unpublished is not None
+    changes: dict[bytes, bytes | None] = {}
+    for name, slot in store.unpublished.items():
+        if name.startswith(SEPARATOR):
+            changes[name] = store.gc_watermark(slot)
+        else:
+            changes[name] = store.entries_by_name(slot).get(name)
+    return changes
+
+
+def contents_of(store: EntryStore) -> Iterator[dict[bytes, bytes]]:
+    """Yield everything in small batches. The store may change between one and the next."""
+    # A B-tree is built several times faster, and with fuller pages, in the order of its keys.
+    last_name = b""
+    while names := store.scan(b"", last_name, BATCH_NAMES):
+        batch = {}
+        size = 0
+        for last_name in names:
+            entry = store.entries_by_name(slot_of_name(last_name)).get(last_name)
+            if entry is None:
+                continue  # A faulty peer has put it into a slot in which no read would find it.
+            batch[last_name] = entry
+            size += len(entry)
+            if size >= BATCH_BYTES:
+                break
+        yield batch
+
+    for slot in list(store.tombstones):
+        entries = store.entries_by_name(slot)
+        yield {name: entry for name, entry in entries.items() if is_tombstone(entry)}
+
+    slots = [slot for slot in range(SLOTS) if store.gc_watermark(slot) != NO_VERSION]
+    yield {watermark_name(slot): store.gc_watermark(slot) for slot in slots}
+
+
+def newest_stamp(contents: dict[bytes, bytes]) -> int:
+    """Return the highest timestamp among a mirror's entries and watermarks."""
+    return stamp_of(max(contents.values(), default=NO_VERSION))
+
+
+def fill(
+    store: EntryStore, contents: dict[bytes, bytes], *, owner_now: float | None, now: float
+) -> Iterator[None]:
+    """Move a mirror's entries and watermarks to an empty store, yielding now and then.
+
+    Args:
+        owner_now: What the former owner's clock would read at `now`. If that is unknown,
+            everything with a TTL expires.
+    """
+    for slot in range(SLOTS):
+        store.raise_gc_watermark(slot, contents.pop(watermark_name(slot), NO_VERSION))
+
+    slots: dict[int, dict[bytes, bytes]] = {}
+    while contents:
+        name, entry = contents.popitem()
+        slots.setdefault(slot_of_name(name), {})[name] = entry
+        if len(contents) % BATCH_NAMES == 0:
+            yield
+
+    shift_ms = -EXPIRY_MAX if owner_now is None else int((now - owner_now) * 1000.0)
+    for entries in slots.values():
+        shift_expiries(entries, shift_ms, int(now * 1000.0))
+        yield
+    yield from store.load(slots)
