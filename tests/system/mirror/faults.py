@@ -44,7 +44,7 @@ def has_table() -> bool:
 
 def has_three_replicas() -> bool:
     with ControlClient(str(DATA), timeout=TIMEOUT) as control:
-        ring = control.call("ring.status")
+        ring = control.call("ring")
     return len(ring["members"]) == 3 and not ring["under_replicated"]
 
 
@@ -72,7 +72,8 @@ def wait_for_reads_in_place(workers: list[int]) -> None:
 
 def fill_the_disk() -> None:
     """Leave no space, and then make the table grow."""
-    with microos.blocking.open(data_dir=DATA, agent=True, bind=f"{SEED}-7009") as node:
+    settings = microos.Settings.local(data_dir=DATA, agent=True, bind=f"{SEED}-7009")
+    with microos.blocking.open(settings=settings) as node:
         node.wait_ready()
         bucket = node.kv.bucket("ballast", bytes)
         with suppress(OSError), (DISK / "filler").open("wb", buffering=0) as filler:

@@ -66,7 +66,7 @@ VISIT = """
 import os, sys
 import microos.blocking
 
-with microos.blocking.open(data_dir="mounted", agent=True) as node:
+with microos.blocking.open(settings=microos.Settings.local(data_dir="mounted", agent=True)) as node:
     print("visit", node.kv.bucket("visits", int).incr("home", timeout=120.0), flush=True)
     if sys.argv[1] == "killed":
         os._exit(0)

@@ -11,6 +11,8 @@ import pytest
 import trio
 
 from microos import MicroosError, NoQuorumError, Settings
+from microos.ring.core import StoreCore
+from microos.ring.entry import name_of, slot_of_name
 from microos.testing._sim.tables import SimulatedTable, SimulatedTables
 from tests.support.simulator.scenario import Cluster
 from tests.support.workers import Site
@@ -210,6 +212,15 @@ def test_an_agent_that_dies_at_any_write_to_a_table_loses_nothing_that_it_has_ac
     async def steps() -> None:
         counters = site.cluster[0].kv.bucket("counters", int)
         await counters.put("count", 1)
+        # An update that is never completed makes the increment wait, and a timer then runs it.
+        driver = site.cluster[1].kv._buckets.driver
+        name = name_of("counters", b"count")
+        deadline = driver.deadline_after(5.0)
+
+        def begin_update(core: StoreCore, now: float) -> int:
+            return core.begin_update(slot_of_name(name), name, deadline=deadline, now=now)
+
+        await driver.run("update", begin_update, deadline)
         # The first death is at the increment, and the others are at each step of a restore.
         dies.extend([True, True, False, True, False, False, True])
         acknowledged = 1
