@@ -8,7 +8,7 @@ The writer traverses a value according to the `Shape` of its declared type, so u
 never serialized. Information that plain data can't represent is encoded as a tag (`tags.py`). Types
 that use pydantic models or annotations are validated by pydantic, and all other types by msgspec.
 Every value is encoded and then decoded again before it is sent, so that the sender detects any
-lossy encoding.
+lossy encoding. Large collections are written by column (`columns.py`), which gives the same bytes.
 
 Invariants:
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
@@ -11,18 +12,12 @@ import msgspec
 
 from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order, type_name
 from microos._base.extras import missing_extra
+from microos._base.values.columns import ColumnWriter, is_unchanged
 from microos._base.values.errors import SUPPORTED, InvalidValueError, SubstituteError, redact_error
 from microos._base.values.secrets import UNKNOWN_SECRET, SecretFinder
-from microos._base.values.shapes import PRIMITIVES, Shape, is_secret_type, shape_of, shape_of_value
-from microos._base.values.tags import (
-    MARKER,
-    PREFIX,
-    UNSET,
-    FieldIds,
-    collect_unset_maps,
-    is_tag,
-    resolve_tags,
-)
+from microos._base.values.shapes import PRIMITIVES, Shape, is_secret_type, shape_of
+from microos._base.values.tags import MARKER, UNSET, has_only_unset_tags, resolve_tags
+from microos._base.values.unset import validate_models
 from microos._base.values.writer import Format, ValueWriter, differences, has_post_init
 from microos.errors import MicroosError
 
@@ -40,6 +35,12 @@ _PACK_PROBLEMS: dict[type, str] = {
     UnicodeEncodeError: "a string contains a lone surrogate; pass bytes instead",
     OverflowError: "integer is out of the 64-bit range; use a Decimal or a string instead",
 }
+_COMPARE_BY_COLUMN_BYTES = 512
+"""The encoded size from which a value is likely to have long columns."""
+
+_MARKER_START = MARKER[0]
+"""Searching for a single byte is several times faster, and rules out tags in most values."""
+
 _LOSSY_ROUND_TRIP = (
     "the value does not survive a serialization round trip; make sure that validators are "
     "idempotent, serializers are lossless and union members are distinguishable"
@@ -49,6 +50,7 @@ _LOSSY_ROUND_TRIP = (
 class _RoundTrip(NamedTuple):
     data: bytes
     decoded: Any
+    """The value that a reader would get. It may be None if the caller doesn't need it."""
 
 
 def codec_of(hint: Any, where: str) -> Codec[Any]:
@@ -187,7 +189,7 @@ class Codec(Generic[T]):
                     return data  # Let the callee report the validation error.
                 # Only the exception for a corrupted value matters here. If a validator merely
                 # normalizes the value, the callee's will do the same.
-                self._is_normalized(value, decoded)
+                self._is_normalized(value, decoded, len(data))
             return data
         except SubstituteError:
             return self._round_trip(value, format).data
@@ -212,7 +214,7 @@ class Codec(Generic[T]):
             TypeError: If the value is not of the declared type.
         """
         try:
-            validated = self._round_trip(value, "msgpack").decoded
+            validated = self._round_trip(value, "msgpack", needs_decoded=True).decoded
         except InvalidValueError as error:
             raise self._wrong_type(where, value, error) from error
         return self._render(validated)
@@ -223,7 +225,7 @@ class Codec(Generic[T]):
             return rendered
         return msgspec.json.encode(value, enc_hook=_render_custom)
 
-    def _round_trip(self, value: Any, format: Format) -> _RoundTrip:
+    def _round_trip(self, value: Any, format: Format, *, needs_decoded: bool = False) -> _RoundTrip:
         """Encode and decode a value, first converting it to the declared type if necessary.
 
         A value that comes back unchanged needs one round trip. For any other, the first round trip
@@ -234,16 +236,28 @@ class Codec(Generic[T]):
         except InvalidValueError:
             validated = self._validate_substitute(value, format)
         else:
+            if not needs_decoded and self._is_valid_as_written(data, format):
+                return _RoundTrip(data, None)
             validated = self.decode(data, format)
-            if self._is_normalized(value, validated):
+            if self._is_normalized(value, validated, len(data)):
                 return _RoundTrip(data, validated)
 
         data = self._write(validated, format, allows_substitutes=True)
         decoded = self.decode(data, format)
         # If validation changes the value yet again, the reader wouldn't get what was written.
-        if not self._is_normalized(validated, decoded):
+        if not self._is_normalized(validated, decoded, len(data)):
             raise InvalidValueError(_LOSSY_ROUND_TRIP)
         return _RoundTrip(data, decoded)
+
+    def _is_valid_as_written(self, data: bytes, format: Format) -> bool:
+        """Try to validate models without the work of restoring their unset fields."""
+        if self._pydantic is None or self._may_change or not has_only_unset_tags(data):
+            return False
+        try:
+            self._pydantic.check(_parse(data, format))  # It ignores the tags as unknown fields.
+        except Exception:
+            return False  # If the value really is invalid, `decode` will say why.
+        return True
 
     def _validate_substitute(self, value: Any, format: Format) -> Any:
         """Convert a value that may have dicts or ORM objects in place of records."""
@@ -255,10 +269,14 @@ class Codec(Generic[T]):
         data = self._write(value, format, allows_substitutes=True)
         return self.decode(data, format)
 
-    def _is_normalized(self, value: Any, decoded: Any) -> bool:
+    def _is_normalized(self, value: Any, decoded: Any, size: int) -> bool:
         """Return whether a value survived validation unchanged. Raise if it was corrupted."""
         if not self._may_change:
             return True
+        if size >= _COMPARE_BY_COLUMN_BYTES:
+            with suppress(RecursionError):  # `differences` needs less stack.
+                if is_unchanged([value], [decoded], self.shape):
+                    return True
         changes = list(differences(value, decoded, self.shape))
         for change in changes:
             if change.is_corruption:
@@ -279,7 +297,7 @@ class Codec(Generic[T]):
                 return data
 
         # The general path has two steps: convert the value to plain data, and then pack that.
-        writer = ValueWriter(format, _write_model, allows_substitutes=allows_substitutes)
+        writer = _COLUMN_WRITERS[format, allows_substitutes]
         try:
             plain = writer.write(value, self.shape)
         except RecursionError:
@@ -322,8 +340,10 @@ class Codec(Generic[T]):
         try:
             # JSON needs tags even for some scalars, such as bytes. A search for the tags' marker
             # tells whether this particular value may contain any.
-            may_have_tags = (is_json or self._may_have_tags) and not is_foreign
-            has_tags = may_have_tags and MARKER in bytes(data)
+            has_tags = False
+            if (is_json or self._may_have_tags) and not is_foreign:
+                data = data if type(data) is bytes else bytes(data)
+                has_tags = _MARKER_START in data and MARKER in data
 
             # In the common case, msgspec parses and validates in a single pass.
             if self._pydantic is None and not has_tags and format != "document":
@@ -352,7 +372,7 @@ class Codec(Generic[T]):
             value: T
             if has_tags and self._has_models:
                 validate = partial(self._validate, format=format, strict=strict)
-                value = _validate_models(plain, format, validate)
+                value = validate_models(plain, validate, _PLAIN_WRITERS[format])
             elif has_tags:
                 value = self._validate(resolve_tags(plain), format, strict)
             else:
@@ -372,6 +392,8 @@ class Codec(Generic[T]):
             kept = self._write(decoded, "msgpack", allows_substitutes=True)
         except InvalidValueError:
             return False  # A validator has returned something that can't be compared.
+        if kept == bytes(data):
+            return False
         return _has_more_fields(msgspec.msgpack.decode(data), msgspec.msgpack.decode(kept))
 
     def _validate(self, data: Any, format: Format, strict: bool) -> Any:
@@ -401,10 +423,14 @@ def _has_more_fields(sent: Any, kept: Any) -> bool:
     )
 
 
+def _parse(data: Any, format: Format) -> Any:
+    return msgspec.json.decode(data) if format == "json" else msgspec.msgpack.decode(data)
+
+
 def _input_to_redact(data: Any, format: Format) -> Any:
     """Parse data without validating it, to learn which words an error message must not quote."""
     try:
-        return msgspec.json.decode(data) if format == "json" else msgspec.msgpack.decode(data)
+        return _parse(data, format)
     except DECODE_ERRORS:
         return None
 
@@ -504,156 +530,15 @@ def _write_model(model: Any, format: Format) -> Any:
         if isinstance(error.__cause__, InvalidValueError):
             raise error.__cause__ from None
         raise error from None
-    return msgspec.json.decode(data) if format == "json" else msgspec.msgpack.decode(data)
+    return _parse(data, format)
 
 
-# Unset fields.
-
-_ModelWithUnset = tuple[dict[str, Any], Any]
-"""An encoded map that lists unset fields, and the model that it was decoded to."""
-
-
-def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any]) -> Any:
-    """Validate tagged data, and restore each model's `model_fields_set`.
-
-    Every field is transmitted, because a default value may be random or may differ between
-    application versions. However, unset fields must bypass validation where possible, because
-    defaults often don't match the declared type (as in `name: str = None`) and validators may
-    inspect `model_fields_set`. The first validation pass therefore omits the fields that the sender
-    left at their default values. Later passes add back any field whose local default differs from
-    the transmitted value.
-    """
-    writer = ValueWriter(format, _write_model)
-    maps_with_unset = collect_unset_maps(plain, [])
-    omitted = _fields_left_at_default(maps_with_unset)  # Each is its map's `id` and its key.
-
-    # Each pass omits fewer fields than the one before, so the loop terminates.
-    while True:
-        try:
-            value = validate(resolve_tags(plain, omitted))
-        except (InvalidValueError, *DECODE_ERRORS) as error:
-            if not omitted:
-                raise
-            value = _validate_with_all_fields(plain, validate, error)
-            omitted = set()
-
-        # Each omitted field has received our own default, which may differ from the value that was
-        # sent. Such a field must not be omitted, so we validate again with it included.
-        models = list(_find_models_with_unset(plain, value, writer)) if maps_with_unset else []
-        safe_to_omit = _safely_omitted(models, omitted, writer)
-        if safe_to_omit == omitted:
-            break
-        omitted = safe_to_omit
-
-    # pydantic regards the fields that we added back as set, although the sender never set them.
-    for encoded, model in models:
-        declared = shape_of_value(model).fields
-        unset_names = [declared[key].name for key in encoded[UNSET] if key in declared]
-        model.model_fields_set.difference_update(unset_names)
-    return value
-
-
-def _validate_with_all_fields(
-    plain: Any, validate: Callable[[Any], Any], first_error: Exception
-) -> Any:
-    """Retry without omissions, because we may require a field that is optional for the sender."""
-    try:
-        return validate(resolve_tags(plain))
-    except (InvalidValueError, *DECODE_ERRORS):
-        raise first_error from None  # Omitting fields wasn't the problem.
-
-
-def _fields_left_at_default(maps_with_unset: list[dict[str, Any]]) -> set[tuple[int, str]]:
-    """Return the fields that, according to the sender, still have their default values."""
-    fields = set()
-    for encoded in maps_with_unset:
-        for key, is_default in encoded[UNSET].items():
-            if is_default and key in encoded:
-                fields.add((id(encoded), key))
-    return fields
-
-
-def _safely_omitted(
-    models: list[_ModelWithUnset], omitted: FieldIds, writer: ValueWriter
-) -> set[tuple[int, str]]:
-    """Return the omitted fields whose local default turned out to be the transmitted value."""
-    restored = set()
-    for encoded, model in models:
-        for key, field in shape_of_value(model).fields.items():
-            if (id(encoded), key) not in omitted:
-                continue
-            default = writer.write(getattr(model, field.name), field.shape)
-            # Also compare the reprs, because NaN is not equal to itself.
-            if default == encoded[key] or repr(default) == repr(encoded[key]):
-                restored.add((id(encoded), key))
-    return restored
-
-
-def _find_models_with_unset(
-    plain: Any, value: Any, writer: ValueWriter
-) -> Iterator[_ModelWithUnset]:
-    """Find the models with unset fields, by walking plain data and its decoded value together."""
-    shape = shape_of_value(value)
-    if shape.is_root_model:  # It is encoded as its root, without a map of its own.
-        yield from _find_models_with_unset(plain, value.root, writer)
-        return
-    if shape.is_model and type(plain) is dict and UNSET in plain:
-        yield plain, value
-
-    # A tag is a map with one entry, which wraps the actual data, so look inside.
-    if is_tag(plain):
-        ((tag_name, encoded),) = plain.items()
-        is_list_of_pairs = tag_name == PREFIX + "dict" and isinstance(value, Mapping)
-        decoded = list(value.items()) if is_list_of_pairs else value
-    else:
-        encoded = plain
-        decoded = value
-
-    # Pair each part of the data with what it was decoded to.
-    if type(encoded) is dict:
-        children = _match_map_entries(encoded, decoded, shape)
-    elif type(encoded) is list:
-        children = _match_list_items(encoded, decoded, writer)
-    else:
-        return
-    for encoded_child, decoded_child in children:
-        may_hold_models = encoded_child and type(encoded_child) in (dict, list)
-        if may_hold_models:
-            yield from _find_models_with_unset(encoded_child, decoded_child, writer)
-
-
-def _match_map_entries(
-    plain: dict[Any, Any], value: Any, shape: Shape
-) -> Iterable[tuple[Any, Any]]:
-    """Pair the entries of an encoded map with the parts of the dict or record that it became."""
-    if shape.kind == "dict":
-        if all(key in plain for key in value):  # A TypedDict may have reordered its keys.
-            entries = [plain[key] for key in value]
-        else:  # Validation converted the keys, so we can only go by position.
-            entries = [entry for key, entry in plain.items() if key != UNSET]
-        return zip(entries, value.values(), strict=False)
-    pairs = []
-    for key, field in shape.fields.items():
-        entry = plain.get(key)
-        if type(entry) in (dict, list):
-            pairs.append((entry, getattr(value, field.name, None)))
-    return pairs
-
-
-def _match_list_items(
-    plain: list[Any], value: Any, writer: ValueWriter
-) -> Iterable[tuple[Any, Any]]:
-    """Pair the items of an encoded list with the parts of the value that it became."""
-    if isinstance(value, msgspec.Struct):
-        # An `array_like` Struct may start with its tag, so align the two at their ends.
-        return zip(reversed(plain), reversed(msgspec.structs.astuple(value)), strict=False)
-    if isinstance(value, set | frozenset):
-        # A set has no order, so recognize each member by its encoding.
-        members = {repr(writer.write(item, shape_of_value(item))): item for item in value}
-        return ((item, members.get(repr(item))) for item in plain)
-    if isinstance(value, Sequence):
-        return zip(plain, value, strict=False)
-    return ()
+_PLAIN_WRITERS = {format: ValueWriter(format, _write_model) for format in _PACK}
+_COLUMN_WRITERS = {
+    (format, allows): ColumnWriter(format, _write_model, allows_substitutes=allows)
+    for format in _PACK
+    for allows in (False, True)
+}
 
 
 # JSON schemas.

@@ -13,9 +13,11 @@ import pydantic_core
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode
 
 from microos._base.values.errors import InvalidValueError, redact_input
-from microos._base.values.shapes import WHOLE_MODEL, Shape
+from microos._base.values.shapes import PRIMITIVES, WHOLE_MODEL, Shape
 
 ERRORS_SHOWN = 5
+
+_IMMUTABLE = frozenset(PRIMITIVES)
 
 _FIXED_MESSAGES = set(get_args(pydantic_core.core_schema.ErrorType)) - {
     *("value_error", "assertion_error", "union_tag_invalid", "get_attribute_error"),
@@ -56,7 +58,8 @@ class PydanticValidator:
         schemas = list(_nodes(self._adapter.core_schema))
         self._is_strict = any(schema.get("strict") is True for schema in schemas)
         """Whether any part of the type uses pydantic's strict mode."""
-        self.may_change = self._is_strict or any(map(_may_change, schemas))
+        self._has_hooks = any(map(_may_change, schemas))
+        self.may_change = self._is_strict or self._has_hooks
         """Whether a valid value might change in a round trip."""
         self._field_names = _names_and_keys_of_fields(shape)
         """The names that may appear in the path of an error, as opposed to dict keys."""
@@ -82,18 +85,24 @@ class PydanticValidator:
         distinct_others = "; ".join(dict.fromkeys(map(str, others)))
         raise InvalidValueError(f"{first.problem} (also: {distinct_others})", first.path)
 
+    def check(self, plain: Any) -> None:
+        """Validate plain data, and raise pydantic's own error, which may quote the value."""
+        self._run_pydantic(plain, **self._options)
+
     def _validate_strict(self, plain: Any) -> Any:
         """Validate in strict mode, but accept the serialized form of types such as `UUID`."""
         # Strict mode accepts serialized forms only in JSON input, so that is the second attempt.
         # The first one gets a copy, because validators may mutate their input.
-        attempts = [partial(self._run_pydantic, deepcopy(plain))]
-        with suppress(pydantic_core.PydanticSerializationError):  # JSON can't represent raw bytes.
-            attempts.append(partial(self._adapter.validate_json, pydantic_core.to_json(plain)))
-        for attempt in attempts:
-            try:
-                return attempt(**self._options)
-            except pydantic.ValidationError as error:
-                failure = error
+        try:
+            return self._run_pydantic(_copy(plain) if self._has_hooks else plain, **self._options)
+        except pydantic.ValidationError as error:
+            failure = error
+        try:
+            return self._adapter.validate_json(pydantic_core.to_json(plain), **self._options)
+        except pydantic_core.PydanticSerializationError:
+            pass  # JSON can't represent raw bytes.
+        except pydantic.ValidationError as error:
+            failure = error
         if not all(each["type"] in _WIRE_FORM_ERRORS for each in failure.errors()):
             raise failure
         return self._run_pydantic(plain, strict=False, **self._options)
@@ -149,6 +158,17 @@ class _LenientSchema(GenerateJsonSchema):
 
     def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> dict[str, Any]:
         return {}
+
+
+def _copy(plain: Any) -> Any:
+    """Like `deepcopy`, but several times faster for plain data."""
+    if type(plain) is dict:
+        return {
+            key: item if type(item) in _IMMUTABLE else _copy(item) for key, item in plain.items()
+        }
+    if type(plain) is list:
+        return [item if type(item) in _IMMUTABLE else _copy(item) for item in plain]
+    return deepcopy(plain)
 
 
 def _checked_adapter(hint: Any, shape: Shape) -> pydantic.TypeAdapter[Any]:
@@ -234,7 +254,7 @@ def json_format(shape: Shape) -> str:
 
 def dump(shape: Shape, value: Any, write: Callable[[Any], Any]) -> Any:
     """Serialize a value of a custom shape, passing pydantic's output through `write`."""
-    return _serialize(partial(_adapter(shape).dump_python, value), write)
+    return _serialize(partial(_adapter(shape).serializer.to_python, value), write)
 
 
 def dump_model(cls: Any, model: Any, fields: Collection[str], write: Callable[[Any], Any]) -> Any:
@@ -247,9 +267,10 @@ def dump_model(cls: Any, model: Any, fields: Collection[str], write: Callable[[A
 def _serialize(serialize: Callable[..., Any], write: Callable[[Any], Any]) -> Any:
     # Try Python mode first, because JSON mode masks secrets and replaces NaN.
     for mode in ("python", "json"):
-        # Discard serialization errors, because their messages include the input value.
-        with suppress(InvalidValueError, pydantic_core.PydanticSerializationError):
+        try:
             return write(serialize(mode=mode, by_alias=False, round_trip=True, warnings=False))
+        except (InvalidValueError, pydantic_core.PydanticSerializationError):
+            continue  # Discard the error, because its message includes the input value.
     raise InvalidValueError(
         "pydantic cannot serialize the value; define a custom serializer for this type"
     )

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from types import NoneType, UnionType
 from typing import (
     Annotated,
@@ -112,6 +112,31 @@ class Shape:
         return self._allows_none or (
             self.kind == "union" and any(part.is_nullable for part in self.parts)
         )
+
+    # These are cached, so they must not be used while the shape is being built.
+
+    @cached_property
+    def unwrapped(self) -> Shape:
+        """The shape within an optional type, an alias or `Annotated`, which are unions of one."""
+        is_wrapper = self.kind == "union" and len(self.parts) == 1
+        return self.parts[0].unwrapped if is_wrapper else self
+
+    @cached_property
+    def sent_fields(self) -> list[RecordField]:
+        return [field for field in self.fields.values() if not field.is_excluded]
+
+    @cached_property
+    def has_plain_defaults(self) -> bool:
+        """Whether a model has no aliases, and no field with both a default and a custom shape."""
+        fields = self.fields.values()
+        optional = [field.shape for field in fields if not field.info.is_required()]
+        has_custom = any(part.kind == "custom" for shape in optional for part in shape.walk())
+        return not has_custom and all(field.key == field.name for field in fields)
+
+    @cached_property
+    def is_recursive(self) -> bool:
+        children = self.parts + [field.shape for field in self.fields.values()]
+        return any(self in child.walk() for child in children)
 
     def walk(self, *, into_models: bool = True) -> Iterator[Shape]:
         """Yield this shape and every nested shape, without duplicates."""

@@ -11,8 +11,9 @@ ordinary MessagePack or JSON. The design is modeled on MongoDB's Extended JSON.
 
 from __future__ import annotations
 
+import re
 from base64 import b64decode
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
@@ -28,7 +29,7 @@ MARKER = PREFIX.encode()
 UNSET = PREFIX + "unset"
 """The tag that maps each unset field of a model to whether it still has its default value."""
 
-_PARSERS: dict[str, Callable[[Any], Any]] = {
+PARSERS: dict[str, Callable[[Any], Any]] = {
     PREFIX + "bytes": b64decode,
     PREFIX + "date": date.fromisoformat,
     PREFIX + "datetime": datetime.fromisoformat,
@@ -43,10 +44,9 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     PREFIX + "uuid": UUID,
 }
 
-_NESTED = (dict, list)
+NESTED = frozenset((dict, list))
 
-FieldIds = Collection[tuple[int, str]]
-"""References to fields in tagged data, as pairs of the containing dict's `id` and the key."""
+_OTHER_TAG = re.compile(re.escape(MARKER) + b"(?!unset)")
 
 
 def tag(name: str, content: Any) -> dict[str, Any]:
@@ -56,47 +56,32 @@ def tag(name: str, content: Any) -> dict[str, Any]:
 
 def is_tag(plain: Any) -> bool:
     """Return whether plain data is a tag, which represents a single value rather than a map."""
-    return type(plain) is dict and len(plain) == 1 and next(iter(plain)) in _PARSERS
+    return type(plain) is dict and len(plain) == 1 and next(iter(plain)) in PARSERS
 
 
-def resolve_tags(plain: Any, omit: FieldIds = ()) -> Any:
+def resolve_tags(plain: Any) -> Any:
     """Return a copy of plain data with each tag replaced by the value that it encodes.
 
     If a tag is malformed, this function may raise an exception of any type.
-
-    Args:
-        omit: The fields to leave out.
     """
     if type(plain) is list:
-        return [resolve_tags(item, omit) if type(item) in _NESTED else item for item in plain]
+        return [resolve_tags(item) if type(item) in NESTED else item for item in plain]
     if type(plain) is not dict:
         return plain
     if len(plain) == 1:  # This is `is_tag`, inlined because it runs for every map.
         ((key, content),) = plain.items()
-        if key in _PARSERS:
-            return _PARSERS[key](resolve_tags(content, omit))
+        if key in PARSERS:
+            return PARSERS[key](resolve_tags(content))
     copy = {
-        key: resolve_tags(item, omit) if type(item) in _NESTED else item
-        for key, item in plain.items()
+        key: resolve_tags(item) if type(item) in NESTED else item for key, item in plain.items()
     }
-    for key in copy.pop(UNSET, ()):
-        if (id(plain), key) in omit:
-            del copy[key]
+    copy.pop(UNSET, None)
     return copy
 
 
-def collect_unset_maps(plain: Any, maps: list[dict[Any, Any]]) -> list[dict[Any, Any]]:
-    """Collect the nested maps that list unset fields into `maps`, and return it."""
-    if type(plain) is dict:
-        if UNSET in plain:
-            maps.append(plain)
-        plain = plain.values()
-    elif type(plain) is not list:
-        return maps
-    for item in plain:
-        if type(item) in _NESTED:
-            collect_unset_maps(item, maps)
-    return maps
+def has_only_unset_tags(data: bytes) -> bool:
+    """Return whether encoded data has no tags except perhaps `UNSET`."""
+    return _OTHER_TAG.search(data) is None
 
 
 def mark_as_set(fields: dict[str, Any], key: str) -> None:

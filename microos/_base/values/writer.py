@@ -8,6 +8,7 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from functools import cache, lru_cache
 from itertools import chain
 from math import isfinite
 from types import NoneType
@@ -36,11 +37,14 @@ Format = Literal["msgpack", "document", "json"]
 JSON has the same restriction, and also can't represent bytes, NaN or infinity.
 """
 
+COLUMN_MIN = 6
+"""The length below which it is cheaper to write values one by one."""
+
 _MISSING: Any = object()
 
 
 class ValueWriter:
-    """Converts one value to plain data, without validating it.
+    """Converts values to plain data, without validating them.
 
     Args:
         write_model: Converts and verifies a record that has validators but no declared type.
@@ -70,9 +74,7 @@ class ValueWriter:
         Raises:
             InvalidValueError: If the value contains an object that can't be encoded.
         """
-        # An optional type, an alias and an `Annotated` type are unions with a single member.
-        while shape.kind == "union" and len(shape.parts) == 1:
-            shape = shape.parts[0]
+        shape = shape.unwrapped
         kind = shape.kind
         value_class = type(value)
 
@@ -83,6 +85,8 @@ class ValueWriter:
             return value
         if kind == "union":
             return self._union(value, shape)
+        if kind == "scalar" and not is_ambiguous and value_class in _TO_TEXT:
+            return _TO_TEXT[value_class](value)  # A shortcut past the tests in `_scalar`.
 
         # Each `value_class is` test is only a shortcut past the slower test that follows it. For a
         # record, anything but a scalar will do, because a dict or an ORM object may stand in.
@@ -99,6 +103,10 @@ class ValueWriter:
         if isinstance(value, SCALARS):
             return self._scalar(value, is_ambiguous or kind == "any")
         return self._untyped(value)
+
+    def write_all(self, values: Collection[Any], shape: Shape) -> list[Any]:
+        """Convert several values of the same declared type."""
+        return [self.write(value, shape) for value in values]
 
     def _untyped(self, value: Any) -> Any:
         """Convert a value according to its own class."""
@@ -173,7 +181,10 @@ class ValueWriter:
             items = [write(item, part) for item, part in zip(value, shape.parts, strict=True)]
         else:
             part = shape.parts[0] if shape.kind == "list" else ANY
-            items = [write(item, part) for item in value]
+            is_long = len(value) >= COLUMN_MIN
+            items = (
+                self.write_all(value, part) if is_long else [write(item, part) for item in value]
+            )
         if not is_ambiguous or isinstance(value, list):
             return items
         if isinstance(value, tuple):
@@ -192,7 +203,10 @@ class ValueWriter:
             key if type(key) is str else write(key, key_shape, is_ambiguous=_is_array(key))
             for key in value
         ]
-        items = [write(item, item_shape) for item in value.values()]
+        if len(value) >= COLUMN_MIN:
+            items = self.write_all(value.values(), item_shape)
+        else:
+            items = [write(item, item_shape) for item in value.values()]
 
         # MessagePack accepts any primitive as a key, whereas the other formats only accept strings.
         allowed_key_types = _VERBATIM if self._format == "msgpack" else _ONLY_STRINGS
@@ -316,25 +330,22 @@ class ValueWriter:
 
     def _run_serializers(self, model: Any, shape: Shape) -> Any:
         """Return the plain data that a model's custom serializers produce."""
-        from microos._base.values.pydantic_support import dump_model
-
+        dump_model = _pydantic_support().dump_model
         return dump_model(shape.cls, model, shape.fields_with_serializers, self._write_dumped)
 
     def _model_fields(self, model: Any, shape: Shape, dumped: dict[str, Any]) -> dict[str, Any]:
         """Convert a model's declared fields. `dumped` has the output of its field serializers."""
         plain = {}
-        for key, field in shape.fields.items():
-            if field.info.exclude:
-                continue
-            item = getattr(model, field.name, _MISSING)
+        for name, key, field_shape, _ in shape.sent_fields:
+            item = getattr(model, name, _MISSING)
             if item is _MISSING:
                 continue
-            if field.name in dumped:
-                plain[key] = dumped[field.name]
-            elif field.shape.kind == "scalar" and type(item) in self._verbatim:
+            if name in dumped:
+                plain[key] = dumped[name]
+            elif type(item) in self._verbatim and field_shape.unwrapped.kind == "scalar":
                 plain[key] = item  # Most fields are like this, so save them a call.
             else:
-                plain[key] = self.write(item, field.shape)
+                plain[key] = self.write(item, field_shape)
         return plain
 
     def _extra_fields(self, model: Any) -> dict[str, Any]:
@@ -349,13 +360,15 @@ class ValueWriter:
         if isinstance(value, PRIMITIVES) and not isinstance(value, shape.cls):
             return self.write(value, ANY)  # Raw input, such as a str for an HttpUrl.
         try:
-            from microos._base.values import pydantic_support as _pydantic
+            _pydantic = _pydantic_support()
         except ImportError:
             return self.write(value, ANY)
         return _pydantic.dump(shape, value, lambda dumped: self._write_dumped(dumped, is_ambiguous))
 
     def _write_dumped(self, value: Any, is_ambiguous: bool = False) -> Any:
         """Write the output of a pydantic serializer."""
+        if type(value) in self._verbatim:
+            return value
         if isinstance(value, dict):
             if all(type(key) is str for key in value):
                 return _escape_keys({key: self._write_dumped(item) for key, item in value.items()})
@@ -370,6 +383,15 @@ _SCALAR = Shape("scalar")
 _VERBATIM = frozenset(PRIMITIVES)
 _JSON_VERBATIM = frozenset((NoneType, bool, int, str))
 _ONLY_STRINGS = frozenset([str])
+_CONTAINERS = (list, dict, set, tuple)
+_TIMES = (datetime, time)
+
+
+@cache  # An import statement costs more than serializing a field.
+def _pydantic_support() -> Any:
+    from microos._base.values import pydantic_support
+
+    return pydantic_support
 
 
 def _is_reserved(key: Any) -> bool:
@@ -397,16 +419,28 @@ def _lay_out_struct(fields: dict[str, Any], shape: Shape) -> Any:
     return list(fields.values()) if config.array_like else fields
 
 
-def _write_time(value: datetime | time, is_ambiguous: bool) -> Any:
+def _write_time(value: datetime | time, is_ambiguous: bool = False) -> Any:
     """Convert a time, with or without a date, to an ISO 8601 string that may be tagged."""
     text = value.isoformat()
-    # Some historical time zones have sub-minute UTC offsets, which RFC 3339 can't represent. Only
-    # the tag's parser accepts them.
-    offset = value.utcoffset()
-    has_odd_offset = offset and offset % timedelta(minutes=1)
-    if not is_ambiguous and not has_odd_offset:
+    if not is_ambiguous and not is_odd_offset(value.utcoffset()):
         return text
     return tag("datetime" if isinstance(value, datetime) else "time", text)
+
+
+def is_odd_offset(offset: timedelta | None) -> bool:
+    """Return whether a UTC offset has a fraction of a minute, as some historical ones do.
+
+    RFC 3339 can't represent these, so only the tag's parser accepts them.
+    """
+    return offset is not None and bool(offset.seconds % 60 or offset.microseconds)
+
+
+_TO_TEXT: dict[type, Callable[[Any], Any]] = {
+    Decimal: str,
+    UUID: str,
+    date: date.isoformat,
+    datetime: _write_time,
+}
 
 
 def _is_array(value: Any) -> bool:
@@ -423,20 +457,26 @@ def _unset_fields(model: Any, shape: Shape, plain: dict[str, Any]) -> dict[str, 
     """Return the content of the `UNSET` tag for the fields of a model that are in `plain`."""
     set_names = model.__pydantic_fields_set__
     unset = {}
-    for key, field in shape.fields.items():
-        if field.name not in set_names and key in plain:
-            unset[key] = _holds_default(model, field)
+    for name, key, is_default in default_tests(shape):
+        if name not in set_names and key in plain:
+            unset[key] = is_default(getattr(model, name))
     return unset
 
 
-def _holds_default(model: Any, field: RecordField) -> bool:
-    """Return whether the decoder can restore an unset field from the field's default."""
-    value = getattr(model, field.name)
-    if value is not None and get_origin(field.info.annotation) is Literal:
-        return False  # The field may be a union discriminator.
+@lru_cache(1024)
+def default_tests(shape: Shape) -> list[tuple[str, str, Callable[[Any], bool]]]:
+    """Return the name, the key and the `_default_test` of each field of a model."""
+    return [(field.name, key, _default_test(field)) for key, field in shape.fields.items()]
+
+
+def _default_test(field: RecordField) -> Callable[[Any], bool]:
+    """Return a test of whether the decoder can restore an unset value from the field's default."""
+    default = field.info.default
+    if get_origin(field.info.annotation) is Literal:  # The field may be a union discriminator.
+        return lambda value: value is None and default is None
     if field.info.default_factory is not None:
-        return isinstance(value, list | dict | set | tuple) and not value
-    return value is field.info.default or _is_equal(value, field.info.default)
+        return lambda value: isinstance(value, _CONTAINERS) and not value
+    return lambda value: value is default or is_equal(value, default)
 
 
 def is_instance(value: Any, shape: Shape) -> bool:
@@ -546,7 +586,7 @@ def _has_scalar_changed(before: Any, after: Any, is_validated: bool) -> bool:
     was_parsed = type(before) is not type(after) and isinstance(before, PRIMITIVES)
     if was_parsed and not is_validated:
         return False
-    return not _is_equal(before, after)
+    return not is_equal(before, after)
 
 
 def _newly_set_fields(before: Any, after: Any, shape: Shape) -> list[str]:
@@ -556,8 +596,7 @@ def _newly_set_fields(before: Any, after: Any, shape: Shape) -> list[str]:
     names = after.model_fields_set - before.model_fields_set
     if not names:
         return []
-    sent_fields = [field for field in shape.fields.values() if not field.is_excluded]
-    return [field.name for field in sent_fields if field.name in names]
+    return [field.name for field in shape.sent_fields if field.name in names]
 
 
 def _fields_to_compare(before: Any, after: Any, shape: Shape) -> Iterator[_PartToCompare]:
@@ -591,8 +630,8 @@ def has_post_init(cls: Any) -> bool:
     return hasattr(cls, "__post_init__") or hasattr(cls, "__attrs_post_init__")
 
 
-def _is_equal(before: Any, after: Any) -> bool:
-    if isinstance(before, datetime | time) and isinstance(after, datetime | time):
+def is_equal(before: Any, after: Any) -> bool:
+    if isinstance(before, _TIMES) and isinstance(after, _TIMES):
         return before.isoformat() == after.isoformat()  # `==` ignores the UTC offset.
     # Objects without an `__eq__` compare by identity, which a copy never has, so we assume that
     # they are equal. Enum members and None are singletons, so for them identity is meaningful.
