@@ -197,7 +197,7 @@ def _lay_out_structs(written: dict[str, Column], count: int, shape: Shape) -> Co
 
 def _unset_tags(models: Column, shape: Shape, columns: dict[str, Column]) -> Column:
     """Return the content of each model's `UNSET` tag, or `msgspec.UNSET` if it needs none."""
-    absent = msgspec.UNSET
+    absent: Any = msgspec.UNSET
     fields_sets = list(map(_fields_set_of, models))
     always_set = set(fields_sets[0]).intersection(*fields_sets)
     sometimes_unset = set()

@@ -468,3 +468,13 @@ def test_http_clients_get_json_as_pydantic_presents_it() -> None:
 
     assert msgspec.json.decode(codec_of(Session, "test").render(session, "")) == expected
     assert UNTYPED.render((Decimal("1.0"), b"\xff"), "") == b'["1.0","/w=="]'
+
+
+def test_models_in_a_default_that_has_changed_keep_their_unset_fields() -> None:
+    class Old(BaseModel):
+        patches: list[Patch] = [Patch()]
+
+    class New(BaseModel):
+        patches: list[Patch] = []
+
+    assert described(round_trip(Old, Old(), New).patches) == described(Old().patches)

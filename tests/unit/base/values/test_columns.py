@@ -1,7 +1,7 @@
 """Large collections are cheap, and are treated exactly like their items one by one."""
 
-import cProfile
 import dataclasses
+import sys
 from copy import copy
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
@@ -30,9 +30,9 @@ class Line(BaseModel):
 
 
 class Account(BaseModel):
-    name: str = Field("", alias='the "name"')
+    name: str = Field(default="", alias='the "name"')
     password: SecretStr | None = None
-    session: str = Field("", exclude=True)
+    session: str = Field(default="", exclude=True)
     count: int = 0
     lines: dict[str, Line] = {}
 
@@ -148,8 +148,12 @@ def test_a_wide_cycle_is_rejected() -> None:
 def test_a_round_trip_takes_few_python_calls_per_item(item: Any, budget: int) -> None:
     codec = codec_of(list[type(item)], "test")  # type: ignore[misc]
     items = [item] * 500
+    events: list[str] = []
 
-    with cProfile.Profile(builtins=False) as profile:
+    sys.setprofile(lambda frame, event, argument: events.append(event))
+    try:
         codec.decode(codec.encode(items))
+    finally:
+        sys.setprofile(None)
 
-    assert sum(entry.callcount for entry in profile.getstats()) < budget * len(items)
+    assert events.count("call") < budget * len(items)
