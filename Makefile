@@ -178,14 +178,15 @@ fuzz: $(READY)
 chart: $(READY) $(VENV)/group-bench
 	tests/support/servers/fetch redis-server nats-server etcd-server wrk
 	$(BIN)/python benchmarks/embedded_vs_peers.py --save
+	$(BIN)/python benchmarks/hosting_vs_peers.py --save
 	$(BIN)/python benchmarks/client_vs_peers.py --save
 	$(BIN)/python benchmarks/tasks_vs_peers.py --save task.noop task.noop.sequential task.def
 
-# A benchmark that misses its goal fails, which mustn't keep the others from running.
+# A benchmark that misses its goal or has regressed fails, which mustn't keep the others from running.
 bench: $(READY) $(VENV)/group-bench
-	@status=0; for script in benchmarks/[a-z]*.py; do \
-		echo "== $$script"; $(BIN)/python "$$script" || status=1; \
-	done; exit $$status
+	@failed=; for script in benchmarks/[a-z]*.py; do \
+		echo "== $$script"; $(BIN)/python "$$script" || failed="$$failed $$script"; \
+	done; test -z "$$failed" || { echo "Failed or regressed:$$failed"; exit 1; }
 
 scale: $(READY)
 	$(BIN)/python -m tests.simulation.scale

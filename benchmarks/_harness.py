@@ -24,7 +24,7 @@ from math import ceil
 from pathlib import Path
 from typing import Protocol
 
-import _chart
+import _regressions
 import msgspec
 from _chart import RESULTS
 
@@ -423,22 +423,19 @@ def publish(
     """Print the results, and if requested save them as `result` and redraw the chart.
 
     If only some of the `claims` were measured, they replace their rows in the saved table, and a
-    footnote says that they come from another run.
+    footnote says that they come from another run. A regression ends the process with status 1.
     """
     text = _paragraphs(f"{about}\n{options.method}", table(found), footnote)
     print("\n".join(map(as_json, found)) if options.json else f"\n{text}")
-    if not options.save:
-        return
     path = RESULTS / result
-    if len(found) < len(claims):
+    if options.save and len(found) < len(claims):
         header, saved, *footnotes = path.read_text(encoding="utf-8").strip().split("\n\n")
         names = ", ".join(dict.fromkeys(each.claim.name for each in found))
         origin = f"From a later run ({options.method}): {names}"
         text = _paragraphs(
             header, _merge(saved, table(found), claims), *footnotes, origin, footnote
         )
-    path.write_text(text, encoding="utf-8")
-    _chart.save()
+    _regressions.conclude(table(found), path, text if options.save else None)
 
 
 def _paragraphs(*paragraphs: str) -> str:

@@ -30,6 +30,7 @@ class RedisStore:
 
         client = redis.Redis.from_url(os.environ["REDIS_URL"])
         self.get = client.get
+        self.put = client.set
         self.incr = client.incr
         self.put_many = client.mset
 
@@ -39,6 +40,7 @@ class BucketStore:
         kv = app.extensions["microos"].node.kv
         fragments = kv.bucket("fragments", bytes)
         self.get = fragments.get
+        self.put = fragments.put
         self.incr = kv.bucket("visits", int).incr
         self.put_many = fragments.put_many
 
@@ -60,6 +62,23 @@ def load() -> str:
         batch: Mapping[str, bytes] = {f"key:{n}": VALUE for n in range(start, start + BATCH)}
         store().put_many(batch)
     return "loaded"
+
+
+@app.get("/get")
+def get() -> tuple[str, int]:
+    is_found = store().get(f"key:{random.randrange(KEYS)}") == VALUE
+    return ("found", 200) if is_found else ("a key is missing", 404)
+
+
+@app.get("/put")
+def put() -> str:
+    store().put(f"key:{random.randrange(KEYS)}", VALUE)
+    return "stored"
+
+
+@app.get("/incr")
+def incr() -> str:
+    return str(store().incr(f"visitor:{random.randrange(100)}"))
 
 
 @app.get("/page")

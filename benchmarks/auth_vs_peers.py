@@ -39,6 +39,7 @@ from pathlib import Path
 from timeit import Timer
 from typing import Any
 
+import _regressions
 import casbin  # type: ignore[import-not-found, import-untyped, unused-ignore]
 import joserfc.jwk
 import joserfc.jwt
@@ -250,8 +251,7 @@ def main() -> int:
     head = f"{'claim':<20} {'ours':>11} {'peer':>11} {'ratio':>8} {'goal':>6}"
     text = "\n".join([about, "", head, *decisions(), *tokens(), *asyncio.run(calls()), ""])
     print(text)
-    if options.save:
-        RESULT.write_text(text, encoding="utf-8")
+    _regressions.conclude(text, RESULT, text if options.save else None)
     return 0
 
 

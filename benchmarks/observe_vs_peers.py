@@ -36,6 +36,7 @@ from timeit import Timer
 from types import SimpleNamespace
 from typing import Any, Self
 
+import _regressions
 import msgspec
 import orjson  # type: ignore[import-not-found, unused-ignore]
 import prometheus_client as peer
@@ -237,8 +238,7 @@ def main() -> int:
     head = f"{'claim':<24} {'ours':>10} {'peer':>10} {'ratio':>6} {'goal':>6}"
     text = "\n".join([about, "", head, *map(measure, claims()), trio.run(measure_calls), ""])
     print(text)
-    if options.save:
-        RESULT.write_text(text, encoding="utf-8")
+    _regressions.conclude(text, RESULT, text if options.save else None)
     return 0
 
 

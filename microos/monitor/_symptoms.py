@@ -32,6 +32,7 @@ REPORTED_EVENTS = {
     "auth.no_token": 15.0,  # It is logged again on every retry.
     "sync.election_denied": 90.0,  # Campaigns are at most 60 s apart.
     "agent.replaced": 300.0,
+    "kv.keys_not_saved": 90.0,  # It is logged again every minute.
     "task.runner_died": 300.0,
     "task.runner_failed": 300.0,
     "node.process_hung": 30.0,  # It is logged again every 20 s.

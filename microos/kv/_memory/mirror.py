@@ -46,6 +46,9 @@ CHECK_INTERVAL = 2.0
 
 RETRY_DELAY_MAX = 60.0
 
+REPORT_INTERVAL = 60.0
+"""Seconds between log events about a failure, which keep `microos doctor` reporting it."""
+
 CHECK_AFTER_WRITES = 32
 """The table is also checked this often, because it grows with every write if a reader is paused."""
 
@@ -80,6 +83,9 @@ class KeyMirror:
         """Tables to close in a thread, since that frees their blocks, which can take a while."""
         self._table_count = 0
         self._write_count = 0
+        self._failure = ""
+        """Why there is no table although there should be, if that is the case."""
+        self._report_at = -inf
         self._retry_at = inf
         self._retry_delay = 0.0
         """Seconds that the last retry was put off for, or 0 if the last copy has succeeded."""
@@ -233,7 +239,9 @@ class KeyMirror:
         self._table = self._draft
         self._draft = None
         self._store.was_read_elsewhere = self._table.take_mark
-        if self._retry_delay:
+        if self._failure:
+            self._failure = ""
+            self._report_at = -inf
             self._retry_delay = 0.0
             log_event(self._kernel.telemetry.emit, "info", "kv.mirror_resumed")
 
@@ -248,13 +256,18 @@ class KeyMirror:
 
     def _fail(self, error: OSError) -> None:
         self._withdraw()
-        if not self._retry_delay:
-            self._report(error, "reads are slower, and a restart would lose the in-memory keys")
+        self._failure = str(error)
+        self._report_failure()
         self._retry_delay = min(2 * self._retry_delay or CHECK_INTERVAL, RETRY_DELAY_MAX)
         self._retry_at = self._clock.now() + self._retry_delay
         self._has_work.set()
 
-    def _report(self, error: OSError, effect: str) -> None:
+    def _report_failure(self) -> None:
+        if self._failure and self._store is not None and self._clock.now() >= self._report_at:
+            self._report_at = self._clock.now() + REPORT_INTERVAL
+            self._report(self._failure, "reads are slower, and a crash would lose in-memory keys")
+
+    def _report(self, error: OSError | str, effect: str) -> None:
         log_event(
             self._kernel.telemetry.emit,
             "error",
@@ -316,6 +329,7 @@ class KeyMirror:
         if self._clock.now() >= self._retry_at and await self._has_space():
             self._begin_draft()
         await self.finish_draft()
+        self._report_failure()
         while self._withdrawn:
             await self._kernel.runtime.work(self._withdrawn[0].close)
             del self._withdrawn[0]

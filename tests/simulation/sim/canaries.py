@@ -320,8 +320,8 @@ CANARIES = (
         name="keeps-a-mirror-that-missed-a-write",
         breaks="A full disk leaves old values for workers to read.",
         module="microos.kv._memory.mirror",
-        text="        self._withdraw()\n        if not self._retry_delay:",
-        replacement="        if not self._retry_delay:",
+        text="        self._withdraw()\n        self._failure = str(error)",
+        replacement="        self._failure = str(error)",
         scenario="tests/unit/kv/memory/test_mirror.py::"
         "test_a_write_that_the_table_refuses_withdraws_it_until_there_is_space",
     ),

@@ -43,7 +43,9 @@ def has_table() -> bool:
 
 
 def has_three_replicas() -> bool:
-    with ControlClient(str(DATA), timeout=TIMEOUT) as control:
+    with ControlClient(
+        str(DATA), cluster=microos.Settings.local().cluster, timeout=TIMEOUT
+    ) as control:
         ring = control.call("ring")
     return len(ring["members"]) == 3 and not ring["under_replicated"]
 
@@ -124,6 +126,8 @@ def main() -> None:
     suspend(agent())
     wait_for_writes(others)
     os.kill(workers[1], signal.SIGCONT)
+    time.sleep(0.5)  # It still believes that its agent is alone, and has nobody else to ask.
+    os.kill(agent(), signal.SIGCONT)
     wait_for_writes(workers)
 
 

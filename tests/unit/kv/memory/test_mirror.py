@@ -13,6 +13,7 @@ import trio
 from microos import MicroosError, NoQuorumError, Settings
 from microos.ring.core import StoreCore
 from microos.ring.entry import name_of, slot_of_name
+from microos.testing._sim.memory_network import _Direction
 from microos.testing._sim.tables import SimulatedTable, SimulatedTables
 from tests.support.simulator.scenario import Cluster
 from tests.support.workers import Site
@@ -232,6 +233,7 @@ def test_an_agent_that_dies_at_any_write_to_a_table_loses_nothing_that_it_has_ac
         assert await counters.get("count") in (acknowledged, 2)
         assert site.table.has_writer
 
+    monkeypatch.setattr(_Direction, "discard_in_flight", lambda direction: None)
     monkeypatch.setattr(SimulatedTable, "write", write_or_die)
     site.run(steps)
 
