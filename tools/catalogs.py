@@ -112,6 +112,10 @@ def metrics_catalog() -> str:
         node = cluster[0]
         node.kv.bucket("prices", near_cache=True)
         own.extend(node.metrics.collect())
+        cluster.start(1, client=True)
+        await cluster.machines[1].opened.wait()
+        of_members = {family.name for family in own}
+        own.extend(each for each in cluster[1].metrics.collect() if each.name not in of_members)
         for collect in node._kernel.telemetry.cluster_collectors.values():
             shared.extend(await collect(1.0))
         # The metrics of the scrape itself exist only in its output.
@@ -126,7 +130,7 @@ def metrics_catalog() -> str:
                     MetricFamily(name, kind, help, (*re.findall(r'(\w+)="', labels),), [])
                 )
 
-    run_cluster(scenario, 1)
+    run_cluster(scenario, 2, first=1, seeds=1)
     with mock.patch.object(process_metrics, "platform"):  # Include what this platform lacks.
         process = list(process_metrics.collect())
     return METRICS.format(node=_metrics(own), cluster=_metrics(shared), process=_metrics(process))

@@ -45,7 +45,7 @@ def work(node: microos.blocking.Node, name: str) -> None:
             time.sleep(0.005)
 
 
-def reads_in_place(node: microos.blocking.Node) -> int:
+def reads_in_place(node: microos.blocking.Node | microos.Node) -> int:
     [reads] = [each for each in node.metrics.collect() if each.name == "microos_kv_reads_in_place"]
     return int(sum(cast(float, sample.value) for sample in reads.samples))
 

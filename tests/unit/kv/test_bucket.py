@@ -65,6 +65,8 @@ def formed_ring() -> RingChanged:
 class Local:
     """A KV driver for a single-node cluster."""
 
+    mirror_reader = None
+
     def __init__(self, *, formed: bool = True) -> None:
         self.now = 100.0
         self.core = StoreCore(

@@ -10,7 +10,7 @@ from itertools import count
 import pytest
 import trio
 
-from microos import MicroosError, NoQuorumError, Settings
+from microos import MicroosError, NoQuorumError, Settings, UnauthorizedError
 from microos.ring.core import StoreCore
 from microos.ring.entry import name_of, slot_of_name
 from microos.testing._sim.memory_network import _Direction
@@ -92,6 +92,27 @@ def test_reads_need_no_agent_except_to_decide_that_a_key_has_expired() -> None:
         with pytest.raises(NoQuorumError):
             await reader.get("bob", timeout=0.01)
         assert await reader.get("bob") is None
+
+    site.run(steps)
+
+
+def test_a_read_in_place_is_measured_and_authorized() -> None:
+    site = MirroredSite()
+
+    async def steps() -> None:
+        node = site.cluster[1]
+        durations = node.kv._buckets.driver.durations
+        durations.take()
+        assert await site.check_a_write()
+        assert [each.count for each in durations.take().values()] == [1]
+
+        await node.auth.policy.allow("kv.read/other", scope="")
+        await node.auth.policy.set_mode("enforce")
+        await site.cluster.sleep(1.0)
+        with pytest.raises(UnauthorizedError):
+            await site.sessions(1).get("ann")
+        with pytest.raises(UnauthorizedError):
+            await site.sessions(1).get_many(["ann"])
 
     site.run(steps)
 
