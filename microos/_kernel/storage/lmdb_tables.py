@@ -281,7 +281,7 @@ def _require_sound_structure(path: str) -> None:
     from lmdb.verify import verify  # Only a member that restarts needs it.
 
     try:
-        problems = verify(path, subdir=False)
+        problems = verify(path, subdir=False)  # type: ignore[no-untyped-call]
     except Exception as error:  # Whatever it stumbles over, the node must start.
         problems = [str(error)]
     if problems:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -20,6 +21,8 @@ from tests.support.workers import Site
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
+SECRET = b64encode(bytes(range(32))).decode()
+
 AGENT = 0
 """The host of the workers 0 and 1, whose agent starts alone."""
 
@@ -28,7 +31,7 @@ class MirroredSite(Site):
     """Worker 0 writes, and worker 1 reads."""
 
     def __init__(self, hosts: int = 1, seed: int = 0, **kv: object) -> None:
-        super().__init__([0, *range(hosts)], Settings.local(kv=kv), seed)
+        super().__init__([0, *range(hosts)], Settings.local(kv=kv, secret=SECRET), seed)
         self.starts_alone = True
         self.disk = self.directories[AGENT].disk
         self._values = map(str, count())
@@ -81,7 +84,8 @@ def test_reads_need_no_agent_except_to_decide_that_a_key_has_expired() -> None:
 
         item = await reader.read("bob", timeout=0.01)
         assert item is not None
-        assert (item.version, item.expires) == (version, pytest.approx(0.5, abs=0.05))
+        assert item.version == version
+        assert item.expires == pytest.approx(0.5, abs=0.05)
         assert await reader.get_many(["ann", "bob", "cy"], timeout=0.01) == {"bob": "briefly"}
         with trio.CancelScope() as scope:
             scope.cancel()
@@ -107,6 +111,7 @@ def test_a_read_in_place_is_measured_and_authorized() -> None:
         assert [each.count for each in durations.take().values()] == [1]
 
         await node.auth.policy.allow("kv.read/other", scope="")
+        await node.auth.accounts.create("admin", scopes=["microos:admin"])
         await node.auth.policy.set_mode("enforce")
         await site.cluster.sleep(1.0)
         with pytest.raises(UnauthorizedError):
