@@ -370,9 +370,14 @@ class CoordinatorDeduplicator:
             return []
         request_id, is_write = self._running.pop(number)
         if is_write:  # A read can simply be executed again.
-            self._outcomes[request_id] = now, result
-        self._evict_outcomes(now)
+            self.record(request_id, result, now)
         return self._waiting.pop(request_id)
+
+    def record(self, request_id: RequestId | None, result: object, now: float) -> None:
+        """Remember a write's result for its duplicates."""
+        if request_id is not None:
+            self._outcomes[request_id] = now, result
+            self._evict_outcomes(now)
 
     def _evict_outcomes(self, now: float) -> None:
         """Drop the outcomes that are too old or too many. The watermarks keep that safe."""

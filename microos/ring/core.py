@@ -46,6 +46,7 @@ from microos.ring.entry import (
     pack_entry,
     stamp_of,
     to_wire,
+    version_bytes,
     version_to_int,
     writer_of,
 )
@@ -60,6 +61,7 @@ from microos.ring.messages import (
     CoordinateRequest,
     CoordinateResponse,
     ForwardToCoordinator,
+    GuessedWriteRequest,
     Increment,
     KeyChangesResponse,
     PollKeysRequest,
@@ -75,6 +77,7 @@ from microos.ring.reports import RingMemberView
 from microos.ring.ring import ReplicaOwner, Ring
 from microos.ring.scan import ScanOperation
 from microos.ring.slot_transfer import RingResponseHandler, SlotHandover
+from microos.ring.sole_owner import GUESSES_MAX, UNCHECKED, GuessedPut, SoleOwner
 from microos.ring.store import EntryStore
 from microos.ring.transit import TransitClock
 from microos.ring.version_clock import VersionClock
@@ -268,6 +271,7 @@ class StoreCore:
         """The number of outstanding requests to each node that has any."""
 
         # Conditional writes and increments.
+        self._alone = SoleOwner(self.replica, self.writer)
         self._queues = ConditionalWriteQueues(self._begin)
         self._handles: dict[int, int] = {}
         """The response handle of each operation run for another node, or `NO_HANDLE`."""
@@ -325,26 +329,37 @@ class StoreCore:
             flags: The entry's flags, either `EVICTABLE` or 0.
         """
         number = self._take_number(now)
-        if version is None:
-            # A new write gets its version later, once the owners' clocks have been read.
+        common = (self, number, slot, name, deadline, consistency_one)
+        owners = self.replica.ring.all_owners[slot]
+        if version is not None:
+            # A retry takes the slow path, because the fast path always chooses a new version.
+            retried = (version & ~UNCHECKED).to_bytes(VERSION_SIZE, "big")
+            entry = _build_entry(retried, value, ttl_ms, flags)
+            # The version may come from another node, and owners reject a version that is ahead of
+            # its sender's clock.
+            self.stamps.observe(stamp_of(entry), now)
+            if version & UNCHECKED:
+                self.start(GuessedPut(*common, entry=entry, sole_owner=None))
+            else:
+                self.start(PutOperation(*common, entry=entry))
+        elif len(owners) == 1 and self._should_guess(owners[0]):
+            guess = version_bytes(self.stamps.next(now), self.writer)
+            entry = _build_entry(guess, value, ttl_ms, flags)
+            self.start(GuessedPut(*common, entry=entry, sole_owner=owners[0]))
+        else:
+            # The write gets its version later, once the owners' clocks have been read.
             entry = _build_entry(NO_VERSION, value, ttl_ms, flags)
             is_on_fast_path = self.writes.begin(
                 number, slot, name, entry, consistency_one=consistency_one, deadline=deadline
             )
             if not is_on_fast_path:
-                self.start(
-                    PutOperation(self, number, slot, name, deadline, consistency_one, entry=entry)
-                )
-        else:
-            # A retry takes the slow path, because the fast path always chooses a new version.
-            entry = _build_entry(version.to_bytes(VERSION_SIZE, "big"), value, ttl_ms, flags)
-            # The version may come from another node, and owners reject a version that is ahead of
-            # its sender's clock.
-            self.stamps.observe(stamp_of(entry), now)
-            self.start(
-                PutOperation(self, number, slot, name, deadline, consistency_one, entry=entry)
-            )
+                self.start(PutOperation(*common, entry=entry))
         return number
+
+    def _should_guess(self, sole_owner: ReplicaOwner) -> bool:
+        if len(self._operations) + len(self.writes) >= GUESSES_MAX:
+            return False
+        return sole_owner != self.me and self.is_up(sole_owner)
 
     def get(
         self, slot: int, name: bytes, *, consistency_one: bool, deadline: float, now: float
@@ -411,6 +426,10 @@ class StoreCore:
             flags |= KEEPS_EXPIRY
         # The coordinator fills in the version, which is the ballot of its Paxos round.
         entry = _build_entry(NO_VERSION, value, ttl_ms, flags)
+        if self._decides_alone(slot, name):
+            number = self._take_number(now)
+            self.complete(number, self._alone.write_if(slot, name, entry, condition, now))
+            return number
         return self._send_to_coordinator(
             slot, name, deadline, now, entry=entry, condition=condition, is_update=is_update
         )
@@ -433,8 +452,15 @@ class StoreCore:
     ) -> int:
         """Start an atomic increment and return its number. The result is a `CounterValue`."""
         number = self._take_number(now)
-        self._increments.add(number, slot, name, increment, deadline, is_local=True)
+        if self._decides_alone(slot, name):
+            self.complete(number, self._alone.increment(slot, name, increment, now))
+        else:
+            self._increments.add(number, slot, name, increment, deadline, is_local=True)
         return number
+
+    def _decides_alone(self, slot: int, name: bytes) -> bool:
+        """Return whether a conditional write needs no other owner, and has nothing to wait for."""
+        return self.replica.is_sole_owner(slot) and self._queues.front(slot, name) is None
 
     def _start_sum(
         self, number: int, group: IncrementGroup, increment: Increment, deadline: float
@@ -586,6 +612,8 @@ class StoreCore:
         received = self._transit.received(request, sender, now, timeout_ms)
         if received is None:
             code = ReplicaCode.LATE if request.boot == self.me.boot else ReplicaCode.WRONG_BOOT
+            if isinstance(request, GuessedWriteRequest):
+                code = ReplicaCode.REJECTED  # `LATE` would leave open whether it was stored.
             return ReplicaResponse(code, self.ring.revision, self.stamp())
         handler = self._request_handlers.get(type(received))
         if handler is None:
@@ -637,7 +665,12 @@ class StoreCore:
         if self.replica.is_frozen or (self.is_closing and not ends_update):
             return CoordinateResponse(ReplicaCode.WRONG_BOOT, self.ring.revision, self.stamp())
 
-        # The request is new. When its operation finishes, `_deliver` responds through `handle`.
+        if self._decides_alone(request.slot, request.name) and request.is_write:
+            result = self._execute_alone(request, now)
+            self._deduplicator.record(request.id, result, now)
+            return self._response_for(result)
+
+        # When the request's operation finishes, `_deliver` responds through `handle`.
         number = self._next_number()
         self._deduplicator.begin(request, number)
         if len(self._handles) >= limits.KV_COORDINATED_MAX:
@@ -653,6 +686,13 @@ class StoreCore:
     def is_coordinating(self) -> bool:
         """Whether another node is waiting for the outcome of a conditional operation."""
         return bool(self._handles)
+
+    def _execute_alone(self, request: CoordinateRequest, now: float) -> object:
+        if request.increment is not None:
+            return self._alone.increment(request.slot, request.name, request.increment, now)
+        assert request.entry is not None
+        condition = version_to_int(request.condition)
+        return self._alone.write_if(request.slot, request.name, request.entry, condition, now)
 
     def _execute(self, number: int, request: CoordinateRequest, sender: NodeId, now: float) -> None:
         """Start operation `number` for another node's increment, conditional write or read."""

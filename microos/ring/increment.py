@@ -71,40 +71,38 @@ class IncrementWrite(ConditionalWrite, eq=False, kw_only=True):
         # are. Adding the amount to a newer value could count it twice.
         if not self._tried_ballots:
             newest = newest_of(self._entries.values())
-            is_deleted = newest is not None and is_tombstone(newest)
-            before = None if is_deleted else newest
             try:
-                self._total = _add(before, self.increment.amount)
+                self._total, entry = apply_increment(self.increment, newest)
             except RejectedError as error:
                 self._finish_at_quorum(newest, error)
                 return
-            self.entry = self._new_entry(self._total, before)
+            self.entry = self._from_wire(entry)
             self.condition = live_version_of(newest)
         super()._decide()
-
-    def _new_entry(self, total: int, before: bytes | None) -> bytes:
-        """Return the entry with the value `total` that replaces `before`, the key's live entry."""
-        increment = self.increment
-        flags = CONDITIONAL
-        if increment.is_evictable:
-            flags |= EVICTABLE
-        # Without an expiry to keep, the increment's own TTL applies.
-        if increment.keeps_expiry and before and expiry_of(before):
-            flags |= KEEPS_EXPIRY
-        value = encode(total)
-        entry = pack_entry(NO_VERSION, expiry=increment.ttl_ms, flags=flags, value=value)
-        return self._from_wire(entry)  # This turns the TTL into an expiry on our clock.
 
     def _result_of(self, version: bytes) -> object:
         return CounterValue(self._total)
 
 
-def _add(entry: bytes | None, amount: int) -> int:
-    """Return the entry's value plus `amount`. A key without a value (None) counts as 0.
+def apply_increment(increment: Increment, stored: bytes | None) -> tuple[int, bytes]:
+    """Return a counter's new value, and its new entry in wire format, without a version.
 
     Raises:
         RejectedError: If the value isn't an integer, or the sum is out of range.
     """
+    before = None if stored is None or is_tombstone(stored) else stored
+    total = _add(before, increment.amount)
+    flags = CONDITIONAL
+    if increment.is_evictable:
+        flags |= EVICTABLE
+    # Without an expiry to keep, the increment's own TTL applies.
+    if increment.keeps_expiry and before and expiry_of(before):
+        flags |= KEEPS_EXPIRY
+    return total, pack_entry(NO_VERSION, expiry=increment.ttl_ms, flags=flags, value=encode(total))
+
+
+def _add(entry: bytes | None, amount: int) -> int:
+    """Return the entry's value plus `amount`. A key without a value (None) counts as 0."""
     try:
         value = 0 if entry is None else _decode_integer(value_of(entry))
     except DECODE_ERRORS as error:

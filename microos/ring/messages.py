@@ -28,6 +28,7 @@ requests start with these fields:
 | 17 | PollKeysRequest | wait for the next changes on that stream |
 | 18 | ForwardToCoordinator | forward kind 11 to a coordinator that the sender can't reach |
 | 19 | DelegateRequest | coordinate an untrusted client's reads, scan or unconditional writes |
+| 20 | GuessedWriteRequest | as the only owner, store an entry if its version is the highest |
 
 Trusted nodes send them on the `STORE` channel (`_kernel/calls/store_connection.py`). Each of its
 frames is an array of:
@@ -42,9 +43,9 @@ An untrusted client may send only kinds 11 and 16 to 19, as calls that `kv/_memo
 authorizes.
 
 Requests can be retried safely, with three restrictions: a `CoordinateRequest` must be retried on
-the same coordinator, watch and poll requests must be retried on a new stream, and a delegated write
-must not be retried. Each response contains all the information that the requester needs to decide
-whether the response counts toward a quorum.
+the same coordinator, watch and poll requests must be retried on a new stream, and a delegated or
+guessed write must not be retried. Each response contains all the information that the requester
+needs to decide whether the response counts toward a quorum.
 """
 
 from collections.abc import Callable, Iterable
@@ -90,7 +91,7 @@ class ReplicaCode:
     NEWER_VERSION = 8
     """The receiver has a newer entry, whose header is included in the response."""
     REJECTED = 16
-    """A newer ballot was promised, the change stream is unknown, or forwarding was declined."""
+    """A newer ballot was promised, the change stream is unknown, or a request was declined."""
     WRONG_BOOT = 32
     """The process that the request was addressed to is no longer running."""
     FULL = 64
@@ -136,6 +137,14 @@ class KeyWriteRequest(RingRequest, frozen=True, array_like=True, tag=2, gc=False
     entry: _Entry
     repair: bool = False
     """Whether this is a read repair, which must respect promises made to newer ballots."""
+
+
+class GuessedWriteRequest(RingRequest, frozen=True, array_like=True, tag=20, gc=False):
+    """A write whose version may be too low (`sole_owner.py`). Only `OK` means that it is stored."""
+
+    slot: _Slot
+    name: _Name
+    entry: _Entry
 
 
 class PaxosPrepare(RingRequest, frozen=True, array_like=True, tag=3, gc=False):
@@ -305,6 +314,7 @@ ClientRingRequest = (
 AnyRingRequest = (
     KeyReadRequest
     | KeyWriteRequest
+    | GuessedWriteRequest
     | PaxosPrepare
     | PaxosAccept
     | CompareDigestsRequest
@@ -516,6 +526,7 @@ def _check_stamps(stamp: int, versions: Iterable[bytes]) -> None:
 
 VERSION_CHECKS: dict[type, Callable[[Any], None]] = {
     KeyWriteRequest: lambda m: _check_stamps(m.stamp, (m.entry,)),
+    GuessedWriteRequest: lambda m: _check_stamps(m.stamp, (m.entry,)),
     PaxosPrepare: lambda m: _check_stamps(m.stamp, (m.ballot,)),
     PaxosAccept: lambda m: _check_stamps(m.stamp, (m.entry,)),
     StoreTombstonesRequest: lambda m: _check_stamps(m.stamp, [entry for _, entry in m.entries]),

@@ -41,7 +41,7 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
     _has_full_owner: bool = False
     """Whether an owner rejected the entry because it is out of memory."""
     _is_too_old: bool = False
-    """Whether an owner rejected the entry because it could resurrect a deleted value."""
+    """Whether the version is unusable, for example because it could resurrect a deleted value."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -113,10 +113,14 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
             return
         self.votes.add(owner)
         if self.consistency_one or self.votes.done:
-            version = version_bytes(self.context.stamps.next(now), self.context.writer)
-            self._begin_phase()
-            self.entry = version + self.entry[len(version) :]
-            self.begin(now)
+            self._start_writing(now)
+
+    def _start_writing(self, now: float) -> None:
+        """Choose the version, and send the entry to all owners."""
+        version = version_bytes(self.context.stamps.next(now), self.context.writer)
+        self._begin_phase()
+        self.entry = version + self.entry[len(version) :]
+        self.begin(now)
 
     def _mark_sent(self) -> None:
         self.was_sent |= self._has_version

@@ -50,6 +50,7 @@ from microos.ring.messages import (
     CompareDigestsResponse,
     FetchKeysRequest,
     FetchKeysResponse,
+    GuessedWriteRequest,
     KeyReadRequest,
     KeyWriteRequest,
     ListSlotRequest,
@@ -196,6 +197,10 @@ class Replica:
         if self.me in self.ring.next(slot):
             return slot in self.ready
         return slot in self.synced
+
+    def is_sole_owner(self, slot: int) -> bool:
+        """Return whether this replica may decide the slot's writes alone (`sole_owner.py`)."""
+        return len(self.ring.all_owners[slot]) == 1 and slot in self.synced and not self.is_frozen
 
     def mark_in_sync(self, slot: int) -> None:
         """Mark the replica as in sync for the slot's latest replica sets."""
@@ -365,6 +370,29 @@ class Replica:
             return self._respond(code, now)
         return self._respond(code | rejection.code, now, rejection.newer_header, rejection.promised)
 
+    def _write_guess(self, request: GuessedWriteRequest, now: float) -> ReplicaResponse:
+        slot = request.slot
+        name = request.name
+        ring_status = self._ring_status(slot, request.revision)
+        if ring_status != ReplicaCode.OK or not self.is_sole_owner(slot):
+            return self._respond(ReplicaCode.REJECTED, now)
+
+        now_ms = int(now * 1000.0)
+        entry = from_wire(request.entry, now_ms)
+        stored = self.store.get(slot, name, now_ms)
+        if version_of(entry) <= self._highest_version(slot, name, stored):
+            return self._respond(ReplicaCode.NEWER_VERSION, now)
+        if not self.store.make_room(slot, name, entry):
+            return self._respond(ReplicaCode.FULL, now)
+        self.store.apply(slot, name, entry)
+        return self._respond(ReplicaCode.OK, now)
+
+    def _highest_version(self, slot: int, name: bytes, stored: bytes | None) -> bytes:
+        """Return the highest version that the key has had here, or that has been promised."""
+        # Without an entry, the key may have had a tombstone that has been purged.
+        version = self.store.gc_watermark(slot) if stored is None else version_of(stored)
+        return max(self._promised(slot, name), version)
+
     def write_entry(
         self,
         slot: int,
@@ -436,10 +464,8 @@ class Replica:
 
         now_ms = int(now * 1000.0)
         entry = self.store.get(slot, name, now_ms)
-        # The ballot becomes the new entry's version, so it must also exceed the stored version or,
-        # if there is no entry, that of any tombstone that may have been purged.
-        version = self.store.gc_watermark(slot) if entry is None else version_of(entry)
-        highest = max(self._promised(slot, name), version)
+        # The ballot becomes the new entry's version, so exceeding other ballots isn't enough.
+        highest = self._highest_version(slot, name, entry)
         if ballot <= highest:
             return self._respond(ReplicaCode.REJECTED, now, promised=highest)
 
@@ -599,6 +625,7 @@ _HANDLERS: dict[type, Callable[[Replica, Any, float], AnyRingResponse]] = {
     MultiReadRequest: Replica._read_many,
     MultiWriteRequest: Replica._write_many,
     KeyWriteRequest: Replica._write,
+    GuessedWriteRequest: Replica._write_guess,
     PaxosPrepare: Replica._prepare,
     PaxosAccept: Replica._accept,
     CompareDigestsRequest: Replica._compare,

@@ -50,6 +50,7 @@ from microos.ring.entry import expiry_of, to_wire
 from microos.ring.messages import (
     CoordinateResponse,
     FetchKeysResponse,
+    GuessedWriteRequest,
     KeyWriteRequest,
     MultiReadResponse,
     MultiWriteRequest,
@@ -197,6 +198,8 @@ def _map_entries(message: Any, change: Callable[[bytes], bytes | None]) -> Any:
         case KeyWriteRequest() | PaxosAccept() | ReplicaResponse() | CoordinateResponse():
             if message.entry is not None:
                 return replace(message, entry=change(message.entry))
+        case GuessedWriteRequest():
+            return replace(message, entry=change(message.entry))
         case MultiWriteRequest():
             written = [(slot, name, change(entry)) for slot, name, entry in message.entries]
             return replace(message, entries=tuple(written))
