@@ -6,6 +6,7 @@ from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
 from microos._base.types import Version
 from microos.errors import LimitError
+from microos.ring.sole_owner import UNCHECKED
 
 VERSION_LIMIT = 1 << 127
 """Bounds all versions, even if a faulty node advances the clock (`ring/version_clock.py`)."""
@@ -45,13 +46,17 @@ def condition_of(if_absent: bool, if_version: Version | int | None) -> Version |
         raise TypeError(f"if_absent and if_version={if_version!r} are mutually exclusive")
     if if_absent:
         return Version(0)
-    return None if if_version is None else validate_version(if_version, least=0)
+    return None if if_version is None else validate_version(if_version, is_retry=False)
 
 
-def validate_version(version: int, *, least: int) -> Version:
+def validate_version(version: int, *, is_retry: bool) -> Version:
     if not isinstance(version, int):
         raise TypeError(f"version must be an int, got {type(version).__name__} {version!r}")
-    if not least <= version < VERSION_LIMIT:
+    if is_retry:
+        is_valid = 0 < version & ~UNCHECKED < VERSION_LIMIT
+    else:
+        is_valid = 0 <= version < VERSION_LIMIT
+    if not is_valid:
         raise ValueError(
             f"{version!r} is not a valid version; use a version returned by put() or read(), or "
             "one from an exception's `facts` attribute"

@@ -797,7 +797,7 @@ class Bucket(Handle, Generic[T]):
         """
         encoded_key = encode_key(key)
         consistency_one = self._is_consistency_one(consistency)
-        retried_version = None if version is None else validate_version(version, least=1)
+        retried_version = None if version is None else validate_version(version, is_retry=True)
         if condition is not None and version is not None:
             raise TypeError("version cannot be combined with if_absent or if_version")
         if condition is not None and consistency == "one":

@@ -314,7 +314,6 @@ ClientRingRequest = (
 AnyRingRequest = (
     KeyReadRequest
     | KeyWriteRequest
-    | GuessedWriteRequest
     | PaxosPrepare
     | PaxosAccept
     | CompareDigestsRequest
@@ -329,6 +328,7 @@ AnyRingRequest = (
     | WatchKeysRequest
     | PollKeysRequest
     | ForwardToCoordinator
+    | GuessedWriteRequest
 )
 
 

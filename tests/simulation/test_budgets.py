@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from itertools import count
 
 import pytest
 import trio
@@ -38,7 +39,9 @@ BUDGETS = {
     # Three workers share a data directory, and are clients of its agent.
     "embedded": """
     operation      | writes commits fsyncs tasks steps | writes commits fsyncs tasks steps
-    put            |    4.5       0      0   0.5     8 |     10       0      0     3   185
+    put            |    2.5       0      0   0.5     5 |     10       0      0     3   185
+    delete         |    2.5       0      0   0.5     5 |     10       0      0     3   185
+    put if absent  |    2.5       0      0   0.5     5 |     10       0      0     3   177
     get            |    2.5       0      0   0.5     5 |     10       0      0     3   177
     incr           |    2.5       0      0   0.5     5 |     10       0      0     3   177
     durable put    |    2.5     1.1    1.1   0.5     8 |      8      75      2     3   170
@@ -54,6 +57,8 @@ BUDGETS = {
     "client": """
     operation      | writes commits fsyncs tasks steps | writes commits fsyncs tasks steps
     put            |   10.5       0      0   0.5    15 |     36       0      0     3   195
+    delete         |   10.5       0      0   0.5    15 |     36       0      0     3   195
+    put if absent  |      9       0      0   0.5    13 |    152       0      0     3   266
     get            |      4       0      0   0.5     7 |     18       0      0     3   182
     incr           |      9       0      0   0.5    13 |    152       0      0     3   266
     durable put    |      9     1.1    3.1   0.5    20 |     16      75      4     3   185
@@ -108,6 +113,7 @@ def operations_of(node: microos.Node) -> dict[str, Operation]:
     memory = node.kv.bucket("memory", int)
     durable = node.kv.bucket("durable", int, durable=True)
     topic = node.events.topic("orders", str)
+    serial = count()
 
     async def lock(key: str) -> None:
         async with node.sync.lock(key):
@@ -119,6 +125,8 @@ def operations_of(node: microos.Node) -> dict[str, Operation]:
 
     return {
         "put": lambda key: memory.put(key, 1),
+        "delete": lambda key: memory.delete(f"other {key}"),
+        "put if absent": lambda key: memory.put(f"{key} {next(serial)}", 1, if_absent=True),
         "get": memory.get,
         "incr": memory.incr,
         "durable put": lambda key: durable.put(key, 1),

@@ -444,6 +444,33 @@ CANARIES = (
         seeds=first(2, 10),
     ),
     Canary(
+        name="decides-alone-while-a-slot-moves",
+        breaks="A sole owner keeps deciding alone after the next owners have copied its keys.",
+        module="microos.ring.replica",
+        text="len(self.ring.all_owners[slot]) == 1",
+        replacement="len(self.ring.current(slot)) == 1",
+        scenario="tests/unit/ring/test_sole_owner.py::"
+        "test_histories_are_linearizable_while_one_owner_becomes_three_and_one_again",
+    ),
+    Canary(
+        name="replaces-a-guess-that-may-be-stored",
+        breaks="A put whose response was lost is applied again under a new version.",
+        module="microos.ring.sole_owner",
+        text="if not sent:",
+        replacement="if True:",
+        scenario="tests/unit/ring/test_sole_owner.py::"
+        "test_a_put_whose_response_is_lost_is_not_applied_twice",
+    ),
+    Canary(
+        name="acknowledges-an-unchecked-guess",
+        breaks="A resent put succeeds although its version is below that of an earlier write.",
+        module="microos.ring.sole_owner",
+        text="if self._is_unchecked and version_of(",
+        replacement="if False and version_of(",
+        scenario="tests/unit/ring/test_sole_owner.py::"
+        "test_a_low_guess_whose_response_is_lost_is_never_acknowledged",
+    ),
+    Canary(
         name="accepts-below-a-promise",
         breaks="An owner accepts a conditional write below the ballot that it has promised.",
         module="microos.ring.replica",

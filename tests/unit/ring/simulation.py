@@ -27,6 +27,7 @@ from microos.ring.core import (
 )
 from microos.ring.entry import is_tombstone, name_of, value_of, version_to_int, visible_version_of
 from microos.ring.epochs import RingCommandResult, RingState, apply
+from microos.ring.messages import Increment
 from microos.ring.placement import PlacementCache
 from microos.ring.planner import RingCommandFinished, RingPlanner
 from microos.ring.quorum import quorum_size
@@ -396,6 +397,8 @@ class Simulation:
         data = None if kind == "delete" else encode(value)
         if kind == "get":
             token = core.get(slot, name, consistency_one=one, deadline=deadline, now=now)
+        elif kind == "incr":
+            token = core.increment(slot, name, Increment(value), deadline=deadline, now=now)
         elif condition is None:
             token = core.put(
                 slot,

@@ -12,6 +12,7 @@ from microos.ring.entry import expiry_of, pack_entry, version_bytes
 from microos.ring.messages import (
     CoordinateResponse,
     FetchKeysResponse,
+    GuessedWriteRequest,
     KeyWriteRequest,
     ListSlotResponse,
     MultiReadResponse,
@@ -28,6 +29,7 @@ Build = Callable[[int, bytes], Any]
 
 MESSAGES: dict[str, Build] = {
     "write": lambda stamp, entry: KeyWriteRequest(1, 1, stamp, 0, b"b\0k", entry),
+    "guess": lambda stamp, entry: GuessedWriteRequest(1, 1, stamp, 0, b"b\0k", entry),
     "batch": lambda stamp, entry: MultiWriteRequest(1, 1, stamp, ((0, b"b\0k", entry),)),
     "conditional": lambda stamp, entry: PaxosAccept(1, 1, stamp, 0, b"b\0k", entry),
     "read": lambda stamp, entry: ReplicaResponse(0, 1, stamp, entry),
