@@ -98,6 +98,10 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
             self._has_full_owner |= bool(response.code & ReplicaCode.FULL)
             self._is_too_old |= bool(response.code & ReplicaCode.TOO_OLD)
             self._owner_failed(owner, now)
+        elif self._is_owner_outdated(response) and not self.consistency_one:
+            # Readers that share its old ring would ignore its entry if it isn't a current owner in
+            # that ring, and nothing would tell them about ours.
+            self._schedule_retry(owner, now)
         else:
             self.acks += 1
             self.votes.add(owner)
@@ -105,6 +109,10 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
                 self.context.finish(self, version_to_int(version_of(self.entry)))
             elif not self._is_possible():
                 self._fail(now)
+
+    def _is_owner_outdated(self, response: ReplicaResponse) -> bool:
+        """Return whether the responder has yet to see a change of the slot that we rely on."""
+        return response.revision < min(self.revision, self.context.ring.positions[self.slot])
 
     def _clock_received(self, owner: ReplicaOwner, response: ReplicaResponse, now: float) -> None:
         """Record one owner's clock reading, and choose the version once a quorum has responded."""

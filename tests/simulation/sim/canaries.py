@@ -450,7 +450,16 @@ CANARIES = (
         text="len(self.ring.all_owners[slot]) == 1",
         replacement="len(self.ring.current(slot)) == 1",
         scenario="tests/unit/ring/test_sole_owner.py::"
-        "test_histories_are_linearizable_while_one_owner_becomes_three_and_one_again",
+        "test_an_owner_stops_deciding_alone_once_the_slot_has_next_owners",
+    ),
+    Canary(
+        name="counts-an-owner-with-an-outdated-ring",
+        breaks="A put is acknowledged by new owners whose entries readers may still ignore.",
+        module="microos.ring.put",
+        text="elif self._is_owner_outdated(response) and",
+        replacement="elif False and",
+        scenario="tests/unit/ring/test_sole_owner.py::"
+        "test_a_put_waits_until_the_new_owners_know_that_they_have_taken_over",
     ),
     Canary(
         name="replaces-a-guess-that-may-be-stored",

@@ -11,11 +11,12 @@ from microos._base.hlc import COUNTER_BITS
 from microos._base.types import Version
 from microos.errors import LimitError, NoQuorumError, UncertainError
 from microos.kv._arguments import validate_version
-from microos.ring.core import RingRequestFailed, StoreCore
+from microos.ring.core import RingChanged, RingRequestFailed, StoreCore
 from microos.ring.entry import VERSION_SIZE, value_of
 from microos.ring.increment import CounterValue
-from microos.ring.messages import Increment
+from microos.ring.messages import Increment, ReplicaCode
 from tests.unit.ring.harness import NAME, SETTINGS, Harness, kinds
+from tests.unit.ring.log import Log
 from tests.unit.ring.simulation import Simulation, find_violations, value, version
 
 
@@ -198,6 +199,38 @@ def test_an_increment_whose_response_is_lost_counts_once_even_if_members_join() 
 
     assert client.done[number] == CounterValue(5)
     assert pair.stored == b"\5"
+
+
+def test_an_owner_stops_deciding_alone_once_the_slot_has_next_owners() -> None:
+    pair = Pair()
+    pair.owner.up("abd")
+    pair.owner.propose("abd")
+
+    pair.put()
+    pair.round_trips()
+    pair.owner.write_if()
+
+    assert pair.stored is None
+    assert "PaxosPrepare" in kinds(pair.owner)
+
+
+def test_a_put_waits_until_the_new_owners_know_that_they_have_taken_over() -> None:
+    """Otherwise, a reader on the old ring would only believe the former sole owner."""
+    client = Harness("c", "a", up="abd")
+    client.propose("abd")
+    number = client.put(clocks=False)
+    log = Log().propose("a").propose("abd")
+    log.settle()
+    client.core.receive(RingChanged(log.state.ring()), client.now)
+    client.respond("a", revision=2)
+
+    client.respond("b")
+    client.respond("d", ReplicaCode.BEHIND, revision=2)
+    assert number not in client.done
+
+    client.wait(0.1)
+    client.respond("d")
+    assert isinstance(client.done[number], int)
 
 
 def start_random_operation(sim: Simulation, unique: int) -> None:
