@@ -109,6 +109,8 @@ class TimerAlarm(Alarm):
 
     def _ring(self) -> None:
         self._armed = inf
-        if self._clock.now() >= self._deadline():
+        deadline = self._deadline()
+        if self._clock.now() >= deadline:
             self._wake()
-        self.moved()
+            deadline = self._deadline()
+        self.check_by(deadline)

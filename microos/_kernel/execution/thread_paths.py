@@ -74,6 +74,8 @@ class PooledPath:
         """How many times the path has been taken from the pool."""
         self.loans_at_last_upkeep = 0
         """The value of `loans` when `ThreadPaths._upkeep` last looked at the path."""
+        self.lent_at = scheduler.now()
+        """When the latest operation on the path started."""
         self._claims: dict[None, ref[object]] = {}
         """The holder. Unlike a lock, this reveals a holder that vanished without releasing it."""
 
@@ -84,6 +86,11 @@ class PooledPath:
 
     def release(self) -> None:
         self._claims.clear()
+
+    @property
+    def has_work(self) -> bool:
+        """Whether someone still has to run the path. Thread-safe."""
+        return self.scheduler.has_work or self.path.has_outgoing_calls
 
     @property
     def is_orphaned(self) -> bool:
@@ -146,10 +153,11 @@ class ThreadPaths:
         # a signal handler, which can strike in the middle of a change to the path's state.
         is_intact = False
         try:
-            is_first_loan_since_upkeep = pooled.loans == pooled.loans_at_last_upkeep + 1
-            if is_first_loan_since_upkeep:
+            now = pooled.scheduler.now()
+            if now >= pooled.lent_at + UPKEEP_INTERVAL:
                 # The path may have been idle for long, so notice any connections that have closed.
                 pooled.scheduler.run_once(0.0)
+            pooled.lent_at = now
             if job is not None:  # Cancelling the handler must interrupt its operation.
                 loan.scheduler = pooled.scheduler
                 job.begin(loan)
@@ -192,7 +200,8 @@ class ThreadPaths:
         pooled.release()
         if self._is_closed:
             self.close()  # The node stopped just before the path was released.
-        elif not self._is_upkeep_scheduled:
+        elif not self._is_upkeep_scheduled and pooled.has_work:
+            # Waking the node's thread costs more than an operation, so it needs a reason.
             self._schedule_upkeep()
 
     def _discard(self, pooled: PooledPath) -> None:
@@ -221,12 +230,12 @@ class ThreadPaths:
         self._is_upkeep_scheduled = False
         has_work = False
         for pooled in self._pool:
-            if pooled.loans != pooled.loans_at_last_upkeep:
+            if pooled.is_orphaned:
+                self._discard(pooled)
+            elif pooled.loans != pooled.loans_at_last_upkeep:
                 # The path is in frequent use. Taking it now could make a thread open another one.
                 pooled.loans_at_last_upkeep = pooled.loans
-                has_work = True
-            elif pooled.is_orphaned:
-                self._discard(pooled)
+                has_work |= pooled.has_work
             elif pooled.claim(self):
                 has_work |= self._visit(pooled)
         if has_work:
@@ -240,9 +249,8 @@ class ThreadPaths:
             self._paths.on_error("calls", error)
             self._discard(pooled)
             return False
-        has_work = pooled.scheduler.has_work or pooled.path.has_outgoing_calls
         pooled.release()
-        return has_work
+        return pooled.has_work
 
     def close(self) -> None:
         """Close the idle paths. The others are closed when they are returned."""

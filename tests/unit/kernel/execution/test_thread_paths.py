@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 
 from microos._base.callbacks import do_nothing
-from microos._base.clock import SystemClock
 from microos._kernel.execution.scheduler import Scheduler
 from microos._kernel.execution.thread_paths import ThreadPaths
 from microos.errors import UnavailableError
+
+STOPPED_CLOCK: Any = SimpleNamespace(now=float, timer=float, wall=float)
 
 
 class FakePath:
@@ -50,7 +51,7 @@ class FakeRegistry:
 @pytest.fixture
 def pool() -> Iterator[ThreadPaths]:
     portal: Any = SimpleNamespace(post=do_nothing)
-    pool = ThreadPaths(FakeRegistry(), portal, SystemClock())
+    pool = ThreadPaths(FakeRegistry(), portal, STOPPED_CLOCK)
     yield pool
     pool.close()
 
@@ -85,6 +86,21 @@ def test_a_path_that_a_signal_interrupted_is_closed_and_never_reused(
 
     assert interrupted.is_closed
     assert following is not interrupted
+
+
+def test_an_operation_that_leaves_no_work_does_not_wake_the_node() -> None:
+    node_callbacks: list[Callable[[], None]] = []
+    portal: Any = SimpleNamespace(post=node_callbacks.append)
+    clock: Any = SimpleNamespace(**vars(STOPPED_CLOCK), call_at=lambda _, due: due())
+    pool = ThreadPaths(FakeRegistry(), portal, clock)
+    borrow_and_raise(pool, UnavailableError("no instance"))
+    while node_callbacks:  # Opening a path makes the node look for orphaned ones.
+        node_callbacks.pop()()
+
+    borrow_and_raise(pool, UnavailableError("no instance"))
+
+    assert not node_callbacks
+    pool.close()
 
 
 def test_the_node_finishes_the_work_that_an_operation_leaves_behind() -> None:
