@@ -41,7 +41,7 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
     _has_full_owner: bool = False
     """Whether an owner rejected the entry because it is out of memory."""
     _is_too_old: bool = False
-    """Whether an owner rejected the entry because it could resurrect a deleted value."""
+    """Whether the version is unusable, for example because it could resurrect a deleted value."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -98,6 +98,10 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
             self._has_full_owner |= bool(response.code & ReplicaCode.FULL)
             self._is_too_old |= bool(response.code & ReplicaCode.TOO_OLD)
             self._owner_failed(owner, now)
+        elif self._is_owner_outdated(response) and not self.consistency_one:
+            # Readers that share its old ring would ignore its entry if it isn't a current owner in
+            # that ring, and nothing would tell them about ours.
+            self._schedule_retry(owner, now)
         else:
             self.acks += 1
             self.votes.add(owner)
@@ -106,6 +110,10 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
             elif not self._is_possible():
                 self._fail(now)
 
+    def _is_owner_outdated(self, response: ReplicaResponse) -> bool:
+        """Return whether the responder has yet to see a change of the slot that we rely on."""
+        return response.revision < min(self.revision, self.context.ring.positions[self.slot])
+
     def _clock_received(self, owner: ReplicaOwner, response: ReplicaResponse, now: float) -> None:
         """Record one owner's clock reading, and choose the version once a quorum has responded."""
         if response.code & (ReplicaCode.UNSYNCED | ReplicaCode.BEHIND) and not self.consistency_one:
@@ -113,10 +121,14 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
             return
         self.votes.add(owner)
         if self.consistency_one or self.votes.done:
-            version = version_bytes(self.context.stamps.next(now), self.context.writer)
-            self._begin_phase()
-            self.entry = version + self.entry[len(version) :]
-            self.begin(now)
+            self._start_writing(now)
+
+    def _start_writing(self, now: float) -> None:
+        """Choose the version, and send the entry to all owners."""
+        version = version_bytes(self.context.stamps.next(now), self.context.writer)
+        self._begin_phase()
+        self.entry = version + self.entry[len(version) :]
+        self.begin(now)
 
     def _mark_sent(self) -> None:
         self.was_sent |= self._has_version
