@@ -1,6 +1,6 @@
 """Durable events compared with Redis Streams, and pub/sub compared with NATS, in the same run.
 
-    python benchmarks/event_vs_peers.py [--quick] [--json] [--save]
+    python benchmarks/event_vs_peers.py [--quick] [--rounds N] [--json] [--save] [WORD...]
 
     ours    three member processes with data directories; the leader generates the load, except that
             client nodes do so for the last three claims
@@ -22,9 +22,11 @@ In `event.consume`, both sides validate a pydantic model for each event. The Red
 and acknowledges 500 events at a time, and handles them in a plain loop, without timeouts, retries
 or concurrency. The latency columns show the mean time per event.
 
+To run only some of the claims, pass their names or parts of their names.
+
     python benchmarks/event_vs_peers.py --memory
 
-prints the peak memory of the same consumer for a backlog of a million events instead.
+prints the peak memory of the `event.consume` consumer for a backlog of a million events instead.
 
 Requires the Debian packages redis-server and nats-server, and the Python packages redis, nats-py
 and pydantic (`pip install --group bench`).
@@ -49,10 +51,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+sys.path.append(str(Path(__file__).parents[1]))  # For `tests`.
+
 from _harness import (
     SEED,
     Claim,
     Comparison,
+    Options,
     Round,
     Side,
     Work,
@@ -60,11 +65,13 @@ from _harness import (
     free_ports,
     machine,
     measure,
+    parse_options,
     print_round,
-    run,
+    publish,
     running,
     serve_rounds_with_asyncio,
     serve_rounds_with_trio,
+    sides_of,
     worker,
 )
 from pydantic import BaseModel
@@ -409,7 +416,7 @@ WORKERS: dict[str, Callable[..., None]] = {
 }
 
 
-def benchmark(rounds: int, seconds: float, report: Callable[[str], None]) -> list[Comparison]:
+def benchmark(claims: list[Claim], options: Options) -> list[Comparison]:
     folder = Path(tempfile.mkdtemp(prefix="microos-bench-"))
     try:
         with ExitStack() as stack:
@@ -440,7 +447,8 @@ def benchmark(rounds: int, seconds: float, report: Callable[[str], None]) -> lis
             sides["nats-messages"] = worker(
                 stack, folder, __file__, "nats-messages", str(nats_port)
             )
-            return measure(CLAIMS, sides, rounds, seconds, report)
+            measured = {name: sides[name] for name in sides_of(claims)}
+            return measure(claims, measured, options.rounds, options.seconds)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
@@ -479,12 +487,11 @@ def main() -> int:
         ["redis-server", "--version"], capture_output=True, text=True, check=True
     )
     about = machine(" ".join(version.stdout.split()[:3]))
-    return run(
-        "Compare microos events with Redis Streams and NATS.",
-        "event_vs_peers.txt",
-        about,
-        benchmark,
-    )
+    description = "Compare microos events with Redis Streams and NATS."
+    options = parse_options(description, 2.0, [claim.name for claim in CLAIMS])
+    found = benchmark([claim for claim in CLAIMS if claim.name in options.selected], options)
+    publish(found, options, about, "event_vs_peers.txt", CLAIMS)
+    return 0
 
 
 if __name__ == "__main__":

@@ -69,7 +69,7 @@ from microos.service._current import Call, call_context
 from microos.service._service import Service, task_context_of
 from microos.settings import RpcSettings
 from microos.sync._leader_task import BoundLeaderTask, LeaderTask
-from microos.task._context import TaskContext, in_task_context
+from microos.task._context import TaskContext, in_task_context, in_task_thread
 
 Function = Callable[..., Awaitable[Any]]
 
@@ -339,11 +339,16 @@ class _EndpointServer:
         invoke: Callable[..., Any] = endpoint.invoke
         if endpoint.yields:
             invoke = partial(steps.send_items, invoke)
-        self._handler = adapt(runner.decorated(invoke), has_streams=self._has_streams)
+        invoke = runner.decorated(invoke)
+        serve = runner.decorated(partial(steps.serve, endpoint))
+        self._handler = adapt(invoke, has_streams=self._has_streams)
         self._decode = adapt(partial(steps.decode, endpoint))
         self._decode_keyed = runner.adapter.adapt(partial(steps.decode_keyed, endpoint))
-        self._serve = adapt(runner.decorated(partial(steps.serve, endpoint)))
+        self._serve = adapt(serve)
         """Decodes, runs the handler and encodes, in a single hop to the application's thread."""
+        if runner.find_task_context is not None:
+            self._handler = in_task_thread(invoke, self._handler)
+            self._serve = in_task_thread(serve, self._serve)
 
     def limited_handler(self) -> Handler:
         """Return `respond`, wrapped in the limits that apply before a call is authorized."""

@@ -9,12 +9,11 @@ from __future__ import annotations
 import inspect
 import pickle
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from operator import call
 from traceback import walk_stack
 from types import FrameType
 from typing import Any, NamedTuple
@@ -43,24 +42,39 @@ class TaskContext:
 task_contexts: WeakValueDictionary[str, TaskContext] = WeakValueDictionary()
 """By service name, for as long as the framework's extension exists."""
 
-task_caller: ContextVar[Callable[[Callable[[], Any]], Any]] = ContextVar("caller", default=call)
+task_caller: ContextVar[Callable[[Callable[[], Any]], Awaitable[Any]] | None]
+task_caller = ContextVar("caller", default=None)
 """Calls a task's function. A child process sets this to move the call to its main thread."""
+
+
+def in_task_thread(
+    function: Callable[..., Any], in_worker_thread: Callable[..., Awaitable[Any]]
+) -> Callable[..., Awaitable[Any]]:
+    """Wrap a `def` task, so that `task_caller` runs it if there is one."""
+
+    async def run(*arguments: Any) -> Any:
+        call = task_caller.get()
+        if call is None:
+            return await in_worker_thread(*arguments)
+        return await call(partial(function, *arguments))
+
+    return run
 
 
 def in_task_context(
     function: Callable[..., Any], find_context: Callable[[], TaskContext | None]
 ) -> Callable[..., Any]:
-    """Wrap a `def` task, so that it runs in the right thread and in its framework's context."""
+    """Wrap a `def` task, so that it runs in its framework's context."""
 
     def run(*arguments: Any) -> Any:
-        task_caller.set(call)  # A node that the task opens can't use this thread too.
+        task_caller.set(None)  # A node that the task opens can't use this thread too.
         context = find_context()
         if context is None:
             return function(*arguments)
         with context.enter():
             return function(*arguments)
 
-    return lambda *arguments: task_caller.get()(partial(run, *arguments))
+    return run
 
 
 def origin_of_app(app: object) -> AppOrigin | None:

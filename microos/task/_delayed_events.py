@@ -31,7 +31,7 @@ from microos.task._state_machine import TaskStateMachine
 from microos.task._store import TaskStore
 from microos.task._submission import due_time, new_id, quota_error
 from microos.task._table import first_time, keys_until
-from microos.task._timer import RETRY_BACKOFF, TIMEOUT, RepeatedWarnings, sleep_until_changed
+from microos.task._timer import RETRY_BACKOFF, TIMEOUT, RepeatedWarnings, sleep_until_due
 
 REJECTED_DELAY = 5.0
 """Seconds before the leader republishes events that were rejected, for example by a quota."""
@@ -105,9 +105,8 @@ class DelayedEventPublisher:
     async def run(self) -> None:
         failures = 0
         while True:
-            delay = self._delay()
-            if delay > 0:
-                await sleep_until_changed(self._store, delay)
+            if self._delay() > 0:
+                await sleep_until_due(self._store, self._delay)
                 continue
             try:
                 with self._kernel.telemetry.recorder.span(INTERNAL, "task.schedule"):

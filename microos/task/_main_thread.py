@@ -13,18 +13,20 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
+import trio
+
 from microos._base import forks
+from microos._kernel.execution.portal.threads import run_in_thread
 from microos.task._keeper import INTERRUPT_SIGNAL
 
 _Outcome = tuple[Any, BaseException | None]
 
 
 class MainThread:
-    """Takes functions from the node's threads. Create it in the main thread."""
+    """Takes functions from the node's thread. Create it in the main thread."""
 
     def __init__(self) -> None:
-        self._jobs: SimpleQueue[tuple[Callable[[], Any], SimpleQueue[_Outcome]] | None]
-        self._jobs = SimpleQueue()
+        self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._is_in_task = False
         self._is_interrupted = False
         signal.signal(INTERRUPT_SIGNAL, self._interrupt)
@@ -40,17 +42,30 @@ class MainThread:
         context = copy_context()
         threading.Thread(target=context.run, args=(run,), name="microos", daemon=True).start()
         while job := self._jobs.get():
-            self._run_task(*job)
+            job()
             del job  # An idle child shouldn't hold on to the last task's arguments.
         _unwrap(*outcomes.get())
 
-    def call(self, function: Callable[[], Any]) -> Any:
-        """Run a task's function in the main thread, and wait for it in this one."""
-        outcomes: SimpleQueue[_Outcome] = SimpleQueue()
-        self._jobs.put((partial(copy_context().run, function), outcomes))
-        return _unwrap(*outcomes.get())
+    async def call(self, function: Callable[[], Any]) -> Any:
+        """Run a task's function in the main thread."""
+        return await run_in_thread(partial(self._run_task, function), self._dispatch)
 
-    def _run_task(self, function: Callable[[], Any], outcomes: SimpleQueue[_Outcome]) -> None:
+    async def _dispatch(self, function: Callable[[], Any]) -> Any:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        event_loop = trio.lowlevel.current_trio_token()
+        outcomes: list[_Outcome] = []
+        has_ended = trio.Event()
+
+        def job() -> None:
+            outcomes.append(_capture(function))
+            with suppress(trio.RunFinishedError):
+                event_loop.run_sync_soon(has_ended.set)
+
+        self._jobs.put(partial(copy_context().run, job))
+        await has_ended.wait()
+        return _unwrap(*outcomes.pop())
+
+    def _run_task(self, function: Callable[[], Any]) -> Any:
         process = forks.process
         value, error = _capture(partial(self._call_interruptibly, function))
         if forks.process != process:  # The task has forked, and only its parent has a node.
@@ -59,7 +74,10 @@ class MainThread:
             # The task has cleaned up. The pool knows why it ended, so there is nothing to report.
             flush_output()
             os._exit(1)
-        outcomes.put((value, error))
+        try:
+            return _unwrap(value, error)
+        finally:
+            del error  # Its traceback leads back to this frame.
 
     def _call_interruptibly(self, function: Callable[[], Any]) -> Any:
         signal.signal(INTERRUPT_SIGNAL, self._interrupt)  # An earlier task may have replaced it.

@@ -7,8 +7,9 @@ costs more than a short task does. Left alone, a few concurrent short tasks fall
 one finishes during another's commit, and then needs a commit of its own. After a commit, the
 reporter therefore waits until as many attempts have ended as that commit carried or held up.
 
-The wait is no longer than the commit took, so an outcome is delayed no more than if it had just
-missed another commit. A worker that reports one outcome at a time never waits.
+The wait starts with the first outcome, because the attempts that a commit has made room for must
+first reach the worker. It lasts no longer than two commits: one that a straggler would need for
+itself, and one that it would wait behind. A worker that reports one outcome at a time never waits.
 
 Source: the transaction batching of Linux's ext4 journal (`max_batch_time` in ext4(5)).
 """
@@ -89,8 +90,9 @@ class OutcomeReporter:
                 # carry.
                 expected = len(batch) + len(self._queue)
                 if expected > 1 and not was_full:
-                    now = self._clock.now()
-                    await self._wait_for(expected, now + min(now - started, LINGER_MAX))
+                    linger = min(2 * (self._clock.now() - started), LINGER_MAX)
+                    await self._wait_for(1, inf)
+                    await self._wait_for(expected, self._clock.now() + linger)
 
     async def _wait_for(self, count: int, deadline: float) -> None:
         self._awaited = count

@@ -52,8 +52,6 @@ class TaskStore:
         self.kernel = kernel
         self.state_machine = TaskStateMachine()
         """Empty unless this node stores the Raft log."""
-        self.changed = trio.Event()
-        """Set and replaced whenever the state machine changes while this node is the leader."""
         zone = kernel.settings.ring.zone
         self.region = region_of(zone) if "/" in zone else ""
         """This node's region, or empty if its zone names none."""
@@ -69,6 +67,8 @@ class TaskStore:
         """When the state machine last changed, from which `uptime` extrapolates."""
         self._watchers: dict[Hashable, dict[trio.Event, None]] = {}
         """The waiting long polls, by the task key or worker session that they are waiting for."""
+        self._sleepers: dict[trio.Event, Callable[[], bool]] = {}
+        """The condition that each task in `wait_until` is waiting for."""
 
         self._batches = BatchWriter(kernel, "task.operations", self._commit)
         self._lookups = MemberQuery(
@@ -152,9 +152,20 @@ class TaskStore:
             self.kernel.access.require("task.read", found.status.name)
         return found
 
+    async def wait_until(self, condition: Callable[[], bool]) -> None:
+        """Wait until `wake`, which follows each change on the leader, finds a condition true."""
+        is_met = trio.Event()
+        self._sleepers[is_met] = condition
+        try:
+            await is_met.wait()
+        finally:
+            del self._sleepers[is_met]
+
     def wake(self) -> None:
-        self.changed.set()
-        self.changed = trio.Event()
+        # Checking a condition here is far cheaper than waking its task to do so.
+        for is_met, condition in self._sleepers.items():
+            if not is_met.is_set() and condition():
+                is_met.set()
 
     def _tasks_at_risk(self) -> HandoverBacklog | None:
         """Report the tasks that will be lost because the last nodes have no data directory."""

@@ -8,6 +8,7 @@ idle queue causes no commands.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from math import inf
 
 from microos._base import limits
@@ -63,13 +64,15 @@ class RepeatedWarnings:
         return True
 
 
-async def sleep_until_changed(store: TaskStore, seconds: float) -> None:
-    """Sleep until the state machine changes, but no longer than `seconds` or `SLEEP_MAX`."""
+async def sleep_until_due(store: TaskStore, delay: Callable[[], float]) -> None:
+    """Sleep for `delay()` seconds or `SLEEP_MAX`, or until a change brings that time forward."""
     clock = store.kernel.runtime.clock
+    seconds = delay()
     if seconds < inf:
         seconds = min(max(seconds, SLEEP_MIN), SLEEP_MAX)
-    with clock.timeout_at(clock.now() + seconds):
-        await store.changed.wait()
+    wake_at = clock.now() + seconds
+    with clock.timeout_at(wake_at):
+        await store.wait_until(lambda: clock.now() + delay() + SLEEP_MIN < wake_at)
 
 
 class TaskTimer:
@@ -118,10 +121,9 @@ class TaskTimer:
         self._on_members_changed()  # Find out who is alive to begin with.
         failures = 0
         while True:
-            until_warning = self._warn_if_leader()
-            until_command = self._delay()
-            if until_command > 0:
-                await sleep_until_changed(self._store, min(until_command, until_warning))
+            self._warn_if_leader()
+            if self._delay() > 0:
+                await sleep_until_due(self._store, self._warn_and_plan)
                 continue
 
             try:
@@ -135,6 +137,10 @@ class TaskTimer:
                 failures += 1
             else:
                 failures = 0
+
+    def _warn_and_plan(self) -> float:
+        """Log the warnings that are due, and return the seconds until there is more to do."""
+        return min(self._warn_if_leader(), self._delay())
 
     def _warn_if_leader(self) -> float:
         """Log the warnings that are due, and return the seconds until the next one may be."""

@@ -12,6 +12,7 @@ import msgspec
 from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order, type_name
 from microos._base.extras import missing_extra
 from microos._base.values.errors import SUPPORTED, InvalidValueError, SubstituteError, redact_error
+from microos._base.values.literals import TUPLE_HEADER, encode_literal
 from microos._base.values.secrets import UNKNOWN_SECRET, SecretFinder
 from microos._base.values.shapes import PRIMITIVES, Shape, is_secret_type, shape_of, shape_of_value
 from microos._base.values.tags import (
@@ -148,6 +149,7 @@ class Codec(Generic[T]):
         """The declared type, if it is a scalar whose instances need no validation."""
         self._may_have_tags = self.shape.cls not in (str, bytes, int, bool)
         """Whether the MessagePack form can contain tags. If not, we skip scanning it for them."""
+        self._is_primitive_tuple = self.is_primitive and self.shape.cls is tuple
 
     # Encoding.
 
@@ -161,6 +163,8 @@ class Codec(Generic[T]):
             TypeError: If the value is not of the declared type, or doesn't survive a round trip.
                 The cause is an `InvalidValueError`.
         """
+        if self.hint is Any and format == "msgpack" and (data := encode_literal(value)):
+            return data
         try:
             if type(value) is self._always_valid_class:
                 return self._write(value, format, allows_substitutes=False)
@@ -318,6 +322,10 @@ class Codec(Generic[T]):
             InvalidValueError: If the data is malformed or not of the declared type.
             MicroosError: If a validator raised a microos error, which is propagated unchanged.
         """
+        if self._is_primitive_tuple and format == "msgpack" and not is_foreign:
+            # An untyped writer's tag only repeats our type, and would rule out the single pass.
+            data = bytes(data).removeprefix(TUPLE_HEADER)
+
         is_json = format == "json"
         try:
             # JSON needs tags even for some scalars, such as bytes. A search for the tags' marker

@@ -539,10 +539,17 @@ class _MessageInbox:
         self.changed = trio.lowlevel.ParkingLot()
         self.has_ended = False
         self.dropped = 0
+        self._last_match: str | None = None
+        """The topic that matched last, which the next message is likely to have too."""
 
     def matches(self, topic: str) -> bool:
         """Return whether the subscription matches `topic`."""
-        return any(topic_matches(pattern, topic) for pattern in self.subscription.patterns)
+        if topic == self._last_match:
+            return True
+        if not any(topic_matches(pattern, topic) for pattern in self.subscription.patterns):
+            return False
+        self._last_match = topic
+        return True
 
     def put(self, envelope: MessageEnvelope) -> bool:
         """Enqueue a message, or return False if the queue is full."""

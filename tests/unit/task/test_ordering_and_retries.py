@@ -277,9 +277,9 @@ def test_finished_tasks_make_room_and_one_backlog_leaves_some_for_the_others() -
         assert any(is_logged(note.what, "task.task_results_evicted") for note in cluster.notes)
 
         await cluster.sleep(1.0)
-        last = tasks._store.changed
+        last = tasks._store._changed_at
         await cluster.sleep(70.0)
-        assert not last.is_set(), "waiting tasks cause no commands"
+        assert tasks._store._changed_at == last, "waiting tasks cause no commands"
         assert await tasks.cancel_all(unserved) > 30
         await tasks.enqueue(unserved)
 

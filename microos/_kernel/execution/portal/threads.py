@@ -53,8 +53,17 @@ _NO_TIMEOUT = -1
 STUCK_AFTER = 10.0
 """A handler that is still running this many seconds after its deadline is considered stuck."""
 
-_no_limit = trio.CapacityLimiter(inf)
-"""An unbounded limiter for jobs that don't count toward the handler thread pool."""
+ThreadDispatcher = Callable[[Callable[[], Any]], Awaitable[Any]]
+"""Calls a function in another thread, in a copy of the context, and abandons it if cancelled."""
+
+
+def _worker_threads(count: float) -> ThreadDispatcher:
+    limiter = trio.CapacityLimiter(count)
+    return partial(trio.to_thread.run_sync, abandon_on_cancel=True, limiter=limiter)
+
+
+_no_limit = _worker_threads(inf)
+"""Runs the jobs that don't count toward the handler thread pool."""
 
 
 class _NoResponseError(Exception):
@@ -153,8 +162,8 @@ class _HandlerPool:
 
     def __init__(self, threads: int, observe: Callable[[str, object], None]) -> None:
         self._size = threads
-        self._threads = [trio.CapacityLimiter(threads) for _ in range(limits.RPC_DEPTHS)]
-        """One limiter per nesting depth, because a handler holds its thread during nested calls."""
+        self._threads = [_worker_threads(threads) for _ in range(limits.RPC_DEPTHS)]
+        """One limit per nesting depth, because a handler holds its thread during nested calls."""
         self._observe = observe
         self._abandoned: list[_ThreadJob] = []
         """Handlers that were still running after their deadline. Some may have ended since."""
@@ -166,8 +175,8 @@ class _HandlerPool:
         if len(self._abandoned) >= self._size:  # With fewer, they can't occupy every thread.
             self._forget_ended_jobs()
             self._shed_if_stuck()
-        limiter = self._threads[call_depth.get()]
-        return await _run_in_thread(handler, limiter, self._abandoned.append)
+        dispatch = self._threads[call_depth.get()]
+        return await run_in_thread(handler, dispatch, self._abandoned.append)
 
     def _forget_ended_jobs(self) -> None:
         # Change the list in place, because the calls in progress hold its `append` method.
@@ -342,7 +351,7 @@ class BlockingFrontEnd(FrontEnd):
         respond()  # There is no event loop to ping, and one busy thread doesn't block the others.
 
     async def run_function(self, function: Callable[[], Any]) -> Any:
-        return await _run_in_thread(function, _no_limit)
+        return await run_in_thread(function, _no_limit)
 
     def adapt(
         self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
@@ -362,7 +371,7 @@ class BlockingFrontEnd(FrontEnd):
         async def run(*arguments: Any) -> Any:
             wrapped = [self.wrap(each) if isinstance(each, Handle) else each for each in arguments]
             if not is_handler:
-                return await _run_in_thread(partial(function, *wrapped), _no_limit)
+                return await run_in_thread(partial(function, *wrapped), _no_limit)
             pool = self._stream_pool if has_streams else self._call_pool
             return await pool.run(partial(function, *wrapped))
 
@@ -387,9 +396,9 @@ def _exit_if_forked(function: Callable[[], Any]) -> Any:
             forks.exit_child(sys.exception())
 
 
-async def _run_in_thread(
+async def run_in_thread(
     function: Callable[[], Any],
-    limiter: trio.CapacityLimiter,
+    dispatch: ThreadDispatcher,
     on_abandoned: Callable[[_ThreadJob], None] = lambda job: None,
 ) -> Any:
     """Run a function in a worker thread.
@@ -415,7 +424,7 @@ async def _run_in_thread(
             raise RuntimeError(f"the function raised {error!r}") from error
 
     try:
-        value, error = await trio.to_thread.run_sync(run, abandon_on_cancel=True, limiter=limiter)
+        value, error = await dispatch(run)
     except trio.Cancelled:
         job.abandon()
         _last_abandoned_job.set(job)  # This lets `after_abandoned` defer this task's cleanup.
