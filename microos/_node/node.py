@@ -23,6 +23,7 @@ from microos._base import limits
 from microos._base.arguments import require_seconds
 from microos._base.security.access import ADMIN
 from microos._base.values import UNTYPED
+from microos._base.values.literals import encode_literal
 from microos._endpoints.remote import (
     OPTION_NAMES,
     Caller,
@@ -328,7 +329,8 @@ class Node(NodeHandle):
             ValueError: If the topic is invalid.
             LimitError: If the message is too large.
         """
-        data = UNTYPED.encode(message, f"cannot publish to {topic!r}")
+        # Formatting the error's prefix costs about as much as encoding a small literal does.
+        data = encode_literal(message) or UNTYPED.encode(message, f"cannot publish to {topic!r}")
         return await in_node(self._features.messages.publish(topic, data))
 
     @overload

@@ -20,6 +20,7 @@ such as heartbeats. These tests aren't marked `slow`, so that `make test` runs t
 
 from __future__ import annotations
 
+import cProfile
 from collections import Counter
 from collections.abc import Awaitable, Callable
 
@@ -48,7 +49,7 @@ BUDGETS = {
     remote call    |      3       0      0   0.5     6 |     16       0      0     3   177
     local call     |    0.5       0      0   0.5     4 |     20       0      0     3   184
     publish        |    2.5     1.1    1.1   0.5     7 |      6       3      3     4   175
-    task           |      9     2.1    2.1   1.5    38 |     13       3      3     5   287
+    task           |      9     2.1    2.1   1.5    29 |     13       3      3     5   287
     """,
     # The caller and a second application are clients of three daemons.
     "client": """
@@ -63,13 +64,20 @@ BUDGETS = {
     remote call    |      3       0      0   0.5     6 |     16       0      0     3   177
     local call     |    0.5       0      0   0.5     4 |     12       0      0     3   179
     publish        |    9.5     1.1    3.1   0.5    19 |     21       3      7     4   195
-    task           |     23     2.1    6.1   1.5    64 |     28       3      8     5   314
+    task           |     23     2.1    6.1   1.5    51 |     28       3      8     5   314
     """,
 }
 
 BACKLOG = 10_000
 CONSUMING_BUDGET = {"writes": 0.01, "tasks": 0.005, "steps": 0.06}
 """The work per event while a client's consumer works off a backlog."""
+
+MESSAGES = 1000
+MESSAGE_BUDGET = 22
+"""The calls of microos's Python functions that it takes to publish and read one of many messages.
+
+Messages travel in batches, so their cost is in code that the table's columns don't count.
+"""
 
 COLUMNS = ("writes", "commits", "fsyncs", "tasks", "steps")
 BURST = 64
@@ -312,3 +320,34 @@ def test_consuming_a_backlog_stays_within_its_budget() -> None:
     assert [
         column for column, budget in CONSUMING_BUDGET.items() if per_event[column] > budget
     ] == []
+
+
+def test_a_stream_of_messages_stays_within_its_budget() -> None:
+    cluster = Cluster(2, settings=Settings.lan())
+    Meter(cluster)
+    profile = cProfile.Profile(builtins=False)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        publisher, subscriber = cluster.nodes
+        async with subscriber.subscribe("prices", type=tuple[int, bytes]) as messages:
+
+            async def exchange(count: int) -> None:
+                for number in range(count):
+                    await publisher.publish("prices", (number, b"book"))
+                for number in range(count):
+                    assert (await anext(messages)).value == (number, b"book")
+
+            await exchange(1)  # The publisher learns of the subscription.
+            with profile:
+                await exchange(MESSAGES)
+
+    cluster.run(scenario)
+
+    calls = 0
+    for entry in profile.getstats():
+        path = getattr(entry.code, "co_filename", "")
+        if path.startswith(microos.__path__[0]) and "/testing/_sim/" not in path:
+            calls += entry.callcount
+    print(f"\n{calls / MESSAGES} calls per message")
+    assert 1 < calls / MESSAGES <= MESSAGE_BUDGET

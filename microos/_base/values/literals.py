@@ -4,6 +4,7 @@ Most values without a declared type are literals. They run no application code a
 themselves, so they need neither shapes nor a trial decoding. The bytes are those of `ValueWriter`.
 """
 
+from itertools import repeat
 from typing import Any
 
 from microos._base.codec import ENCODE_ERRORS, encode_in_order
@@ -36,8 +37,10 @@ def _to_plain(value: Any, depth: int) -> Any:
         raise ValueError("the value is nested too deeply")
 
     if cls is tuple or cls is list:
-        if not _PRIMITIVES.issuperset(map(type, value)):
-            value = [_to_plain(item, depth + 1) for item in value]
+        for item in value:
+            if type(item) not in _PRIMITIVES:  # Otherwise, there is no need for a copy.
+                value = list(map(_to_plain, value, repeat(depth + 1)))
+                break
         return {_TUPLE: value} if cls is tuple else value
 
     if cls is not dict:

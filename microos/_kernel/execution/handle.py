@@ -141,11 +141,11 @@ def in_node(call: Coroutine[Any, Any, R]) -> Awaitable[R]:
 
     If `call` is marked with `in_caller` too, it stays in the calling thread.
     """
-    # This repeats `runs_in_caller`, because nearly every operation passes through here.
-    if id(call.cr_code) in _in_caller:  # type: ignore[attr-defined]
-        return call
     front_end = current_front_end.get()
     if front_end is None:  # This is the node's thread already.
+        return call
+    # This repeats `runs_in_caller`, because nearly every operation passes through here.
+    if id(call.cr_code) in _in_caller:  # type: ignore[attr-defined]
         return call
     return front_end.submit(call)  # type: ignore[no-any-return]
 

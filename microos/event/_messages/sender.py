@@ -78,7 +78,7 @@ EXIT_WAIT_MAX = 0.5
 """Seconds for which a stopping node waits until its last messages have been acknowledged."""
 
 
-class MessageEnvelope(msgspec.Struct, frozen=True, array_like=True):
+class MessageEnvelope(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A message addressed to subscriptions on one node."""
 
     topic: str
@@ -187,10 +187,15 @@ class MessageSender:
         span: bytes,
     ) -> Awaitable[None]:
         """Send a message, and return an awaitable that applies backpressure."""
-        full: Sequence[_MessageOutbox] = ()
-        for outbox in self.send(topic, value, receivers, span):
-            if outbox.count >= IN_FLIGHT_MAX:
-                full = (*full, outbox)
+        full: Sequence[_MessageOutbox]
+        if len(receivers) == 1:  # This is the common case, and it needs no grouping by node.
+            target, others = self._choose(receivers[0])
+            envelope = MessageEnvelope(topic, target.name, value, span)
+            outbox = self._enqueue(target.node_id, envelope, (others,))
+            full = (outbox,) if outbox.count >= IN_FLIGHT_MAX else ()
+        else:
+            outboxes = self.send(topic, value, receivers, span)
+            full = [each for each in outboxes if each.count >= IN_FLIGHT_MAX]
         self._published += 1
         if full or self._published % YIELD_EVERY == 0:
             return self._wait_for_room(full)
@@ -216,11 +221,6 @@ class MessageSender:
                 message, and the others are its fallbacks.
             span, client_id: See `MessageEnvelope`.
         """
-        if len(receivers) == 1:  # This is the common case, and it needs no grouping by node.
-            target, others = self._choose(receivers[0])
-            envelope = MessageEnvelope(topic, target.name, value, span, client_id)
-            return (self._enqueue(target.node_id, envelope, (others,)),)
-
         # Sort the chosen subscriptions by node, so that the message travels to each node once.
         by_node: defaultdict[NodeId, dict[str, _Fallbacks]] = defaultdict(dict)
         for targets in receivers:
@@ -459,7 +459,7 @@ class MessageSender:
         """Yield to other tasks, and wait up to `WAIT_MAX` for each full outbox to drain."""
         await trio.lowlevel.checkpoint()
         for outbox in full:
-            if outbox.is_slow:
+            if outbox.is_slow or outbox.count < IN_FLIGHT_MAX:
                 continue
             with self._clock.timeout_at(self._clock.now() + WAIT_MAX) as scope:
                 while outbox.count >= IN_FLIGHT_MAX:

@@ -148,6 +148,8 @@ class MessageBus:
         self._sender = MessageSender(kernel)
         self._catalog = catalog
         self._subscribers = subscribers
+        self._last_published = ""
+        """The application's latest topic, which is known to be valid."""
 
         # This node's subscriptions.
         self._readers: dict[str, _MessageInbox] = {}
@@ -183,14 +185,16 @@ class MessageBus:
         Args:
             is_internal: Whether the sender is one of our own protocols, rather than an application.
         """
-        cached_receivers = self._directory.cache.get(topic)
-        # A cached topic has been validated before, so skip the check. Reserved topics are the
-        # exception: we put them in the cache ourselves, but applications may not use them.
-        is_reserved = topic.startswith(PLATFORM_PREFIX) or topic.endswith(INTERNAL_SUFFIX)
+        receivers = self._directory.cache.get(topic)
         if is_internal:
             check_topic(topic)
-        elif cached_receivers is None or is_reserved:
-            check_publishable(topic)
+        elif receivers is None or topic != self._last_published:
+            # A cached topic has been validated before, so skip the check. Reserved topics are the
+            # exception: we put them in the cache ourselves, but applications may not use them.
+            is_reserved = topic.startswith(PLATFORM_PREFIX) or topic.endswith(INTERNAL_SUFFIX)
+            if receivers is None or is_reserved:
+                check_publishable(topic)
+            self._last_published = topic
         if self.access.guards_data:
             require_write(self.access, topic)
         packed = msgspec.Raw(data)
@@ -201,9 +205,7 @@ class MessageBus:
                 "publish its key instead"
             )
 
-        if cached_receivers is not None:
-            receivers = cached_receivers
-        else:
+        if receivers is None:
             # A node that has only just started must first learn who subscribes.
             if not self._directory.is_informed():
                 await self._directory.wait_informed()

@@ -38,3 +38,35 @@ def test_outcomes_that_are_reported_one_at_a_time_never_wait() -> None:
             assert cluster.now - reported_at == pytest.approx(commit_duration, rel=0.2)
 
     run_cluster(scenario, 1)
+
+
+def test_attempts_stay_in_step_although_they_take_longer_than_a_commit() -> None:
+    commit_duration = LINGER_MAX / 5
+    rejections: list[MicroosError] = []
+    sizes: list[int] = []
+
+    async def commit(operations: Sequence[FinishAttempt]) -> None:
+        sizes.append(len(operations))
+        await trio.sleep(commit_duration)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        kernel = cluster[0]._kernel
+        reporter = OutcomeReporter(kernel, commit, rejections.append)
+        kernel.tasks.spawn(reporter.run)
+
+        async def use_slot(duration: float) -> None:
+            for fence in range(1, 21):
+                await trio.sleep(duration)
+                operation = FinishAttempt("t", "mailer.send", fence, AttemptOutcome("succeeded"))
+                committed = trio.Event()
+                reporter.add(OutcomeReport(operation, kernel.state_machines.history, committed.set))
+                await committed.wait()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(use_slot, 1.5 * commit_duration)
+            nursery.start_soon(use_slot, 2.2 * commit_duration)
+
+    run_cluster(scenario, 1)
+
+    assert sizes == [1, *[2] * 19, 1]
