@@ -36,6 +36,7 @@ def test_anything_else_is_left_to_the_writer() -> None:
     class Size(IntEnum):
         SMALL = 1
 
+    value: object
     for value in ({"$microos.set": []}, {(1, 2): 3}, {1}, Size.SMALL, 2**64, "\ud800", circular):
         assert encode_literal((0, {"key": value})) is None
 
