@@ -52,6 +52,8 @@ from microos._kernel.kernel import Kernel
 from microos._kernel.storage.disk import Disk
 from microos._kernel.storage.files import write_small
 from microos._kernel.storage.memory import MemoryDisk
+from microos._kernel.workers.pacing import ReadPacer
+from microos._kernel.workers.registry import Registrations, WorkerRegistration
 from microos._kernel.workers.siblings import live_processes
 from microos._node.internals import features_of
 from microos._node.node import Node
@@ -328,8 +330,10 @@ class ChildNodes:
 
 async def _follow_agent(kernel: Kernel, directory: Path) -> None:
     known: list[Address] = []
+    live: list[WorkerRegistration] = []
+    pacer = ReadPacer(kernel)
     while True:
-        await trio.sleep(AGENT_POLL_INTERVAL)
+        await pacer.pause(Registrations(live, {}) if known else None, AGENT_POLL_INTERVAL)
         live = await trio.to_thread.run_sync(live_processes, directory, abandon_on_cancel=True)
         current = [each.address for each in live if each.is_member and each.address]
         kernel.quorum_check.restarts_voter = not current

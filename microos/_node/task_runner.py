@@ -27,7 +27,8 @@ from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.execution.portal.front_ends import same_loop_adapter
 from microos._kernel.workers.lifetime import POLL_INTERVAL, CompanionLifetime
-from microos._kernel.workers.registry import WorkerRegistration
+from microos._kernel.workers.pacing import ReadPacer
+from microos._kernel.workers.registry import Registrations, WorkerRegistration
 from microos._kernel.workers.siblings import SiblingRegistry, live_processes
 from microos._node.features import Features
 from microos._node.internals import features_of
@@ -48,6 +49,9 @@ from microos.task._function import task_modules
 from microos.task._main_thread import flush_output
 from microos.task._process_pool import ProcessPool
 from microos.task._worker import TaskWorker
+
+STANDINGS_INTERVAL = 1.0
+"""The most seconds before the runner sees a change of a worker that gossip doesn't announce."""
 
 UNUSED_TIMEOUT = 60.0
 """Seconds for which an idle runner waits for a running server's next worker."""
@@ -177,6 +181,8 @@ class _TaskRunner:
         """The generations of the workers at the time when the children were last replaced."""
         self._used_at = trio.current_time()
         self._is_wanted = True
+        self._seen: Registrations | None = None
+        """The latest registrations, or None if none of them uses this runner."""
         pool.refresh_task_modules = self._follow_workers
 
     def is_related(self, other: WorkerRegistration) -> bool:
@@ -189,8 +195,9 @@ class _TaskRunner:
         self._worker.stand_in({})
         await self._follow_workers()
         self._kernel.tasks.spawn(self._worker.run)
+        pacer = ReadPacer(self._kernel, STANDINGS_INTERVAL)
         while self._is_wanted or not self._worker.is_idle:
-            await trio.sleep(POLL_INTERVAL)
+            await pacer.pause(self._seen, POLL_INTERVAL)
             await self._follow_workers()
         # A task that started from here on would only get the grace period.
         self._kernel.shutdown.leases.stopping.reach()
@@ -198,11 +205,12 @@ class _TaskRunner:
 
     async def _follow_workers(self) -> None:
         try:
-            live = (await self._registry.read()).live
+            others = await self._registry.read()
         except OSError:
             return  # The node fails if its directory is permanently gone.
-        related = [each for each in live if self.is_related(each) and each.phase == "open"]
+        related = [each for each in others.live if self.is_related(each) and each.phase == "open"]
         users = [each for each in related if each.runner == self._registry.own.runner]
+        self._seen = others if users else None
 
         self._worker.stand_in(_best_standings(users))
         for user in users:

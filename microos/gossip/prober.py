@@ -52,6 +52,9 @@ INDIRECT_PROBES_MAX = 256
 LEAF_SILENCE = 1.5
 """Probe intervals without a message from a leaf after which its anchor probes it."""
 
+SOLE_ANCHOR_INTERVAL = 1.0
+"""The fewest seconds between the probes of a leaf that has no other member to fail over to."""
+
 OUTAGE_MEMORY = 300.0
 """Seconds after which a UDP outage that only affected members that are now gone counts as over."""
 
@@ -114,7 +117,12 @@ class Prober:
         """Send this protocol period's probes, and schedule the next period."""
         state = self._state
         factor = state.awareness.effective_score(now) + 1
-        state.timers.set(("period", ""), now + state.settings.probe_interval * factor)
+        interval = self._leaf_interval() if state.me.is_leaf else state.settings.probe_interval
+        next_at = now + interval * factor
+        if state.me.is_leaf:
+            # A machine has many leaves, so each shares the wakeup of its checks at whole seconds.
+            next_at = round(next_at / interval) * interval
+        state.timers.set(("period", ""), next_at)
         if state.table.size < 2:
             return
         self.open_monitor_links()
@@ -123,6 +131,17 @@ class Prober:
         else:
             self._probe_silent_leaves(now)
             self._probe_next_member(now)
+
+    def _leaf_interval(self) -> float:
+        """Return the seconds between a leaf's probes."""
+        interval = self._state.settings.probe_interval
+        has_sole_anchor = len(self._state.table.ring) == 1
+        return max(interval, SOLE_ANCHOR_INTERVAL) if has_sole_anchor else interval
+
+    def _silence_of(self, leaf: MemberEntry, now: float) -> float:
+        """Return the seconds since a leaf's last message, less what its slower probing explains."""
+        excused = self._leaf_interval() - self._state.settings.probe_interval
+        return now - leaf.heard_at - excused
 
     def _probe_quietest_anchor(self, now: float) -> None:
         entries = self._state.table.entries
@@ -137,7 +156,7 @@ class Prober:
         state = self._state
         for node_id in state.table.leaves_of(state.me.node_id):
             leaf = state.table.entries[node_id]
-            if now - leaf.heard_at >= LEAF_SILENCE * state.settings.probe_interval:
+            if self._silence_of(leaf, now) >= LEAF_SILENCE * state.settings.probe_interval:
                 self.probe(leaf, ProbePurpose.PERIODIC, now)
 
     def _probe_next_member(self, now: float) -> None:
@@ -378,7 +397,7 @@ class Prober:
         entry = self._state.table.entries.get(probe.node_id)
         if entry is None or not entry.is_leaf or probe.purpose is not ProbePurpose.PERIODIC:
             return False
-        return now - entry.heard_at < 2 * LEAF_SILENCE * self._state.settings.probe_interval
+        return self._silence_of(entry, now) < 2 * LEAF_SILENCE * self._state.settings.probe_interval
 
     def _worsen_own_score(self, probe: PendingProbe) -> None:
         """Add a point to this node's health score for each helper that didn't even send a nack."""

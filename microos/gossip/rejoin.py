@@ -6,6 +6,7 @@ The schedule is defined in `reconnect.py`.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import ceil
 
 from microos._base.backoff import jittered
 from microos._base.types import Address
@@ -71,9 +72,8 @@ class Rejoiner:
         if self._state.must_alert_seeds():
             interval = min(interval, EAGER_DELAY_MAX)
         elif self._state.is_occupied(address):
-            self._state.timers.set(
-                ("seed", address), now + jittered(interval, JITTER, self._state.random)
-            )
+            check_at = now + jittered(interval, JITTER, self._state.random)
+            self._state.timers.set(("seed", address), ceil(check_at))  # Idle timers share a wakeup.
             return
         delay = seed.next_delay(now, interval, self._state.random)
         self._state.timers.set(("seed", address), now + delay)
@@ -93,7 +93,8 @@ class Rejoiner:
         """Ping a random dead member, in case it was only cut off by a network partition."""
         state = self._state
         interval = state.settings.reconnect_interval
-        state.timers.set(("ping_dead", ""), now + jittered(interval, JITTER, state.random))
+        ping_at = now + jittered(interval, JITTER, state.random)
+        state.timers.set(("ping_dead", ""), ping_at if state.table.dead else ceil(ping_at))
 
         entry = self._choose_dead(now)
         if entry is None or entry.address == state.me.address:

@@ -33,7 +33,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable
-from math import inf
+from math import ceil, inf
 
 import msgspec
 
@@ -303,7 +303,10 @@ class AntiEntropy:
             self._advance_fills(now)
         if now >= self._compare_at:
             self._compare_at = now + self._compare_delay()
-            self._compare_with_next()
+            if len(self.replica.ring.holdings) > 1:
+                self._compare_with_next()
+            else:
+                self._compare_at = ceil(self._compare_at)  # Idle timers share a wakeup.
             self._update_foreign(now)
         if now >= self._drop_at:
             self._begin_due_handovers(now)

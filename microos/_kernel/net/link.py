@@ -106,7 +106,8 @@ class PeerLink:
             received=connection.bytes_past_handshake,
             now=links.clock.now(),
         )
-        self.watchdog = ConnectionWatchdog(watchdogs, self)
+        is_local = self.stream.peer.host == links.me().address.host
+        self.watchdog = ConnectionWatchdog(watchdogs, self, is_local=is_local)
 
         self._links = links
         self._clock = links.clock

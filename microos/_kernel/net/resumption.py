@@ -271,6 +271,8 @@ class Watchdogs:
         self.dial_timeout = dial_timeout
         self.all: dict[ConnectionWatchdog, None] = {}
         self.nursery: trio.Nursery | None = None
+        self.has_siblings = False
+        """Whether local links lead to a shared directory's processes, with no NAT in between."""
 
     def received_at(self, node_id: NodeId) -> float:
         """Return when bytes last arrived on any connection to a node. Cost: O(connections)."""
@@ -310,6 +312,7 @@ class ConnectionWatchdog:
 
     Args:
         idle_after: Seconds without an acknowledgment after which the connection gets a keepalive.
+        is_local: Whether this is a link within one host.
     """
 
     def __init__(
@@ -317,6 +320,8 @@ class ConnectionWatchdog:
         watchdogs: Watchdogs,
         connection: ResumableConnection,
         idle_after: float = IDLE_BEFORE_KEEPALIVE,
+        *,
+        is_local: bool = False,
     ) -> None:
         self.connection = connection
         self.has_written = False
@@ -327,6 +332,7 @@ class ConnectionWatchdog:
         self._clock = watchdogs.links.clock
         self._replay = connection.replay
         self._idle_after = idle_after
+        self._is_local = is_local
 
         # Keepalives.
         self._keepalive_offset: int | None = None
@@ -426,7 +432,9 @@ class ConnectionWatchdog:
     def check(self, now: float, *, was_paused: bool) -> None:
         """Check a connection that was used or has been idle, and give up an unreachable host."""
         if not self.is_waiting():
-            if self.has_written or now >= self._replay.acknowledged_at + self._idle_after:
+            is_sibling = self._is_local and self._watchdogs.has_siblings
+            is_idle = now >= self._replay.acknowledged_at + self._idle_after
+            if is_idle or (self.has_written and not is_sibling):
                 self.check_alive()
         elif was_paused:
             self._keepalive_at = now  # Our own pause must not count as the peer's silence.

@@ -13,11 +13,12 @@ from contextlib import suppress
 from math import inf
 
 from microos._kernel.kernel import Kernel
+from microos._kernel.workers.pacing import ReadPacer
 from microos._kernel.workers.registry import WorkerRegistration, WorkerRegistry
 from microos.errors import ShutdownError
 
 POLL_INTERVAL = 0.25
-"""Seconds between a companion's checks of whether it is still needed."""
+"""Seconds between a companion's checks of whether it is still needed, unless all is idle."""
 
 EXIT_POLL_INTERVAL = 0.05
 """Seconds between a worker's checks of whether the companions have exited."""
@@ -45,27 +46,32 @@ class CompanionLifetime:
         self._is_user = is_user
         self._servers = [registry.own.server] if registry.own.is_supervised else []
         """The servers that may start another user."""
-        self._needed_at = self._clock.now()
+        self._unused_at = inf
+        """When we found that nobody needs this companion, or infinity while somebody does."""
         self._terminate_at = inf
+        self._pacer = ReadPacer(kernel)
 
     def terminate(self) -> None:
         """Handle SIGTERM, which has usually reached the users too, so they get to finish first."""
         grace_period = self._kernel.settings.shutdown.grace_period
         self._terminate_at = min(self._terminate_at, self._clock.now() + grace_period)
+        self._pacer.notify()
 
     async def wait_until_over(self) -> str:
         """Return why the companion should stop: `unused`, `outdated` or `terminated`."""
         while True:
+            is_staying = False
             with suppress(OSError):  # The node fails if its directory is permanently gone.
-                live = (await self._registry.read()).live
-                users = list(filter(self._is_user, live))
+                others = await self._registry.read()
+                users = list(filter(self._is_user, others.live))
                 self._track_servers(users)
                 if reason := self._reason_to_stop(users):
                     self._shorten_grace_period(users)
                     self._kernel.tasks.spawn(self._follow_aborts)
                     return reason
-                await self._release_stopping_servers(_stopping_servers(live), users)
-            await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
+                await self._release_stopping_servers(_stopping_servers(others.live), users)
+                is_staying = bool(users) and self._terminate_at == inf
+            await self._pacer.pause(others if is_staying else None, POLL_INTERVAL)
 
     async def _users(self) -> list[WorkerRegistration]:
         registrations = await self._registry.read()
@@ -82,7 +88,9 @@ class CompanionLifetime:
             self._servers = list(filter(self._registry.is_server_running, self._servers))
 
         if active or self._servers:
-            self._needed_at = self._clock.now()
+            self._unused_at = inf
+        else:
+            self._unused_at = min(self._unused_at, self._clock.now())
 
     def _shorten_grace_period(self, users: Sequence[WorkerRegistration]) -> None:
         """Count it from the server's stop, because the server only allows for one such period."""
@@ -101,7 +109,7 @@ class CompanionLifetime:
             return "" if any(each.server == own.server for each in active) else "unused"
 
         is_told_to_stop = bool(stopping_servers) or self._terminate_at < inf
-        if not (active or self._servers) and (is_told_to_stop or now > self._needed_at + LINGER):
+        if not (active or self._servers) and (is_told_to_stop or now > self._unused_at + LINGER):
             return "unused"
 
         # The old workers have to go first. Otherwise, one of them might start the replacement.

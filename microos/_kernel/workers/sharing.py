@@ -23,8 +23,8 @@ from microos._base.telemetry.log_record import log_event
 from microos._base.types import Address, BootId, NodeId, parse_address, parse_port_range
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.ring_ownership import OwnershipStateMachine
-from microos._kernel.net.diagnostics import LinkLost
 from microos._kernel.workers.lifetime import dismiss_companions
+from microos._kernel.workers.pacing import ReadPacer
 from microos._kernel.workers.registry import Registrations, WorkerRegistration, WorkerRegistry
 from microos.errors import MicroosError, ShutdownError, StorageError
 from microos.gossip.members import MemberState
@@ -99,7 +99,6 @@ class DirectorySharing:
         self._registry = registry
         self._start_agent = start_agent
         self._is_server_stopping = is_server_stopping
-        self._changed = trio.Event()
         self._seeds: list[Address] = []
         """The addresses of the directory's nodes that gossip has been told to join."""
         if start_agent is not None:
@@ -130,11 +129,9 @@ class DirectorySharing:
         if self._registry.has_member:
             kernel.readiness.siblings = self._serving_siblings
         kernel.readiness.needs_directory_member = self._start_agent is not None
+        kernel.transport.links.watchdogs.has_siblings = True
         kernel.shutdown.on_stop(self._announce_stop)
         kernel.shutdown.on_stopped(self._finish_stop)
-        # The lambdas look up `_changed` at each call, because every round has a new event.
-        kernel.members.on_change(lambda: self._changed.set())
-        kernel.telemetry.subscribe(LinkLost, lambda _: self._changed.set())
         kernel.tasks.spawn(self._follow_others)
         if self._registry.own.is_member:
             kernel.tasks.spawn(self._announce_data)
@@ -152,8 +149,8 @@ class DirectorySharing:
         ]
 
     async def _follow_others(self) -> None:
+        pacer = ReadPacer(self._kernel)
         while self._registry.own.has_node:
-            self._changed = trio.Event()
             try:
                 others = await self._registry.read()
                 if self._registry.own.role == "worker" and not self._kernel.local.is_untrusted:
@@ -172,11 +169,10 @@ class DirectorySharing:
                 self._kernel.quorum_check.restarts_voter = False
                 return
             except OSError:
-                timeout = RETRY_DELAY
-
-            await self._clock.sleep_until(self._clock.now() + REFRESH_INTERVAL)
-            with self._clock.timeout_at(self._clock.now() + timeout):
-                await self._changed.wait()
+                await pacer.pause(None, REFRESH_INTERVAL, RETRY_DELAY)
+            else:
+                is_routine = 0 < timeout < inf
+                await pacer.pause(others if is_routine else None, REFRESH_INTERVAL, timeout)
 
     def _report_hung_companions(self, live: Sequence[WorkerRegistration]) -> None:
         """Name those that gossip has given up on. They keep their locks, so none is replaced."""

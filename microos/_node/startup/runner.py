@@ -27,6 +27,7 @@ from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.admission.credentials import OpenKeyStore
 from microos._kernel.workers.registry import WorkerRegistration
+from microos._kernel.workers.pacing import ReadPacer
 from microos._kernel.workers.sharing import RETRY_DELAY, START_BACKOFF
 from microos._node.features import Features
 from microos._node.startup.companion import Companion
@@ -124,10 +125,21 @@ class RunnerUser:
             on_task_module.remove(wake)
 
     async def _keep_alive(self) -> None:
+        pacer = ReadPacer(self._kernel)
         failures = 0
         while not self._kernel.shutdown.leases.stopping.is_reached:
             try:
-                await self._start_if_missing()
+                others = await self._registry.read()
+            except OSError:  # The node fails if its directory is permanently gone.
+                await trio.sleep(RETRY_DELAY)
+                continue
+            if any(each.role == "runner" and each.runner == self._name for each in others.live):
+                failures = 0
+                await pacer.pause(others, RETRY_DELAY)
+                continue
+
+            try:
+                await self._start_runner()
                 failures = 0
             except MicroosError as error:
                 if not failures:  # The problem may pass, so we keep trying in silence.
@@ -137,18 +149,11 @@ class RunnerUser:
                 failures += 1
             await trio.sleep(RETRY_DELAY)
 
-    async def _start_if_missing(self) -> None:
-        try:
-            live = (await self._registry.read()).live
-        except OSError:
-            return  # The node fails if its directory is permanently gone.
-        if any(each.role == "runner" and each.runner == self._name for each in live):
-            return
+    async def _start_runner(self) -> None:
         stopping = self._kernel.shutdown.leases.stopping
         with stopping.cancels(), suppress(MicroosError):
-            await self._kernel.readiness.wait_ready(
-                inf
-            )  # The runner gets our way into the cluster.
+            # The runner gets our way into the cluster.
+            await self._kernel.readiness.wait_ready(inf)
         async with self._starting:
             if not stopping.is_reached and self._registry.own.runner:
                 setup = await self._setup()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import threading
 import time
@@ -11,13 +12,17 @@ from typing import Any
 
 import trio
 
+from microos._base.clock import next_second
 from microos._base.platform import MONOTONIC_CLOCK, missing_selector
 from microos._kernel.execution.portal.activity import Activity
 from microos._kernel.execution.portal.proxy import OnEntered, run_block
 from microos.errors import SettingsError
 
 POLL_INTERVAL = 0.1
-"""Seconds between checks of whether the main thread has exited."""
+"""Seconds between checks of whether the main thread has exited, once it is about to."""
+
+IDLE_INTERVAL = 4.0
+"""Seconds between the other checks, for a node that opened too late to be told of the exit."""
 
 
 def check_system() -> None:
@@ -116,6 +121,30 @@ class NodeThread:
 
 async def _stop_with_main_thread(end: Callable[[], None]) -> None:
     """Shut down once the main thread has exited, even if the application left the node open."""
-    while threading.main_thread().is_alive():  # noqa: ASYNC110 - no event reports this
-        await trio.sleep(POLL_INTERVAL)
+    exiting = trio.Event()
+    _exit_events[exiting] = trio.lowlevel.current_trio_token()
+    try:
+        while threading.main_thread().is_alive():
+            if exiting.is_set():
+                await trio.sleep(POLL_INTERVAL)  # Other exit hooks may still be using the node.
+            else:
+                with trio.move_on_at(next_second(trio.current_time() + IDLE_INTERVAL)):
+                    await exiting.wait()
+    finally:
+        _exit_events.pop(exiting, None)
     end()
+
+
+def _announce_exit() -> None:
+    for exiting, token in _exit_events.copy().items():
+        with suppress(trio.RunFinishedError):
+            token.run_sync_soon(exiting.set)
+
+
+_exit_events: dict[trio.Event, trio.lowlevel.TrioToken] = {}
+"""For each node's thread, an event to set when the interpreter begins to exit."""
+
+os.register_at_fork(after_in_child=_exit_events.clear)
+with suppress(RuntimeError):  # The interpreter is exiting already.
+    # The hooks of `atexit` would only run after the node's thread has ended.
+    threading._register_atexit(_announce_exit)  # type: ignore[attr-defined]

@@ -7,6 +7,7 @@ import trio
 from msgspec.structs import replace
 
 from microos import Settings
+from microos._base.clock import SystemClock
 from microos._kernel.workers.lifetime import CompanionLifetime
 from microos._kernel.workers.registry import Registrations, WorkerRegistration
 
@@ -19,7 +20,7 @@ LAST_WORKER = replace(WORKER, phase="dismissing", grace_used=10.0)
 async def watch(*others: WorkerRegistration) -> tuple[str, Any]:
     """Return why a companion has stopped, if it has, and its node's shutdown sequence."""
     kernel = Mock(settings=Settings())
-    kernel.runtime.clock = Mock(now=trio.current_time, sleep_until=trio.sleep_until)
+    kernel.runtime.clock = SystemClock()
     kernel.shutdown.grace_period = 25.0
     registry = AsyncMock(own=replace(WORKER, role="runner"), is_server_running=lambda _: True)
     registry.read.return_value = Registrations(list(others), {})

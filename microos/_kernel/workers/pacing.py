@@ -1,0 +1,67 @@
+"""Decides when to read the registrations again, so that an idle directory is rarely read.
+
+Nothing signals that a registration has changed, or that its lock has been released. But a process
+that starts, stops, hangs or dies also shows in gossip, so frequent reads can wait for that.
+"""
+
+from __future__ import annotations
+
+import trio
+
+from microos._base.clock import next_second
+from microos._kernel.kernel import Kernel
+from microos._kernel.net.diagnostics import LinkLost
+from microos._kernel.workers.registry import Registrations
+from microos.gossip.members import MemberState
+
+SETTLE_TIME = 2.0
+"""Seconds of frequent reads after news, because gossip may be ahead of the registrations."""
+
+IDLE_INTERVAL = 5.0
+"""The most seconds between reads. Gossip doesn't reveal a deleted directory, for example."""
+
+
+class ReadPacer:
+    """Paces one task that keeps reading the registrations."""
+
+    def __init__(self, kernel: Kernel, idle_interval: float = IDLE_INTERVAL) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._idle_interval = idle_interval
+        self._news_at = self._clock.now()
+        self._news = trio.Event()
+        kernel.members.on_change(self.notify)
+        kernel.telemetry.subscribe(LinkLost, lambda _: self.notify())
+
+    def notify(self) -> None:
+        """Return to frequent reads for a while."""
+        self._news_at = self._clock.now()
+        self._news.set()
+
+    async def pause(self, seen: Registrations | None, seconds: float, extra: float = 0.0) -> None:
+        """Wait until the next read is due.
+
+        Args:
+            seen: The result of the last read, or None if the caller is waiting for a change.
+            seconds: How long to wait unless the directory is idle.
+            extra: How much longer to wait in that case, unless there is news.
+        """
+        now = self._clock.now()
+        if seen is not None and self._is_idle(seen):
+            read_at = next_second(now + self._idle_interval - 1)
+        else:
+            read_at = now + seconds + extra
+            await self._clock.sleep_until(now + seconds)
+        with self._clock.timeout_at(read_at):
+            await self._news.wait()
+        self._news = trio.Event()
+
+    def _is_idle(self, seen: Registrations) -> bool:
+        """Return whether no process is coming or going, and gossip would tell us if one did."""
+        if seen.ended or self._clock.now() < self._news_at + SETTLE_TIME:
+            return False
+        if self._kernel.log.is_stale:
+            return False  # We may be cut off from the news.
+        members = self._kernel.members.all()
+        alive = {each.node_id for each in members if each.state is MemberState.ALIVE}
+        return all(each.phase == "open" and each.node_id in alive for each in seen.live)
