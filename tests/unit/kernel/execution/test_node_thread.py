@@ -12,7 +12,7 @@ from microos._kernel.execution.portal import node_thread
 
 node_thread.IDLE_INTERVAL = 3600.0
 block = microos.blocking.open()
-block.__enter__().kv.bucket("numbers", int).put("one", 1)
+block.__enter__().kv.bucket("numbers", int).get("one")
 print("left open")
 """
 
