@@ -26,8 +26,8 @@ from microos._base.app_server import AppServer
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.admission.credentials import OpenKeyStore
-from microos._kernel.workers.registry import WorkerRegistration
 from microos._kernel.workers.pacing import ReadPacer
+from microos._kernel.workers.registry import WorkerRegistration
 from microos._kernel.workers.sharing import RETRY_DELAY, START_BACKOFF
 from microos._node.features import Features
 from microos._node.startup.companion import Companion
