@@ -20,28 +20,50 @@ import msgspec
 
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "benchmarks" / "results"
-SOURCES = ("embedded_vs_peers.txt", "client_vs_peers.txt", "tasks_vs_peers.txt")
+SOURCES = (
+    "hosting_vs_peers.txt",
+    "embedded_vs_peers.txt",
+    "client_vs_peers.txt",
+    "tasks_vs_peers.txt",
+)
 README = ROOT / "README.md"
 COMPARISON = ROOT / "docs" / "comparison.md"
 CHART = ROOT / "docs" / "images" / "ratios.svg"
 
 TABLE_HEADER = "| Operation | Peer | microos |\n|---|---|---|\n"
-TABLE_ROWS = (
+TABLE_ROWS = {
     # The operation, its claim, and whether the peer is plain Redis rather than the closest one.
-    ("Call a service", "rpc.1.asyncio", False),
-    ("Read from the in-process cache", "kv.near.1.asyncio", True),
-    ("Write durably, 64 concurrently", "durable.put.64", False),
-    ("Run async tasks, 64 concurrently", "task.noop", False),
-    ("Run `def` tasks, 64 concurrently", "task.def", False),
-    ("Read a key", "kv.get.1.asyncio", True),
-    ("Write a key", "kv.put.1.asyncio", True),
-    ("Place the order above", "web.orders.1", True),
-    ("Increment a counter", "kv.incr.1.asyncio", True),
-    ("Acquire and release a lock", "lock.free", True),
-)
+    "On one machine": (
+        ("Read a key", "bucket.get.threads", True),
+        ("Serve a request that reads a key", "site.get", True),
+        ("Serve a page with a counter and five reads", "site.page", True),
+        ("Serve a request that writes a key", "site.put", True),
+        ("Place the order above", "web.orders.1", True),
+    ),
+    "With three members, as on three machines": (
+        ("Call a service", "rpc.1.asyncio", False),
+        ("Read from the in-process cache", "kv.near.1.asyncio", True),
+        ("Write durably, 64 concurrently", "durable.put.64", False),
+        ("Run async tasks, 64 concurrently", "task.noop", False),
+        ("Run `def` tasks, 64 concurrently", "task.def", False),
+        ("Read a key", "kv.get.1.asyncio", True),
+        ("Write a key", "kv.put.1.asyncio", True),
+        ("Increment a counter", "kv.incr.1.asyncio", True),
+        ("Acquire and release a lock", "lock.free", True),
+    ),
+}
 
 SECTIONS = {
-    "Embedded: three uvicorn workers that share a data directory": {
+    "One machine: a Flask site with five gunicorn workers": {
+        "bucket.get.threads": "Read, blocking API",
+        "bucket.get.asyncio": "Read, asyncio",
+        "site.get": "Request with one read",
+        "site.put": "Request with one write",
+        "site.incr": "Request with one increment",
+        "site.page": "Page, 4 connections",
+        "site.recycled": "Page, with recycled workers",
+    },
+    "One machine: three uvicorn workers that share a data directory": {
         "web.orders.1": "The README's order, 1 connection",
         "web.orders.32": "The README's order, 32 connections",
         "web.read.1": "One read, 1 connection",
@@ -174,15 +196,18 @@ def update_quotes(page: str, claims: dict[str, list[Bar]]) -> str:
 def update_table(page: str, claims: dict[str, list[Bar]]) -> str:
     """Return the text of the README, with the saved results as the rows of its speed table."""
     table = TABLE_HEADER
-    for operation, claim, is_plain_redis in TABLE_ROWS:
-        bar = _select(claims[claim], is_plain_redis=is_plain_redis)
-        peer = "Redis" if is_plain_redis else bar.peer_name
-        table += f"| {operation} | {peer} | {verdict(bar.ratio)} |\n"
+    for setup, rows in TABLE_ROWS.items():
+        table += f"| **{setup}** | | |\n"
+        for operation, claim, is_plain_redis in rows:
+            bar = _select(claims[claim], is_plain_redis=is_plain_redis)
+            peer = "Redis" if is_plain_redis else bar.peer_name
+            table += f"| {operation} | {peer} | {verdict(bar.ratio)} |\n"
 
     idle_mib = _largest(IDLE_MEMORY, "import_and_idle.txt") * 1e6 / 2**20
     busy_mib = _largest(BUSY_MEMORY, "soak.txt")
-    table += f"| Memory of an idle node | | {idle_mib:.0f} MiB |\n"
-    table += f"| Memory of a busy web worker | | {busy_mib:.0f} MiB |\n"
+    table += "| **Memory** | | |\n"
+    table += f"| An idle node | | {idle_mib:.0f} MiB |\n"
+    table += f"| A busy web worker | | {busy_mib:.0f} MiB |\n"
     return TABLE.sub(table, page)
 
 

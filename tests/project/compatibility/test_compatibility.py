@@ -32,8 +32,8 @@ CANDIDATE = Path(__file__).with_name("0.3.0")
 
 RELEASES = [path for path in SAVED if path != CANDIDATE]
 
-RETIRED = {"SplitOutcomes"}
-"""Messages that were never stored, and whose endpoint is gone, so that no node can receive one."""
+RETIRED = {"SplitOutcomes", "SavedReplicas", "SavedSlot"}
+"""Messages whose endpoint is gone, and the saved in-memory keys, which an upgrade may discard."""
 
 
 @pytest.fixture(params=RELEASES, ids=lambda path: path.name)

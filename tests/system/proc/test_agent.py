@@ -199,16 +199,16 @@ def test_the_workers_and_the_agent_survive_each_other(shop: Shop) -> None:
 
     os.kill(agent, signal.SIGKILL)
     eventually(lambda: not is_running(agent), "the agent dies")
-    assert shop.get("total") == "None"  # The request waits for the next agent, which starts empty.
-    assert shop.get("visit") == "1"
-    assert shop.pids() == workers
+    assert shop.get("total") == "3"
     eventually(lambda: "agent.replaced" in shop.log, "the new agent reports the crash")
+    assert shop.get("visit") == "4"
+    assert shop.pids() == workers
 
     os.killpg(server.pid, signal.SIGTERM)  # As systemd does.
     shop.finish_export_once_workers_have_closed()
     eventually(lambda: not live_processes(shop.path / "data"), "all exit", timeout=2 * TIMEOUT)
-    assert shop.exports() == ["started", "finished 2"]
-    assert shop.saved_visits() == 2
+    assert shop.exports() == ["started", "finished 5"]
+    assert shop.saved_visits() == 5
 
 
 @pytest.mark.linux("/proc")

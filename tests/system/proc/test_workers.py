@@ -284,12 +284,10 @@ def test_no_book_is_sold_twice_while_workers_come_and_go(machine: Machine, name:
     def serve(workers: int) -> subprocess.Popen[str]:
         return machine.serve(app, f"{command} --workers {workers}", data_dir="data")
 
-    def check(workers: int, *, without: set[int] | None = None, title: str = "Dune") -> None:
+    def check(workers: int, *, without: set[int] | None = None) -> None:
         assert cluster_of(machine.settled(workers, without=without)) == cluster
         assert machine.sell(6) == [next(stock) for _ in range(6)]
-        assert machine.request("PATCH", "/listings/book", {"cents": 5}).get("title") in (
-            (title,) if title else (None, "Untitled")
-        )
+        assert machine.request("PATCH", "/listings/book", {"cents": 5}).get("title") == "Dune"
 
     server = serve(3)
     cluster = cluster_of(machine.settled(3))
@@ -310,7 +308,7 @@ def test_no_book_is_sold_twice_while_workers_come_and_go(machine: Machine, name:
     scale(server, machine, 1, 2)
     check(2)
 
-    # In-memory data survives a full stop. After a crash it is gone, but its bucket must work again.
+    # In-memory data survives a full stop, and a crash.
     server.terminate()
     server.wait(TIMEOUT)
     server = serve(2)
@@ -319,7 +317,7 @@ def test_no_book_is_sold_twice_while_workers_come_and_go(machine: Machine, name:
     os.killpg(server.pid, signal.SIGKILL)
     eventually(lambda: not machine.workers(), "all workers exit")
     serve(1)
-    check(1, without=old, title="")
+    check(1, without=old)
     with ControlClient(str(machine.path / "data"), cluster="local", timeout=TIMEOUT) as client:
         assert client.call("status")["voters"] == cluster[1]
     assert "Traceback" not in machine.log
