@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
 
@@ -25,15 +26,15 @@ def speeds_in(table: str) -> dict[str, float]:
 
 
 def conclude(table: str, saved: Path, replacement: str | None) -> None:
-    """Replace the saved table if asked to, and exit with 1 if a row is far below what it had."""
+    """Exit with 1 if a row is far below the saved table, and else replace that if asked to."""
     before = speeds_in(saved.read_text(encoding="utf-8")) if saved.exists() else {}
-    if replacement is not None:
-        saved.write_text(replacement, encoding="utf-8")
-        _chart.save()
     regressions = [
         f"REGRESSION: {row} has fallen from {before[row]:.2f} to {speed:.2f} of the peer's speed"
         for row, speed in speeds_in(table).items()
         if speed < SHARE_MIN * before.get(row, 0.0)
     ]
-    if regressions:
-        raise SystemExit("\n".join(regressions))
+    if regressions and not os.environ.get("ACCEPT_REGRESSIONS"):
+        raise SystemExit("\n".join([*regressions, "Set ACCEPT_REGRESSIONS=1 if that is intended."]))
+    if replacement is not None:
+        saved.write_text(replacement, encoding="utf-8")
+        _chart.save()

@@ -53,7 +53,8 @@ def validate_version(version: int, *, is_retry: bool) -> Version:
     if not isinstance(version, int):
         raise TypeError(f"version must be an int, got {type(version).__name__} {version!r}")
     if is_retry:
-        is_valid = 0 < version & ~UNCHECKED < VERSION_LIMIT
+        without_mark = version & ~UNCHECKED
+        is_valid = 0 < without_mark < VERSION_LIMIT
     else:
         is_valid = 0 <= version < VERSION_LIMIT
     if not is_valid:

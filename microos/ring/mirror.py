@@ -38,14 +38,14 @@ class MirrorHeader(msgspec.Struct, frozen=True, array_like=True):
     timer: float
     now: float
     wall: float
-    is_final: bool
+    is_sealed: bool
     """Whether the owner has frozen its replicas, and so acknowledged nothing after this."""
 
 
 decode_header: Decoder[MirrorHeader] = Decoder(MirrorHeader)
 
 
-def sole_owner_of(ring: Ring) -> ReplicaOwner | None:
+def only_current_owner(ring: Ring) -> ReplicaOwner | None:
     """Return the only current owner of all slots, which therefore has every write, if any."""
     owners = ring.current(0)
     if len(owners) == 1 and all(ring.current(slot) == owners for slot in range(SLOTS)):

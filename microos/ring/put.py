@@ -40,7 +40,7 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
     acks: int = 0
     _has_full_owner: bool = False
     """Whether an owner rejected the entry because it is out of memory."""
-    _is_too_old: bool = False
+    _is_version_unusable: bool = False
     """Whether the version is unusable, for example because it could resurrect a deleted value."""
 
     def __post_init__(self) -> None:
@@ -96,7 +96,7 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
             self._clock_received(owner, response, now)
         elif response.code & (ReplicaCode.FULL | ReplicaCode.TOO_OLD):
             self._has_full_owner |= bool(response.code & ReplicaCode.FULL)
-            self._is_too_old |= bool(response.code & ReplicaCode.TOO_OLD)
+            self._is_version_unusable |= bool(response.code & ReplicaCode.TOO_OLD)
             self._owner_failed(owner, now)
         elif self._is_owner_outdated(response) and not self.consistency_one:
             # Readers that share its old ring would ignore its entry if it isn't a current owner in
@@ -145,7 +145,7 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
 
     def _fail(self, now: float) -> None:
         error: MicroosError
-        if self.was_sent or self._is_in_flight() or self._is_too_old:
+        if self.was_sent or self._is_in_flight() or self._is_version_unusable:
             error = self._uncertain_error()
         elif self._has_full_owner:
             error = owners_full_error(self.entry)
@@ -154,7 +154,7 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
         self.context.finish(self, error)
 
     def _uncertain_error(self) -> UncertainError:
-        if self._is_too_old:
+        if self._is_version_unusable:
             # The owners would reject the same version again.
             advice = "retry put() without the version= argument if the value is missing"
         else:

@@ -56,6 +56,12 @@ class GuessedPut(PutOperation, eq=False, kw_only=True):
 
     If the owner rejects the guess, this becomes an ordinary put. If its response is lost, the phase
     that ordinarily reads the owners' clocks checks the guess instead.
+
+    | phase | `sole_owner` | `_is_unchecked` |
+    |---|---|---|
+    | guessing | set | true |
+    | checking | None | true |
+    | an ordinary put | None | false |
     """
 
     sole_owner: ReplicaOwner | None
@@ -111,7 +117,7 @@ class GuessedPut(PutOperation, eq=False, kw_only=True):
     def _clock_received(self, owner: ReplicaOwner, response: ReplicaResponse, now: float) -> None:
         if self._is_unchecked and version_of(response.entry) > version_of(self.entry):
             # Either the guess was too low, or it was stored and then overwritten.
-            self._is_too_old = True
+            self._is_version_unusable = True
             self._fail(now)
         else:
             super()._clock_received(owner, response, now)

@@ -220,7 +220,7 @@ class LmdbReader:
             raise OSError("it was closed for a fork")
         stored_key, rest_of_key = _split(key)
         try:
-            record = environment.begin().get(stored_key)
+            record = environment.begin().get(stored_key)  # Dropping the transaction ends it.
         except lmdb.Error as error:
             raise OSError(str(error)) from error
         if record is None:
@@ -240,6 +240,11 @@ _readers: set[ref[LmdbReader]] = set()
 
 
 def _close_readers() -> None:
+    """Drop each reader's environment, which closes with its last reference.
+
+    A thread that is reading keeps it open. In the child, that thread never runs again, so the
+    environment leaks there, and the parent's place in the list of readers is left alone.
+    """
     for reference in _readers.copy():
         if reader := reference():
             reader._environment = None

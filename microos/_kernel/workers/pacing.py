@@ -44,7 +44,7 @@ class ReadPacer:
         Args:
             seen: The result of the last read, or None if the caller is waiting for a change.
             seconds: How long to wait unless the directory is idle.
-            extra: How much longer to wait in that case, unless there is news.
+            extra: How much longer to wait if it isn't idle. News cuts this part short.
         """
         now = self._clock.now()
         if seen is not None and self._is_idle(seen):

@@ -318,7 +318,7 @@ class StoreDriver(StoreCoordinator):
             self._hope_ends_at = min(returning.values(), default=inf)
             members = LiveMembersChanged.from_views(views, tuple(returning))
             core.receive(members, self.scheduler.now())
-            self._update_status(members=members)
+            self._tell_mirror_and_paths(members=members)
             self._has_draining_owner = bool(draining_owners(core.ring, views))
             self._watches.reroute()
             self._pump(core)
@@ -328,13 +328,13 @@ class StoreDriver(StoreCoordinator):
         core = self._core
         if core is not None:
             core.receive(RingChanged(self._kernel.ring.current()[0]), self.scheduler.now())
-            self._update_status(ring=core.ring)
+            self._tell_mirror_and_paths(ring=core.ring)
             core.anti_entropy.exchange_clocks()
             self._watches.reroute()
             self._pump(core)
 
-    def _update_status(self, **changes: object) -> None:
-        """Tell the mirror and the data paths about a change, before the core acts on it."""
+    def _tell_mirror_and_paths(self, **changes: object) -> None:
+        """Pass on a change before the core acts on it, because it may withdraw the mirror."""
         assert self.status is not None
         if self.mirror is not None:
             self.mirror.follow(self.status.replica)

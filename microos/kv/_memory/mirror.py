@@ -33,7 +33,7 @@ from microos._kernel.kernel import Kernel
 from microos._kernel.storage.files import storage_error
 from microos._kernel.storage.tables import TABLE_PREFIX, TableDirectory, TableWriter
 from microos.gossip.members import MemberState
-from microos.ring.mirror import HEADER, MirrorHeader, changes_in, contents_of, sole_owner_of
+from microos.ring.mirror import HEADER, MirrorHeader, changes_in, contents_of, only_current_owner
 from microos.ring.replica import Replica
 from microos.ring.ring import ReplicaOwner
 from microos.ring.store import EntryStore
@@ -123,7 +123,7 @@ class KeyMirror:
             return replica.restored  # Its table must exist by the time that the ring names us.
         if replica.is_frozen:
             # The other members, if there are any, are stopping too or own no keys.
-            return replica.store if sole_owner_of(replica.ring) == replica.me else None
+            return replica.store if only_current_owner(replica.ring) == replica.me else None
         is_alone = list(replica.ring.holdings) == [replica.me] and not self._has_peers()
         return replica.store if is_alone else None
 
@@ -250,7 +250,9 @@ class KeyMirror:
         # In this order, a delay between the two makes readers doubt a TTL early rather than late.
         timer = self._clock.timer()
         now = self._clock.now()
-        return encode(MirrorHeader(timer, now, self._clock.wall(), self._replica.is_frozen))
+        return encode(
+            MirrorHeader(timer, now, self._clock.wall(), is_sealed=self._replica.is_frozen)
+        )
 
     # Withdrawing.
 
@@ -326,7 +328,7 @@ class KeyMirror:
 
     async def _maintain(self) -> None:
         self._replace_if_needed()
-        if self._clock.now() >= self._retry_at and await self._has_space():
+        if self._clock.now() >= self._retry_at and await self._should_retry():
             self._begin_draft()
         await self.finish_draft()
         self._report_failure()
@@ -334,12 +336,13 @@ class KeyMirror:
             await self._kernel.runtime.work(self._withdrawn[0].close)
             del self._withdrawn[0]
 
-    async def _has_space(self) -> bool:
+    async def _should_retry(self) -> bool:
         try:
             free, _ = await self._kernel.runtime.disk.space()
         except OSError:
             return False
         is_wanted = self._table is None and not self._is_closed
+        # Half-empty pages can double the size, and the keys need room to grow.
         return is_wanted and self._store is not None and free > 3 * self._store.size + SPARE_SPACE
 
     def _close(self) -> None:

@@ -73,7 +73,7 @@ class MirrorReader:
         if encoded_header is None:
             return None  # It is still a draft.
         header = decode_header(encoded_header)
-        if header.is_final:
+        if header.is_sealed:
             return None  # Its writer needn't be alone, and won't withdraw it any more.
         return _OpenMirror(owner, table, header.now - header.timer)
 

@@ -34,7 +34,7 @@ from microos.ring.mirror import (
     decode_header,
     fill,
     newest_stamp,
-    sole_owner_of,
+    only_current_owner,
 )
 from microos.ring.ring import ReplicaOwner, Ring
 from microos.ring.store import EntryStore
@@ -84,7 +84,7 @@ class SavedKeys:
         kernel = self._kernel
         if not kernel.settings.kv.mirror or recipients_of(kernel):
             return False
-        if sole_owner_of(kernel.ring.current()[0]) != kernel.ring.owner:
+        if only_current_owner(kernel.ring.current()[0]) != kernel.ring.owner:
             return False
 
         # A client can repeat a write that we turn away, but not one that we leave unanswered.
@@ -147,7 +147,7 @@ class SavedKeys:
     def _former_owner(self) -> ReplicaOwner:
         if not self._kernel.settings.ring.participate:
             raise UnusableMirrorError("ring.participate has been turned off")
-        owner = sole_owner_of(self._kernel.ring.current()[0])
+        owner = only_current_owner(self._kernel.ring.current()[0])
         if owner is None:
             raise UnusableMirrorError("the ring has other owners than the process that saved them")
         return owner
@@ -182,7 +182,7 @@ class SavedKeys:
         if HEADER not in contents:
             raise UnusableMirrorError("the file is incomplete")
         header = decode_header(contents.pop(HEADER))
-        if not (header.is_final or is_latest):
+        if not (header.is_sealed or is_latest):
             raise UnusableMirrorError(
                 "the file wasn't closed, and may have missed writes, because it is a copy or has "
                 "left the operating system's cache, as it does at a reboot or a remount"
@@ -191,7 +191,7 @@ class SavedKeys:
 
     def _time_on(self, header: MirrorHeader) -> float | None:
         """Return what the former owner's clock would read now, if that can be known."""
-        if not header.is_final:
+        if not header.is_sealed:
             return header.now + self._clock.timer() - header.timer
         # The machine may have rebooted, so only the wall clock can tell how much time has passed.
         downtime = self._clock.wall() - header.wall
@@ -222,7 +222,7 @@ class SavedKeys:
         # Submit the command until the ring does name this process, which ends `is_restoring`.
         while kernel.ring.is_restoring:
             ring, _ = kernel.ring.current()
-            if sole_owner_of(ring) != former_owner:
+            if only_current_owner(ring) != former_owner:
                 raise UnusableMirrorError("other nodes have taken over the ring")
             await self._submit_restore(ring)
             if kernel.ring.is_restoring:  # The command has failed, or hasn't been applied yet.

@@ -25,6 +25,7 @@ class SimulatedTable:
         """What reverses the last write, unless it has been synced."""
         self._marks: set[bytes] = set()
         self._is_open = True
+        self._is_disowned = False
 
     @property
     def has_writer(self) -> bool:
@@ -46,7 +47,7 @@ class SimulatedTable:
         return self.is_bloated or not self.exists()
 
     def disown(self) -> None:
-        pass  # A simulated table never turns up again.
+        self._is_disowned |= self.has_writer
 
     def sync(self) -> None:
         if self.has_writer:
@@ -66,6 +67,8 @@ class SimulatedTable:
 
     def load(self) -> LoadedTable:
         """Return the contents. A power cut does the least visible harm, and loses one write."""
+        if self._is_disowned:
+            raise OSError("it has missed a write")
         values = dict(self.values)
         is_latest = self._disk.power_cuts == self._power_cuts
         if not is_latest:

@@ -326,6 +326,15 @@ CANARIES = (
         "test_a_write_that_the_table_refuses_withdraws_it_until_there_is_space",
     ),
     Canary(
+        name="publishes-nothing-to-a-draft",
+        breaks="A rewritten mirror lacks the writes that were made meanwhile.",
+        module="microos.kv._memory.mirror",
+        text="for table in (self._table, self._draft):",
+        replacement="for table in (self._table,):",
+        scenario="tests/unit/kv/memory/test_mirror.py::"
+        "test_a_draft_gets_the_changes_to_keys_that_it_has_copied_already",
+    ),
+    Canary(
         name="keeps-the-mirror-among-peers",
         breaks="Workers read one replica of three.",
         module="microos.kv._memory.mirror",
@@ -347,7 +356,7 @@ CANARIES = (
         name="trusts-a-mirror-after-a-power-cut",
         breaks="A deleted session comes back.",
         module="microos.kv._memory.saved_keys",
-        text="if not (header.is_final or is_latest):",
+        text="if not (header.is_sealed or is_latest):",
         replacement="if False:",
         scenario="tests/unit/kv/memory/test_saved_keys.py::"
         "test_a_power_cut_brings_back_no_session_even_if_old_files_reappear",

@@ -86,4 +86,4 @@ def test_other_threads_see_a_change_only_once_it_is_published() -> None:
 
 def test_one_owner_among_several_is_not_the_sole_owner() -> None:
     """Another owner may have been the only one to store a delete at level `one`."""
-    assert mirror.sole_owner_of(Harness("a").core.ring) is None
+    assert mirror.only_current_owner(Harness("a").core.ring) is None

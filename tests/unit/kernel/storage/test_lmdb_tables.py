@@ -17,7 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from microos._base import limits, platform
-from microos._kernel.storage.lmdb_tables import LmdbTables
+from microos._kernel.storage.lmdb_tables import DIGEST, LmdbTables
 
 NAME = f"keys-{1:016x}-{1:016x}"
 SIZE = limits.MIB
@@ -123,6 +123,17 @@ def test_only_the_same_file_in_the_same_boot_is_known_to_be_the_latest(
     assert not LmdbTables(original).load(NAME).is_latest
 
 
+def test_a_writer_may_die_between_a_commit_and_its_digest(tmp_path: Path) -> None:
+    tables = LmdbTables(tmp_path)
+    with closing(tables.create(NAME, SIZE)) as table:
+        table.write({b"key": b"old"})
+        old_digest = table._state[DIGEST]
+        table.write({b"key": b"new"})
+        table._state[DIGEST] = old_digest
+
+    assert tables.load(NAME).values == {b"key": b"new"}
+
+
 def test_a_disowned_table_is_rejected(tmp_path: Path) -> None:
     tables = LmdbTables(tmp_path)
     with closing(tables.create(NAME, SIZE)) as table:
@@ -178,6 +189,23 @@ def test_a_reader_rejects_a_damaged_value_and_another_lock_file(tmp_path: Path) 
         Path(shutil.copy(lock, tmp_path / "copy")).rename(lock)
         with pytest.raises(OSError, match="other files"):
             tables.open(NAME)
+
+
+DYING_READER = f"""
+import os, sys, lmdb
+
+snapshot = lmdb.open(sys.argv[1] + "/{NAME}", subdir=False, readonly=True).begin()
+os._exit(0)
+"""
+
+
+@pytest.mark.proc
+def test_the_next_reader_releases_the_snapshot_of_a_killed_one(tmp_path: Path) -> None:
+    with writer_in(tmp_path) as writer:
+        subprocess.run([sys.executable, "-c", DYING_READER, tmp_path], check=True)
+        LmdbTables(tmp_path).open(NAME)
+
+        assert not write(writer, 3000)
 
 
 FORKING_READER = f"""

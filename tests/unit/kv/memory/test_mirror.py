@@ -141,8 +141,11 @@ def test_a_write_that_the_table_refuses_withdraws_it_until_there_is_space() -> N
     site = MirroredSite()
 
     async def steps() -> None:
+        table = site.table
         site.disk.full = True
         assert not await site.check_a_write()
+        with pytest.raises(OSError, match="missed a write"):
+            table.load()
         await site.cluster.sleep(5.0)
         assert not site.disk.tables
 
@@ -180,6 +183,26 @@ def test_a_bloated_table_is_replaced_without_a_gap() -> None:
         for _ in range(50):
             await site.check_a_write()
         assert site.table is not bloated
+        await site.wait_for_reads_in_place()
+        assert await site.sessions(1).get_many(values) == values
+
+    site.run(steps)
+
+
+def test_a_draft_gets_the_changes_to_keys_that_it_has_copied_already() -> None:
+    site = MirroredSite()
+    values = {f"{number:04}": "x" * 100 for number in range(3000)}
+
+    async def steps() -> None:
+        await site.sessions().put_many(values)
+        of_agent = site.sessions(site.agents[AGENT])  # Its writes take no time, as drafts don't.
+        bloated = site.table
+        bloated.is_bloated = True
+        keys = iter(values)
+        while bloated.exists():
+            key = next(keys)
+            values[key] = "changed"
+            await of_agent.put(key, "changed")
         await site.wait_for_reads_in_place()
         assert await site.sessions(1).get_many(values) == values
 

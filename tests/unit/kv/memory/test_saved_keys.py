@@ -10,6 +10,7 @@ import trio
 
 import microos
 from microos.kv import Bucket
+from microos.testing._sim.tables import SimulatedTable
 from tests.support.log_events import logged_fields
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -96,6 +97,25 @@ def test_a_power_cut_brings_back_no_session_even_if_old_files_reappear(has_lates
         await cluster.wait_until(lambda: cluster[0].kv.last_loss() is not None, 5.0)
 
     assert logged_fields(run_cluster(scenario, 1), "kv.saved_keys_discarded")
+
+
+@pytest.mark.guarantee("restarting-one-machine", "Saved keys")
+def test_a_damaged_file_gives_an_empty_store_and_a_report(monkeypatch: pytest.MonkeyPatch) -> None:
+    def load(table: SimulatedTable) -> None:
+        raise OSError("it is damaged")
+
+    async def scenario(cluster: Cluster) -> None:
+        await log_in(cluster)
+        await cluster.stop(0)
+        await start(cluster)
+
+        assert await sessions(cluster).get_many(["ann", "bob"]) == {}
+        assert len(cluster.machines[0].memory_disk.tables) == 1
+        await cluster.wait_until(lambda: cluster[0].kv.last_loss() is not None, 5.0)
+
+    monkeypatch.setattr(SimulatedTable, "load", load)
+    [warning] = logged_fields(run_cluster(scenario, 1), "kv.saved_keys_discarded")
+    assert "damaged" in warning["reason"]
 
 
 @pytest.mark.guarantee("restarting-one-machine", "Saved keys")
