@@ -39,7 +39,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
-from math import ceil
+from math import ceil, inf
 from pathlib import Path
 from typing import NamedTuple
 
@@ -381,6 +381,12 @@ def resident_memory() -> int:
     except OSError:
         unit = 1 if IS_MACOS else 1024
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit
+
+
+def address_space_limit() -> float:
+    """Return how many bytes this process may map, as `ulimit -v` limits them."""
+    soft, _ = resource.getrlimit(resource.RLIMIT_AS)
+    return inf if soft == resource.RLIM_INFINITY else soft
 
 
 def available_cpus() -> int:

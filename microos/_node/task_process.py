@@ -276,6 +276,7 @@ class ChildNodes:
             observe=None,
             client=True,
             member_dir=setup.credential_dir,
+            agent_dir=setup.agent_dir,
             key_store=self.key_store(),
         )
 

@@ -132,8 +132,12 @@ class _ValidationPass:
     def _check_model(self, model: Any, shape: Shape, unset: Iterable[str], map_id: int) -> None:
         # Each omitted field has received our own default, which may differ from what was sent.
         omitted = self.omitted.pop(map_id, None)
-        if omitted and not (shape.has_plain_defaults and omitted.items() <= vars(model).items()):
+        if omitted:
+            defaults = vars(model) if shape.has_plain_defaults else {}
             for key, sent in omitted.items():
+                default = defaults.get(key, msgspec.UNSET)
+                if default is sent or (type(default) is type(sent) and default == sent):
+                    continue
                 if not self._holds(model, shape, key, sent):
                     self.omitted.setdefault(map_id, {})[key] = sent
 
@@ -157,6 +161,8 @@ class _ValidationPass:
             latest = default, self._writer.write(default, field.shape)
             self._latest_defaults[field.shape] = latest
         _, written = latest
+        if type(sent) in (bool, int, float) and type(written) is not type(sent):
+            return False  # 1, 1.0 and True are equal, but they aren't the same value.
         # Also compare the reprs, because NaN is not equal to itself.
         return bool(written == sent) or repr(written) == repr(sent)
 

@@ -23,7 +23,7 @@ from __future__ import annotations
 import fcntl
 import mmap
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
@@ -53,15 +53,17 @@ GARBAGE_MIN = 32 * limits.MIB
 """A file is replaced once it exceeds `GROWTH_MAX` times its contents by this many bytes."""
 
 MARKS = 512 * limits.KIB
-"""The state file starts with this many marks of one byte, and ends with four 64-bit numbers."""
+"""The state file starts with this many marks of one byte, and ends with five 64-bit numbers."""
 
-STATE_SIZE = MARKS + 4 * 8
+STATE_SIZE = MARKS + 5 * 8
 DIGEST = 0
 """The XOR of all records' checksums."""
 NEXT_DIGEST = 1
 """The same after the commit in progress, because the writer may be killed on either side of it."""
 FILE_IDENTITY = 2
 LOCK_IDENTITY = 3
+IS_DAMAGED = 4
+"""Set by a reader that has found a wrong checksum."""
 
 _RECORD_HEAD = Struct("<QH")
 """A record's checksum, and how many bytes of a long key precede the value."""
@@ -77,6 +79,10 @@ class LmdbTables:
         names = os.listdir(self._directory)
         return sorted(name for name in names if is_numbered(name, TABLE_PREFIX))
 
+    def free_space(self) -> float:
+        usage = os.statvfs(self._directory)
+        return usage.f_bavail * usage.f_frsize
+
     def create(self, name: str, size: int) -> LmdbWriter:
         with _as_os_errors():
             return LmdbWriter(self._directory / name, size)
@@ -87,11 +93,13 @@ class LmdbTables:
 
     def load(self, name: str) -> LoadedTable:
         path = str(self._directory / name)
+        if name.count("-") == 1:
+            raise OSError("microos 0.4.0 has saved it, and an upgrade doesn't keep in-memory keys")
         _require_sound_structure(path)
         _, state = _map_state(path)
         with _as_os_errors():
-            values, digest = _read_everything(path)
-        if digest not in (state[DIGEST], state[NEXT_DIGEST]):
+            values = _read_everything(path)
+        if _digest_of(values.items()) not in (state[DIGEST], state[NEXT_DIGEST]):
             raise OSError("it is damaged, or has missed a write")
         is_same_file = bool(platform.boot_id()) and state[FILE_IDENTITY] == _identity_of(path)
         return LoadedTable(values, is_latest=is_same_file and not platform.has_lost_tag(path))
@@ -123,13 +131,11 @@ class LmdbWriter:
             self._state_file = on_failure.enter_context(open(self._path + STATE_SUFFIX, "r+b", 0))
             fcntl.flock(self._state_file, fcntl.LOCK_EX)  # See `_require_live_writer`.
             _create_zeros(self._path, 0)
-            # The map only reserves addresses. It leaves room to grow during a replacement.
-            map_size = 4 * (GROWTH_MAX * size + GARBAGE_MIN)
             self._environment = on_failure.enter_context(
-                lmdb.open(self._path, subdir=False, map_size=map_size, sync=False)
+                lmdb.open(self._path, subdir=False, map_size=_map_size_for(size), sync=False)
             )
             self._file = on_failure.enter_context(path.open("rb", buffering=0))
-            self._inode = os.fstat(self._file.fileno()).st_ino
+            self._statuses = self._stat_files()
             platform.tag_in_memory(self._file.fileno())
             # Readers stay away until now, so that none can be paused while we wait for its lock.
             self._state[FILE_IDENTITY] = _identity_of(self._path)
@@ -169,11 +175,24 @@ class LmdbWriter:
 
     def needs_replacing(self) -> bool:
         try:
-            status = os.stat(self._path)
+            statuses = self._stat_files()
         except OSError:
             return True
-        is_bloated = status.st_size > GROWTH_MAX * self._content_size + GARBAGE_MIN
-        return is_bloated or status.st_ino != self._inode
+        for before, now in zip(self._statuses, statuses, strict=True):
+            if now.st_ino != before.st_ino or now.st_size < before.st_size:
+                return True
+        self._statuses = statuses
+        is_bloated = statuses[0].st_size > GROWTH_MAX * self._content_size + GARBAGE_MIN
+        return is_bloated or bool(self._state[IS_DAMAGED])
+
+    def _stat_files(self) -> list[os.stat_result]:
+        return [os.stat(self._path + suffix) for suffix in ("", LOCK_SUFFIX, STATE_SUFFIX)]
+
+    def is_intact(self) -> bool:
+        try:
+            return _digest_of(_items_in(self._environment)) == self._state[DIGEST]
+        except lmdb.Error:
+            return False
 
     def disown(self) -> None:
         # Unlike a write to the map, this can't crash on a full copy-on-write file system.
@@ -197,10 +216,10 @@ class LmdbReader:
     def __init__(self, path: str) -> None:
         self._path = os.fsencode(path)
         _require_live_writer(path)
-        self._marks, state = _map_state(path)
+        self._marks, self._state = _map_state(path)
         # With another lock file than the writer's, we would never see a new commit.
         identities = (_identity_of(path), _identity_of(path + LOCK_SUFFIX))
-        if identities != (state[FILE_IDENTITY], state[LOCK_IDENTITY]):
+        if identities != (self._state[FILE_IDENTITY], self._state[LOCK_IDENTITY]):
             raise OSError("its writer has other files, or another clock")
 
         # A spare transaction keeps its place in the list of readers, which saves taking a mutex.
@@ -227,6 +246,7 @@ class LmdbReader:
             return None
         value = bytes(record[_RECORD_HEAD.size + len(rest_of_key) :])
         if int.from_bytes(record[:8], "little") != xxh3(value, xxh3(key)):
+            self._state[IS_DAMAGED] = 1
             raise OSError("a value is damaged")
         return value
 
@@ -253,6 +273,12 @@ def _close_readers() -> None:
 os.register_at_fork(before=_close_readers)
 
 
+def _map_size_for(size: int) -> int:
+    """Return how many addresses to reserve, which leaves room to grow during a replacement."""
+    wanted = 4 * (GROWTH_MAX * size + GARBAGE_MIN)
+    return int(min(wanted, platform.address_space_limit() / 8))
+
+
 def _split(key: bytes) -> tuple[bytes, bytes]:
     """Return the key to use in LMDB, and the rest of a key that is too long for it."""
     if len(key) < KEY_MAX:
@@ -260,10 +286,7 @@ def _split(key: bytes) -> tuple[bytes, bytes]:
     return key[:KEY_START] + sha256(key).digest(), key[KEY_START:]
 
 
-def _read_everything(path: str) -> tuple[dict[bytes, bytes], int]:
-    """Return a table's contents, and their digest."""
-    values = {}
-    digest = 0
+def _read_everything(path: str) -> dict[bytes, bytes]:
     # Nobody writes to it any longer, so its lock file doesn't matter.
     with lmdb.open(path, subdir=False, readonly=True, lock=False) as environment:
         # `verify` overlooks a large value that is cut short, and reading past the end is fatal.
@@ -271,15 +294,23 @@ def _read_everything(path: str) -> tuple[dict[bytes, bytes], int]:
         size = (environment.info()["last_pgno"] + 1) * environment.stat()["psize"]
         if os.stat(path).st_size < size:
             os.truncate(path, size)
+        return dict(_items_in(environment))
 
-        for stored_key, record in environment.begin().cursor():
-            key = bytes(stored_key)
-            value_start = _RECORD_HEAD.size + int.from_bytes(record[8:10], "little")
-            if len(key) == KEY_MAX:
-                key = key[:KEY_START] + record[_RECORD_HEAD.size : value_start]
-            values[key] = value = bytes(record[value_start:])
-            digest ^= xxh3(value, xxh3(key))
-    return values, digest
+
+def _items_in(environment: lmdb.Environment) -> Iterator[tuple[bytes, bytes]]:
+    for stored_key, record in environment.begin().cursor():
+        key = bytes(stored_key)
+        value_start = _RECORD_HEAD.size + int.from_bytes(record[8:10], "little")
+        if len(key) == KEY_MAX:
+            key = key[:KEY_START] + record[_RECORD_HEAD.size : value_start]
+        yield key, bytes(record[value_start:])
+
+
+def _digest_of(items: Iterable[tuple[bytes, bytes]]) -> int:
+    digest = 0
+    for key, value in items:
+        digest ^= xxh3(value, xxh3(key))
+    return digest
 
 
 def _require_sound_structure(path: str) -> None:

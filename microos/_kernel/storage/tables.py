@@ -30,7 +30,10 @@ class TableWriter(Protocol):
         """Return whether a reader has marked a key since the last call. Keys may share a mark."""
 
     def needs_replacing(self) -> bool:
-        """Return whether the file is mostly garbage, or someone has deleted or replaced it."""
+        """Return whether the file is mostly garbage, or is known to be damaged or gone."""
+
+    def is_intact(self) -> bool:
+        """Check all of the contents. This blocks, so call it through `Runtime.work`."""
 
     def disown(self) -> None:
         """Make `load` reject the table, even if it turns up again after its removal."""
@@ -66,6 +69,9 @@ class TableDirectory(Protocol):
 
     def names(self) -> list[str]:
         """Return the names of the tables, sorted."""
+
+    def free_space(self) -> float:
+        """Return the bytes that are available on the disk."""
 
     def create(self, name: str, size: int) -> TableWriter:
         """Create an empty table for up to `size` bytes of keys and values."""

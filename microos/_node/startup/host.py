@@ -111,6 +111,8 @@ class NodePlan:
     """This process's registration, if it shares a directory."""
     start_agent: Callable[[], Awaitable[None]] | None = None
     """Set if the node is a client of the directory's member, whose settings it has."""
+    agent_dir: Path | None = None
+    """For a task process, the directory of its application's agent, which may be temporary."""
     member_address: Address | None = None
     is_server_stopping: Callable[[], Awaitable[bool]] | None = None
     """Set if this process may have to dismiss companions (`_kernel/workers/lifetime.py`)."""
@@ -212,6 +214,8 @@ def _tables_of(plan: NodePlan) -> TableDirectory | None:
         directory = plan.disk.path
     elif plan.is_directory_client and plan.registry is not None:
         directory = plan.registry.directory
+    elif plan.agent_dir is not None:
+        directory = plan.agent_dir
     elif plan.settings.client and plan.credential_dir and is_own_data_dir(plan.credential_dir):
         directory = plan.credential_dir
     else:

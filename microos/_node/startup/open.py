@@ -135,6 +135,7 @@ def opener(
     *,
     may_share: bool = True,
     member_dir: Path | None = None,
+    agent_dir: Path | None = None,
     key_store: OpenKeyStore | None = None,
 ) -> OpenNode:
     """Validate the arguments of `open`, and return a function that opens the node.
@@ -142,6 +143,7 @@ def opener(
     Args:
         may_share: Whether the application's other processes may share the node's directory.
         member_dir: The data directory of the application, if this is one of its task processes.
+        agent_dir: See `NodePlan.agent_dir`.
         key_store: Holds the credential of an untrusted client that has no data directory.
     """
     _require_services(services)
@@ -171,6 +173,7 @@ def opener(
         must_connect=destination.nodes is not None,
         key_store=key_store_in_data_dir or key_store,
         credential_dir=member_dir or chosen.data_dir,
+        agent_dir=agent_dir,
     )
     if not destination.needs_lookup:  # Then invalid settings can be reported right away.
         plan = _with_seeds(plan, destination.nodes or chosen.seeds, was_networked=was_networked)

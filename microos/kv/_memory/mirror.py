@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from math import inf
+from math import ceil, inf
 from typing import NoReturn
 
 import trio
@@ -52,8 +52,9 @@ REPORT_INTERVAL = 60.0
 CHECK_AFTER_WRITES = 32
 """The table is also checked this often, because it grows with every write if a reader is paused."""
 
-SPARE_SPACE = 4 * limits.MIB
-"""A retry needs this much free space on top of the copy, or it would starve the Raft log again."""
+LARGE_STORE = 8 * limits.MIB
+RESERVED_SPACE = 48 * limits.MIB
+"""The table of a large store gives way to durable data if the disk has less free space."""
 
 
 def tables_of(owner: ReplicaOwner, tables: TableDirectory) -> list[str]:
@@ -107,7 +108,8 @@ class KeyMirror:
             return
         self._replica = replica
         if replica.me in replica.ring.holdings and not self._has_removed_predecessors:
-            self.remove_predecessors()
+            self.remove_tables_except(replica.me)
+            self._has_removed_predecessors = True
 
         store = self._store_to_mirror(replica)
         if store is not self._store:
@@ -151,20 +153,19 @@ class KeyMirror:
 
         self._write_count += 1
         if self._write_count % CHECK_AFTER_WRITES == 0:
-            self._replace_if_needed()
+            self._check_table()
 
     # Called when the node starts or stops.
 
-    def remove_predecessors(self) -> None:
-        """Remove the tables of earlier processes, which workers may still be reading."""
+    def remove_tables_except(self, owner: ReplicaOwner) -> None:
+        """Remove the tables of all other processes, which workers may still be reading."""
         try:
-            own = tables_of(self._kernel.ring.owner, self._tables)
+            kept = tables_of(owner, self._tables)
             for name in self._tables.names():
-                if name not in own:
+                if name not in kept:
                     self._tables.remove(name)
         except OSError as error:
             self._stop_node(error)
-        self._has_removed_predecessors = True
 
     async def finish_draft(self) -> None:
         """Copy the rest of the store, letting the node's other tasks run in between."""
@@ -176,7 +177,7 @@ class KeyMirror:
         """Make a frozen replica's table durable, and return whether there is a table at all."""
         self.follow(replica)
         self.publish()
-        if self._table is None or self._table.needs_replacing():
+        if not await self._is_table_intact():  # This is the last chance to repair it from memory.
             self._begin_draft()
         await self.finish_draft()
         table = self._table
@@ -191,13 +192,23 @@ class KeyMirror:
             await self._kernel.runtime.disk.sync()
         except OSError as error:
             # It hasn't missed a write, so it is as good as the table of a killed process.
-            self._report(error, "the keys will survive a restart, but not a reboot")
+            self._report(error, "the keys will survive a restart, but not a reboot; check the disk")
         return True
+
+    async def _is_table_intact(self) -> bool:
+        table = self._table
+        if table is None or table.needs_replacing():
+            return False
+        return await self._kernel.runtime.work(table.is_intact) and table is self._table
 
     # Drafts.
 
-    def _replace_if_needed(self) -> None:
-        if self._table is not None and not self._is_closed and self._table.needs_replacing():
+    def _check_table(self) -> None:
+        if self._table is None or self._is_closed:
+            return
+        if self._free_space() < self._reserved_space():
+            self._fail(OSError("durable data needs the rest of the disk"))
+        elif self._table.needs_replacing():
             self._begin_draft()
 
     def _begin_draft(self) -> None:
@@ -267,15 +278,19 @@ class KeyMirror:
     def _report_failure(self) -> None:
         if self._failure and self._store is not None and self._clock.now() >= self._report_at:
             self._report_at = self._clock.now() + REPORT_INTERVAL
-            self._report(self._failure, "reads are slower, and a crash would lose in-memory keys")
+            self._report(
+                self._failure,
+                "reads are slower, and a restart may lose the in-memory keys; check that the disk "
+                f"works and has {ceil(self._space_for_retry() / limits.MIB)} MiB free",
+            )
 
-    def _report(self, error: OSError | str, effect: str) -> None:
+    def _report(self, error: OSError | str, advice: str) -> None:
         log_event(
             self._kernel.telemetry.emit,
             "error",
             "kv.keys_not_saved",
             reason=f"cannot write {TABLE_PREFIX}* in the data directory: {error}",
-            advice=f"{effect}; check the free disk space, or turn off kv.mirror",
+            advice=advice,
         )
 
     def _withdraw(self) -> None:
@@ -327,8 +342,9 @@ class KeyMirror:
             self._close()
 
     async def _maintain(self) -> None:
-        self._replace_if_needed()
-        if self._clock.now() >= self._retry_at and await self._should_retry():
+        self._check_table()
+        is_retry_due = self._clock.now() >= self._retry_at and not self._is_closed
+        if is_retry_due and self._free_space() >= self._space_for_retry():
             self._begin_draft()
         await self.finish_draft()
         self._report_failure()
@@ -336,14 +352,22 @@ class KeyMirror:
             await self._kernel.runtime.work(self._withdrawn[0].close)
             del self._withdrawn[0]
 
-    async def _should_retry(self) -> bool:
+    def _free_space(self) -> float:
         try:
-            free, _ = await self._kernel.runtime.disk.space()
+            return self._tables.free_space()
         except OSError:
-            return False
-        is_wanted = self._table is None and not self._is_closed
-        # Half-empty pages can double the size, and the keys need room to grow.
-        return is_wanted and self._store is not None and free > 3 * self._store.size + SPARE_SPACE
+            return inf  # If the disk has a problem, a write will report it.
+
+    def _reserved_space(self) -> int:
+        assert self._replica is not None
+        # Only a large table frees enough to be worth the keys, and a stopping node needs no space.
+        is_large = self._replica.store.size > LARGE_STORE
+        return RESERVED_SPACE if is_large and not self._replica.is_frozen else 0
+
+    def _space_for_retry(self) -> int:
+        assert self._store is not None
+        # Half-empty pages can double the size.
+        return 2 * self._store.size + limits.MIB + self._reserved_space()
 
     def _close(self) -> None:
         """Leave the table to the next process. Whatever it lacks must never be acknowledged."""

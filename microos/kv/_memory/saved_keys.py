@@ -130,7 +130,7 @@ class SavedKeys:
         replica = self._driver.core.replica
         replica.restored = None
         self._mirror.follow(replica)
-        self._mirror.remove_predecessors()
+        self._mirror.remove_tables_except(replica.me)
         # The leader holds the slots for this node for as long as it announces saved keys.
         self._kernel.members.adverts.withdraw_saved_keys()
         log_event(
@@ -148,12 +148,13 @@ class SavedKeys:
         if not self._kernel.settings.ring.participate:
             raise UnusableMirrorError("ring.participate has been turned off")
         owner = only_current_owner(self._kernel.ring.current()[0])
-        if owner is None:
+        if owner is None or owner == self._kernel.ring.owner:
             raise UnusableMirrorError("the ring has other owners than the process that saved them")
         return owner
 
     async def _load(self, owner: ReplicaOwner) -> None:
         """Load the former owner's mirror into `Replica.restored`, and mirror that in turn."""
+        self._mirror.remove_tables_except(owner)  # Each crash during a restore leaves a copy.
         header, contents = await self._read_mirror(owner)
         replica = self._driver.core.replica
         # New writes must get later timestamps than the restored ones.

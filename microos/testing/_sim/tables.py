@@ -46,6 +46,9 @@ class SimulatedTable:
     def needs_replacing(self) -> bool:
         return self.is_bloated or not self.exists()
 
+    def is_intact(self) -> bool:
+        return not self._is_disowned
+
     def disown(self) -> None:
         self._is_disowned |= self.has_writer
 
@@ -85,6 +88,9 @@ class SimulatedTables:
 
     def names(self) -> list[str]:
         return sorted(self._disk.tables)
+
+    def free_space(self) -> float:
+        return 0 if self._disk.full else self._disk.capacity - self._disk.used
 
     def create(self, name: str, size: int) -> SimulatedTable:
         table = SimulatedTable(name, self._disk, self._process)

@@ -347,7 +347,7 @@ CANARIES = (
         name="keeps-the-previous-mirror",
         breaks="Workers read a dead agent's values after its successor has changed them.",
         module="microos.kv._memory.mirror",
-        text="            self.remove_predecessors()",
+        text="            self.remove_tables_except(replica.me)",
         replacement="            pass",
         scenario="tests/unit/kv/memory/test_mirror.py::"
         "test_a_new_agent_withdraws_the_table_of_the_old_one",

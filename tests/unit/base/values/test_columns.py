@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from pydantic import BaseModel, Field, SecretStr, field_serializer, field_validator
+from pydantic import BaseModel, Field, SecretStr, create_model, field_serializer, field_validator
 
 from microos._base.values import codec_of
 from microos._base.values.writer import COLUMN_MIN
@@ -129,6 +129,16 @@ def test_one_lossy_item_among_many_is_reported() -> None:
 
     with pytest.raises(TypeError, match=r"does not survive .* at `\$\[20\]\.name`"):
         codec_of(list[Account], "test").encode(accounts)
+
+
+@pytest.mark.parametrize(("old", "new"), [(0.5, Decimal("0.50")), (1, True)])
+def test_an_equal_default_of_another_type_does_not_replace_a_value(old: Any, new: Any) -> None:
+    kind = type(old) | type(new)
+    sender, reader = (create_model("Fee", rate=(kind, each)) for each in (old, new))
+
+    decoded = codec_of(reader, "test").decode(codec_of(sender, "test").encode(sender()))
+
+    assert repr(decoded.rate) == repr(old)
 
 
 def test_a_wide_cycle_is_rejected() -> None:

@@ -134,6 +134,19 @@ def test_a_writer_may_die_between_a_commit_and_its_digest(tmp_path: Path) -> Non
     assert tables.load(NAME).values == {b"key": b"new"}
 
 
+@pytest.mark.parametrize("suffix", ["", "-lock", "-state"])
+def test_a_writer_notices_a_changed_key_and_a_deleted_file(tmp_path: Path, suffix: str) -> None:
+    with closing(LmdbTables(tmp_path).create(NAME, SIZE)) as table:
+        table.write({b"session": b"ann"})
+        assert (table.is_intact(), table.needs_replacing()) == (True, False)
+
+        with (tmp_path / NAME).open("r+b", buffering=0) as file:
+            os.pwrite(file.fileno(), file.read().replace(b"session", b"section"), 0)
+        (tmp_path / f"{NAME}{suffix}").unlink()
+
+        assert (table.is_intact(), table.needs_replacing()) == (False, True)
+
+
 def test_a_disowned_table_is_rejected(tmp_path: Path) -> None:
     tables = LmdbTables(tmp_path)
     with closing(tables.create(NAME, SIZE)) as table:
@@ -180,15 +193,25 @@ def test_a_paused_reader_makes_the_table_need_replacing(tmp_path: Path) -> None:
 @pytest.mark.proc
 def test_a_reader_rejects_a_damaged_value_and_another_lock_file(tmp_path: Path) -> None:
     tables = LmdbTables(tmp_path)
-    with writer_in(tmp_path), (tmp_path / NAME).open("r+b", buffering=0) as file:
+    with writer_in(tmp_path) as writer, (tmp_path / NAME).open("r+b", buffering=0) as file:
         os.pwrite(file.fileno(), file.read().replace(b"value 1", b"value 2"), 0)
         with pytest.raises(OSError, match="damaged"):
             tables.open(NAME).get(KEYS[0])
+        assert write(writer, 0)
 
         lock = tmp_path / f"{NAME}-lock"
         Path(shutil.copy(lock, tmp_path / "copy")).rename(lock)
         with pytest.raises(OSError, match="other files"):
             tables.open(NAME)
+
+
+@pytest.mark.proc
+@pytest.mark.linux("a limit on the address space")
+def test_a_table_fits_into_a_limited_address_space(tmp_path: Path) -> None:
+    code = WRITER.replace(str(SIZE), str(2**30))
+    command = ["sh", "-c", 'ulimit -v 2000000 && exec "$@"', "sh", sys.executable, "-c", code]
+
+    assert subprocess.check_output([*command, tmp_path], input=b"1\n") == b"False\n"
 
 
 DYING_READER = f"""

@@ -157,6 +157,36 @@ def test_a_write_that_the_table_refuses_withdraws_it_until_there_is_space() -> N
     assert sum("kv.keys_not_saved" in each for each in site.warnings) == 1
 
 
+def test_a_large_table_gives_way_to_durable_data_but_returns_for_a_stop() -> None:
+    site = MirroredSite()
+
+    async def steps() -> None:
+        site.disk.capacity = site.disk.used + 40 * 2**20
+        await site.cluster.sleep(4.0)
+        assert await site.check_a_write()
+
+        await site.sessions(site.agents[AGENT]).put_many(dict.fromkeys("123456789", "x" * 10**6))
+        await site.cluster.sleep(10.0)
+        assert not site.disk.tables
+
+        await site.stop(site.agents[AGENT])
+        assert await site.sessions().exists("1")
+
+    site.run(steps)
+
+
+def test_a_stop_repairs_a_damaged_table_from_memory() -> None:
+    site = MirroredSite()
+
+    async def steps() -> None:
+        site.table.disown()
+        await site.stop(site.agents[AGENT])
+        await site.sessions().put("bob", "waits for the next agent")
+        assert await site.sessions().exists("ann")
+
+    site.run(steps)
+
+
 def test_an_agent_that_cannot_withdraw_its_table_stops(monkeypatch: pytest.MonkeyPatch) -> None:
     site = MirroredSite()
 
@@ -277,6 +307,7 @@ def test_an_agent_that_dies_at_any_write_to_a_table_loses_nothing_that_it_has_ac
         with suppress(MicroosError):
             acknowledged = await counters.incr("count", timeout=30.0)
         await site.cluster.wait_until(lambda: not dies, 60.0)
+        assert len(site.disk.tables) == 2  # The original, and only the latest attempt to copy it.
         await counters.put("other", 0, timeout=60.0)
 
         assert await counters.get("count") in (acknowledged, 2)
