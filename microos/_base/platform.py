@@ -3,7 +3,7 @@
     Need                        Linux                        macOS
     durable writes              fdatasync, fsync             F_FULLFSYNC
     preallocation               posix_fallocate              none; the caller writes zeros
-    noticing a remount          a tag on the cached inode    none
+    noticing a remount          sysfs, or a tag in memory    none
     other processes             /proc/PID                    ps
     boot ID                     /proc/sys/kernel/random      sysctl kern.bootsessionuuid
     stalled connections         TCP_INFO                     none; TCP's own timeout applies
@@ -140,6 +140,20 @@ def write_at(descriptor: int, buffers: Sequence[memoryview], offset: int) -> int
     if hasattr(os, "pwritev"):  # Python lacks it if it was built for a macOS older than 11.
         return os.pwritev(descriptor, buffers, offset)
     return os.pwrite(descriptor, b"".join(buffers), offset)
+
+
+def mount_instance(path: str) -> int:
+    """Return a number that changes if a file's file system is mounted anew, or 0 if there is none.
+
+    ext4, XFS and some others create a directory in sysfs at that time, but not for a bind mount.
+    """
+    with suppress(OSError):
+        device = os.stat(path).st_dev
+        name = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").readlink().name
+        for kind in ("ext4", "xfs", "f2fs"):
+            with suppress(FileNotFoundError):
+                return os.stat(f"/sys/fs/{kind}/{name}").st_ino
+    return 0
 
 
 def tag_in_memory(descriptor: int) -> None:

@@ -152,13 +152,12 @@ def in_node(call: Coroutine[Any, Any, R]) -> Awaitable[R]:
     return front_end.submit(call)  # type: ignore[no-any-return]
 
 
-async def checkpoint() -> None:
+def checkpoint() -> Awaitable[None]:
     """Let other tasks run and notice a cancellation, in an operation that needs no I/O."""
     front_end = current_front_end.get()
     if front_end is None:
-        await trio.lowlevel.checkpoint()
-    else:
-        await front_end.checkpoint()
+        return trio.lowlevel.checkpoint()  # noqa: ASYNC105 - the caller awaits it
+    return front_end.checkpoint()  # type: ignore[no-any-return]
 
 
 def in_node_now(function: Callable[[], object]) -> None:

@@ -53,16 +53,17 @@ GARBAGE_MIN = 32 * limits.MIB
 """A file is replaced once it exceeds `GROWTH_MAX` times its contents by this many bytes."""
 
 MARKS = 512 * limits.KIB
-"""The state file starts with this many marks of one byte, and ends with five 64-bit numbers."""
+"""The state file starts with this many marks of one byte, and ends with six 64-bit numbers."""
 
-STATE_SIZE = MARKS + 5 * 8
+STATE_SIZE = MARKS + 6 * 8
 DIGEST = 0
 """The XOR of all records' checksums."""
 NEXT_DIGEST = 1
 """The same after the commit in progress, because the writer may be killed on either side of it."""
 FILE_IDENTITY = 2
 LOCK_IDENTITY = 3
-IS_DAMAGED = 4
+MOUNT_INSTANCE = 4
+IS_DAMAGED = 5
 """Set by a reader that has found a wrong checksum."""
 
 _RECORD_HEAD = Struct("<QH")
@@ -102,7 +103,7 @@ class LmdbTables:
         if _digest_of(values.items()) not in (state[DIGEST], state[NEXT_DIGEST]):
             raise OSError("it is damaged, or has missed a write")
         is_same_file = bool(platform.boot_id()) and state[FILE_IDENTITY] == _identity_of(path)
-        return LoadedTable(values, is_latest=is_same_file and not platform.has_lost_tag(path))
+        return LoadedTable(values, is_latest=is_same_file and _has_stayed_mounted(path, state))
 
     def remove(self, name: str) -> None:
         (self._directory / name).unlink(missing_ok=True)
@@ -137,6 +138,7 @@ class LmdbWriter:
             self._file = on_failure.enter_context(path.open("rb", buffering=0))
             self._statuses = self._stat_files()
             platform.tag_in_memory(self._file.fileno())
+            self._state[MOUNT_INSTANCE] = platform.mount_instance(self._path)
             # Readers stay away until now, so that none can be paused while we wait for its lock.
             self._state[FILE_IDENTITY] = _identity_of(self._path)
             self._state[LOCK_IDENTITY] = _identity_of(self._path + LOCK_SUFFIX)
@@ -332,6 +334,14 @@ def _require_live_writer(path: str) -> None:
         except BlockingIOError:
             return
     raise OSError("its writer has exited")
+
+
+def _has_stayed_mounted(path: str, state: memoryview) -> bool:
+    instance = platform.mount_instance(path)
+    if instance and state[MOUNT_INSTANCE]:
+        return instance == state[MOUNT_INSTANCE]
+    # This works on any file system, but the tag also goes when the kernel shrinks its caches.
+    return not platform.has_lost_tag(path)
 
 
 def _identity_of(path: str) -> int:

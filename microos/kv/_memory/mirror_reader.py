@@ -46,7 +46,7 @@ class MirrorReader:
             "microos_kv_reads_in_place",
             "Keys that this process has read from its member's file, without a request.",
             registry=kernel.telemetry.metrics,
-        )
+        ).labels()
         self._owner: ReplicaOwner | None = None
         """The ring's owner, if it has only one and this node is running."""
         self._mirror: _OpenMirror | None = None
@@ -57,8 +57,10 @@ class MirrorReader:
 
     def is_available(self) -> bool:
         """Return whether `read` is worth trying, and open the table if necessary."""
+        if self._mirror is not None:
+            return True
         owner = self._owner
-        if self._mirror is None and owner is not None and self._timer() >= self._open_at:
+        if owner is not None and self._timer() >= self._open_at:
             self._open_at = self._timer() + OPEN_INTERVAL
             with suppress(OSError):
                 self._mirror = self._open(owner)

@@ -185,8 +185,8 @@ class SavedKeys:
         header = decode_header(contents.pop(HEADER))
         if not (header.is_sealed or is_latest):
             raise UnusableMirrorError(
-                "the file wasn't closed, and may have missed writes, because it is a copy or has "
-                "left the operating system's cache, as it does at a reboot or a remount"
+                "the file wasn't closed, and may have missed writes, because it is a copy, or "
+                "there may have been a reboot or a remount"
             )
         return header, contents
 

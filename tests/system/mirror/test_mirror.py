@@ -105,3 +105,6 @@ def test_a_file_that_was_not_closed_is_not_trusted_after_a_remount(tmp_path: Pat
 
     assert visit(tmp_path, "disk/volume", "killed", setup=mount) == (1, False)
     assert visit(tmp_path, "disk/volume", "killed", setup=mount) == (1, True)
+
+    without_sysfs = f"{mount} && mount -t tmpfs tmpfs /sys/fs"
+    assert visit(tmp_path, "disk/volume", "killed", setup=without_sysfs) == (1, True)

@@ -283,6 +283,7 @@ def test_an_agent_that_dies_at_any_write_to_a_table_loses_nothing_that_it_has_ac
     """Whether the agent dies, for each of the next writes."""
 
     def write_or_die(table: SimulatedTable, changes: Mapping[bytes, bytes | None]) -> None:
+        assert len(site.disk.tables) <= 2  # The original, and only the latest attempt to copy it.
         is_last = table.has_writer and bool(dies) and dies.pop(0)
         if is_written or not is_last:
             write(table, changes)
@@ -307,7 +308,6 @@ def test_an_agent_that_dies_at_any_write_to_a_table_loses_nothing_that_it_has_ac
         with suppress(MicroosError):
             acknowledged = await counters.incr("count", timeout=30.0)
         await site.cluster.wait_until(lambda: not dies, 60.0)
-        assert len(site.disk.tables) == 2  # The original, and only the latest attempt to copy it.
         await counters.put("other", 0, timeout=60.0)
 
         assert await counters.get("count") in (acknowledged, 2)
