@@ -133,7 +133,7 @@ def test_one_lossy_item_among_many_is_reported() -> None:
 
 @pytest.mark.parametrize(("old", "new"), [(0.5, Decimal("0.50")), (1, True)])
 def test_an_equal_default_of_another_type_does_not_replace_a_value(old: Any, new: Any) -> None:
-    kind = type(old) | type(new)
+    kind: Any = type(old) | type(new)
     sender, reader = (create_model("Fee", rate=(kind, each)) for each in (old, new))
 
     decoded = codec_of(reader, "test").decode(codec_of(sender, "test").encode(sender()))
