@@ -26,6 +26,7 @@ from typing import NoReturn
 import trio
 
 from microos._base import limits
+from microos._base.backoff import Backoff
 from microos._base.clock import next_second
 from microos._base.codec import encode
 from microos._base.telemetry.log_record import log_event
@@ -42,9 +43,9 @@ SMALL_STORE = 256 * limits.KIB
 """A store of up to this many bytes is copied at once, so that a new node's first write is safe."""
 
 CHECK_INTERVAL = 2.0
-"""Seconds between checks of the table, and before the first retry after a failure."""
+"""Seconds between checks of the table."""
 
-RETRY_DELAY_MAX = 60.0
+RETRY_BACKOFF = Backoff(2.0, 60.0)
 
 REPORT_INTERVAL = 60.0
 """Seconds between log events about a failure, which keep `microos doctor` reporting it."""
@@ -88,8 +89,7 @@ class KeyMirror:
         """Why there is no table although there should be, if that is the case."""
         self._report_at = -inf
         self._retry_at = inf
-        self._retry_delay = 0.0
-        """Seconds that the last retry was put off for, or 0 if the last copy has succeeded."""
+        self._retries = 0
         self._has_removed_predecessors = False
         self._is_closed = False
         self._has_work = trio.Event()
@@ -253,7 +253,7 @@ class KeyMirror:
         if self._failure:
             self._failure = ""
             self._report_at = -inf
-            self._retry_delay = 0.0
+            self._retries = 0
             log_event(self._kernel.telemetry.emit, "info", "kv.mirror_resumed")
 
     def _header(self) -> bytes:
@@ -271,8 +271,8 @@ class KeyMirror:
         self._withdraw()
         self._failure = str(error)
         self._report_failure()
-        self._retry_delay = min(2 * self._retry_delay or CHECK_INTERVAL, RETRY_DELAY_MAX)
-        self._retry_at = self._clock.now() + self._retry_delay
+        self._retry_at = self._clock.now() + RETRY_BACKOFF.delay(self._retries)
+        self._retries += 1
         self._has_work.set()
 
     def _report_failure(self) -> None:
