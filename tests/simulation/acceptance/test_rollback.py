@@ -107,11 +107,16 @@ def test_a_node_drops_its_leases_and_resynchronizes(role: str, voters: int, new_
         cluster.start_soon(hold)
         await cluster.sleep(0.5)
         leader = cluster.leader()
+        term = cluster[leader].statistics().raft_term
         cluster.crash(leader)
+        if voters > 1:  # A quick return could cause a second election.
+            await cluster[(leader + 1) % voters].config.set("elected", True, timeout=10.0)
         cluster.restart(leader)
         await cluster.sleep(3.0)
         for _ in range(10):
             await node.config.set("price", 0)
+        # After more elections in both histories, a subscription is allowed to miss events.
+        assert role != "learner" or node.statistics().raft_term == term + 1
         await stock.put("book", 0)
         await placed.publish("abandoned")
         await cluster.wait_until(lambda: handled == seen["events"] == ["abandoned"], 10.0)
