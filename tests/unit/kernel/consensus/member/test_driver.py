@@ -39,6 +39,8 @@ def test_the_next_command_carries_the_commit_index_to_followers(
         await cluster.ready()
         await cluster.sleep(5.0)
         leader, follower = (cluster[(cluster.leader() + step) % 3] for step in (0, 1))
+        for number in range(3):  # A random slow fsync would leave time for announcements.
+            cluster.disk(number, sync=0.0002)
         without_entries.clear()
         for count in range(50):
             await leader.config.set("counter", count)
