@@ -14,6 +14,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from microos import Settings
 from microos._base.codec import encode_in_order
 from microos._base.limits import SERIES_MAX
 from microos._base.telemetry.distribution import Distribution
@@ -302,7 +303,8 @@ def test_callers_see_the_time_before_an_instance_starts_its_handler() -> None:
         assert traffic.handlers["work", "n1"].total.durations.quantile(0.5) < 0.1
 
     work = Work(1, 2)
-    run_cluster(scenario, 3, seed=1, services=work)
+    # With the `local` preset, a pause of this length occasionally costs the node its link.
+    run_cluster(scenario, 3, seed=1, services=work, settings=Settings.lan())
 
 
 @pytest.mark.slow
