@@ -77,6 +77,18 @@ class MicroosError(Exception):
     facts: dict[str, object]
     """Structured details about the error, keyed by name."""
 
+    def __init_subclass__(cls, *, name: str | None = None, **keywords: Any) -> None:
+        """Record the `name` by which other services know the class, if it isn't its own."""
+        super().__init_subclass__(**keywords)
+        if name is None:
+            return
+        if not (isinstance(name, str) and name.isidentifier()):
+            raise ValueError(
+                f"{cls.__name__}: an error's name must be an identifier such as 'CardDeclined', "
+                f"got {name!r}"
+            )
+        type.__setattr__(cls, "_declared_name", name)
+
     def __new__(cls, /, *args: Any, **kwargs: Any) -> Self:
         # This can't be done in `__init__`, because subclasses such as dataclasses override it
         # without calling the base class.

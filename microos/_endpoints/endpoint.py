@@ -18,7 +18,7 @@ service notice that a positional parameter has moved.
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterable, Callable, Mapping
+from collections.abc import AsyncIterable, Callable, Mapping, Sequence
 from functools import cached_property, wraps
 from inspect import iscoroutinefunction
 from traceback import TracebackException
@@ -36,6 +36,7 @@ from microos._endpoints import types
 from microos._endpoints.protection import RateLimit, key_function
 from microos.discovery._record import is_internal
 from microos.errors import MicroosError, RejectedError, RemoteProtocolError
+from microos.router._error_classes import declared_errors
 from microos.router._middleware import EncodedContract
 from microos.rpc.messages import APPLICATION, JSON, RETURNS_ITEMS, TAKES_ITEMS
 
@@ -93,6 +94,7 @@ class TypedContract:
         idempotent: bool,
         timeout: float | None,
         yields: bool = False,
+        raises: Sequence[type[MicroosError]] = (),
     ) -> None:
         service, _, function = name.rpartition(".")
         if not service or not function or len(name) > limits.ENDPOINT_LENGTH:
@@ -108,6 +110,7 @@ class TypedContract:
         self.yields = yields
         self.idempotent = idempotent
         self.timeout = timeout
+        self.raises = declared_errors(name, raises)
         self.encoded = EncodedContract(name, idempotent, timeout, APPLICATION)
         """The same endpoint, for a caller that has already encoded the arguments."""
         self.result_codec = codec_of(returns, name)
@@ -238,6 +241,7 @@ class Endpoint(TypedContract):
         limit: RateLimit | None = None,
         scope: str | None = None,
         public: bool = False,
+        raises: Sequence[type[MicroosError]] = (),
     ) -> None:
         self.function: str = function or getattr(handler, "__name__", repr(handler))
         name = f"{service}.{self.function}"
@@ -247,7 +251,11 @@ class Endpoint(TypedContract):
         if is_built_in:
             schema = b""
         else:
-            schema = types.schema(name, signature, handler, idempotent=idempotent)
+            # A task's schema is its fingerprint, which a new timeout must not change.
+            call_timeout = None if self.is_subscriber else timeout
+            schema = types.schema(
+                name, signature, handler, idempotent=idempotent, timeout=call_timeout
+            )
         self.schema = schema
         """The JSON Schema of the arguments and result, encoded deterministically. It is empty for
         built-in endpoints, which are never listed.
@@ -259,6 +267,7 @@ class Endpoint(TypedContract):
             yields=signature.yields,
             idempotent=idempotent,
             timeout=timeout,
+            raises=raises,
         )
         self.handler = handler
         self.internal = internal

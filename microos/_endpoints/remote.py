@@ -17,7 +17,7 @@ The short form declares only the result type, so type checkers accept any argume
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from functools import wraps
 from types import CoroutineType
 from typing import Any, Generic, ParamSpec, TypeVar, overload
@@ -31,6 +31,7 @@ from microos._endpoints.endpoint import Endpoint, TypedContract
 from microos._endpoints.stream import Stream
 from microos._kernel.execution.current_node import current_node
 from microos._kernel.execution.handle import Handle, any_thread, awaited
+from microos.errors import MicroosError
 from microos.router._selection import Fallback, InstanceSelector, select
 
 P = ParamSpec("P")
@@ -231,12 +232,18 @@ class RemoteDecorator(msgspec.Struct, frozen=True):
     name: str
     idempotent: bool
     timeout: float | None
+    raises: Sequence[type[MicroosError]]
 
     def __call__(self, function: F) -> F:
         """Return a stub for the endpoint whose signature `function` describes."""
         service, _, endpoint = self.name.rpartition(".")
         declaration = Endpoint(
-            service, function, function=endpoint, idempotent=self.idempotent, timeout=self.timeout
+            service,
+            function,
+            function=endpoint,
+            idempotent=self.idempotent,
+            timeout=self.timeout,
+            raises=self.raises,
         )
 
         @wraps(function)
@@ -249,23 +256,47 @@ class RemoteDecorator(msgspec.Struct, frozen=True):
 
 @overload
 def remote(
-    name: str, *, idempotent: bool = ..., timeout: float | None = ...
+    name: str,
+    *,
+    idempotent: bool = ...,
+    timeout: float | None = ...,
+    raises: Sequence[type[MicroosError]] = ...,
 ) -> Callable[[F], F]: ...
 @overload
 def remote(
-    name: str, *, yields: type[T], idempotent: bool = ..., timeout: float | None = ...
+    name: str,
+    *,
+    yields: type[T],
+    idempotent: bool = ...,
+    timeout: float | None = ...,
+    raises: Sequence[type[MicroosError]] = ...,
 ) -> RemoteStream[T]: ...
 @overload
 def remote(
-    name: str, *, returns: type[R], idempotent: bool = ..., timeout: float | None = ...
+    name: str,
+    *,
+    returns: type[R],
+    idempotent: bool = ...,
+    timeout: float | None = ...,
+    raises: Sequence[type[MicroosError]] = ...,
 ) -> Remote[R]: ...
 @overload
 def remote(
-    name: str, *, returns: None, idempotent: bool = ..., timeout: float | None = ...
+    name: str,
+    *,
+    returns: None,
+    idempotent: bool = ...,
+    timeout: float | None = ...,
+    raises: Sequence[type[MicroosError]] = ...,
 ) -> Remote[None]: ...
 @overload
 def remote(
-    name: str, *, returns: Any, idempotent: bool = ..., timeout: float | None = ...
+    name: str,
+    *,
+    returns: Any,
+    idempotent: bool = ...,
+    timeout: float | None = ...,
+    raises: Sequence[type[MicroosError]] = ...,
 ) -> Remote[Any]: ...
 def remote(
     name: str,
@@ -274,6 +305,7 @@ def remote(
     yields: Any = UNSET,
     idempotent: bool = False,
     timeout: float | None = None,
+    raises: Sequence[type[MicroosError]] = (),
 ) -> Any:
     """Declare a client stub for an endpoint, so that you can call it without importing its handler.
 
@@ -290,6 +322,8 @@ def remote(
             safe to retry and hedge. Defaults to False.
         timeout: The default timeout for calls, in seconds. If None, the `rpc.timeout` setting
             applies, except to streaming calls, which then have no timeout.
+        raises: The classes to raise for the endpoint's errors of the same names. By default, any
+            class of that name in this process catches an error.
 
     Returns:
         A `Remote` if you pass `returns`, a `RemoteStream` if you pass `yields`, and otherwise a
@@ -311,7 +345,7 @@ def remote(
         5
     """
     if returns is UNSET and yields is UNSET:
-        return RemoteDecorator(name, idempotent, timeout)
+        return RemoteDecorator(name, idempotent, timeout, raises)
     if returns is not UNSET and yields is not UNSET:
         raise TypeError(
             f"{name}: specify either returns=TYPE or, for a streaming endpoint, yields=TYPE"
@@ -323,7 +357,7 @@ def remote(
     if types.is_stream(result_type):
         raise TypeError(f"{name}: specify the stream's item type, such as yields=int")
     contract = TypedContract(
-        name, result_type, yields=is_stream, idempotent=idempotent, timeout=timeout
+        name, result_type, yields=is_stream, idempotent=idempotent, timeout=timeout, raises=raises
     )
     return RemoteStream(contract) if is_stream else Remote(contract)
 

@@ -14,6 +14,7 @@ supports.
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import (
     AsyncGenerator,
     AsyncIterable,
@@ -293,7 +294,14 @@ def is_stream(kind: Any) -> bool:
     return (get_origin(kind) or kind) in (*ASYNC_STREAMS, *SYNC_STREAMS)
 
 
-def schema(name: str, signature: HandlerSignature, handler: Handler, *, idempotent: bool) -> bytes:
+def schema(
+    name: str,
+    signature: HandlerSignature,
+    handler: Handler,
+    *,
+    idempotent: bool,
+    timeout: float | None = None,
+) -> bytes:
     """Return the JSON Schemas of an endpoint's arguments and result, with shared definitions.
 
     `arguments` describes the parameters that can be passed by position, and `keywords`, if present,
@@ -328,6 +336,8 @@ def schema(name: str, signature: HandlerSignature, handler: Handler, *, idempote
         document["returns"] = result_schema
     if idempotent:
         document["idempotent"] = True
+    if timeout is not None:
+        document["timeout"] = "inf" if math.isinf(timeout) else float(timeout)
     if description := _description(handler):
         document["description"] = description
     return _json.encode(document)

@@ -15,10 +15,13 @@ the upstream caller can still restore the original class.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import sys
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from inspect import get_annotations
-from typing import Any, get_type_hints
+from dataclasses import InitVar
+from dis import get_instructions
+from inspect import get_annotations, isfunction
+from typing import Any, ClassVar, get_origin, get_type_hints
 
 from microos._base.exceptions import ORIGIN, importable_name, is_microos_module
 from microos._base.values import UNTYPED, Codec, codec_of
@@ -42,6 +45,97 @@ def is_application_error(error: MicroosError) -> bool:
 def has_application_errors(error: MicroosError) -> bool:
     """Return whether an error or one of its causes needs `capture` or `restore`."""
     return any(map(is_application_error, _causes(error)))
+
+
+# Declarations.
+
+
+def error_name(kind: type[MicroosError]) -> str:
+    """Return the name by which other processes know a class. It isn't inherited."""
+    name: str = vars(kind).get("_declared_name", kind.__name__)
+    return name
+
+
+def declared_errors(
+    endpoint: str, raises: Iterable[type[MicroosError]]
+) -> tuple[type[MicroosError], ...]:
+    """Validate the `raises` option of an endpoint or a stub."""
+    if not isinstance(raises, list | tuple):
+        raise TypeError(f"{endpoint}: raises must be a list of error classes, got {raises!r}")
+    classes: dict[str, type[MicroosError]] = {}
+    for kind in raises:
+        if not (isinstance(kind, type) and _is_application_class(kind)):
+            raise TypeError(
+                f"{endpoint}: raises must list your own subclasses of a microos error, such as "
+                f"`class CardDeclined(microos.RejectedError)`, got {kind!r}"
+            )
+        if classes.setdefault(error_name(kind), kind) is not kind:
+            raise ValueError(
+                f"{endpoint}: raises lists two errors named {error_name(kind)!r}, which callers "
+                "cannot tell apart; rename one of them"
+            )
+    return tuple(classes.values())
+
+
+def declared_fields(kind: type[MicroosError]) -> dict[str, Any]:
+    """Return the type of each public field that a class or one of its bases declares.
+
+    A field is an annotated attribute, or a parameter that `__init__` stores under the same name.
+    Its type is `Any` if the annotation is missing or can't be resolved.
+    """
+    names: list[str] = []
+    for base in reversed(kind.__mro__):
+        if not is_microos_module(base.__module__):
+            names += _annotations(base)
+            names += _stored_parameters(vars(base).get("__init__"))
+    hints = {name: _hint(kind, name) for name in names if _is_public(name)}
+    return {name: hint for name, hint in hints.items() if not _is_pseudo_field(hint)}
+
+
+def _stored_parameters(constructor: object) -> list[str]:
+    """Return the parameters that `__init__` uses as in `self.x = x` or `super().__init__(x=x)`."""
+    if not isfunction(constructor):
+        return []
+    code = constructor.__code__
+    attributes = [each.argval for each in get_instructions(code) if each.opname == "STORE_ATTR"]
+    keywords = [name for each in code.co_consts if isinstance(each, tuple) for name in each]
+    parameters = code.co_varnames[1 : code.co_argcount + code.co_kwonlyargcount]
+    return [name for name in parameters if name in attributes or name in keywords]
+
+
+def _hint(kind: type[MicroosError], name: str) -> Any:
+    """Return an attribute's annotation, or else that of its `__init__` parameter, or `Any`."""
+    for base in kind.__mro__:
+        if is_microos_module(base.__module__):
+            continue
+        parameter = name.lstrip("_")  # As in `self._user = user`.
+        for owner, key in ((base, name), (vars(base).get("__init__"), parameter)):
+            # Resolve only this annotation, because another one may be unresolvable.
+            with suppress(Exception):
+                holder = type("Holder", (), {"__annotations__": {key: _annotations(owner)[key]}})
+                module = getattr(sys.modules.get(base.__module__), "__dict__", {})
+                return get_type_hints(holder, dict(vars(base)), module, include_extras=True)[key]
+    return Any
+
+
+def _annotations(owner: Any) -> dict[str, Any]:
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return get_annotations(owner, format=Format.FORWARDREF)
+    return get_annotations(owner)
+
+
+def _is_pseudo_field(hint: Any) -> bool:
+    return (get_origin(hint) or hint) is ClassVar or isinstance(hint, InitVar)
+
+
+def _is_public(name: str) -> bool:
+    return _is_field(name) and not name.startswith("_") and name not in ("args", "facts", "reason")
+
+
+def _is_application_class(kind: type) -> bool:
+    return issubclass(kind, MicroosError) and not is_microos_module(kind.__module__)
 
 
 # Callee side.

@@ -20,7 +20,15 @@ RPC handler's `Endpoint`, such as `payments.charge`, is stored as an attribute o
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from inspect import isasyncgenfunction, isgeneratorfunction
 from math import inf
 from numbers import Real
@@ -36,6 +44,7 @@ from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.protection import RateLimit
 from microos._endpoints.remote import DECLARATION
 from microos.discovery._record import ServiceRecord, Subscription, is_internal
+from microos.errors import MicroosError
 from microos.event._topic import (
     ATTEMPTS,
     DurableSubscription,
@@ -239,6 +248,7 @@ class Service:
         internal: bool = ...,
         scope: str | None = ...,
         public: bool = ...,
+        raises: Sequence[type[MicroosError]] = ...,
     ) -> Callable[[H], H]: ...
     def rpc(
         self,
@@ -255,6 +265,7 @@ class Service:
         internal: bool = False,
         scope: str | None = None,
         public: bool = False,
+        raises: Sequence[type[MicroosError]] = (),
     ) -> Any:
         """Declare an RPC endpoint. Use it as `@service.rpc` or `@service.rpc(...)`.
 
@@ -288,6 +299,8 @@ class Service:
                 none is required.
             public: Whether to allow unauthenticated calls, unless an authorization rule denies
                 them. Defaults to False.
+            raises: Your own error classes that belong to the endpoint's contract. Others reach the
+                caller too. Empty by default.
 
         Returns:
             The handler itself, so you can still call it directly; or a decorator, if `handler` is
@@ -324,6 +337,7 @@ class Service:
                 limit=limit,
                 scope=scope,
                 public=public,
+                raises=raises,
             )
             self._add_endpoint(endpoint)
             return decorated
@@ -467,6 +481,7 @@ class Service:
         max_interruptions: int = ...,
         at_most_once: bool = ...,
         executor: TaskExecutor = ...,
+        raises: Sequence[type[MicroosError]] = ...,
     ) -> Callable[[H], H]: ...
     def task(
         self,
@@ -484,6 +499,7 @@ class Service:
         max_interruptions: int = TASK_INTERRUPTIONS,
         at_most_once: bool = False,
         executor: TaskExecutor = "process",
+        raises: Sequence[type[MicroosError]] = (),
     ) -> Any:
         """Declare a background task. Use it as `@service.task` or `@service.task(...)`.
 
@@ -517,6 +533,7 @@ class Service:
             executor: Where a `def` function runs. With `"process"`, the default, it must be
                 importable. With `"thread"` it can be a closure, but can't be stopped, and a crash
                 takes the worker down. An `async def` function always runs on the event loop.
+            raises: As for `rpc`. Empty by default.
 
         Returns:
             The function itself, so you can still call it directly; or a decorator, if `function` is
@@ -550,7 +567,7 @@ class Service:
         )
 
         def declare(decorated: H) -> H:
-            self._add_endpoint(TaskEndpoint(self.name, decorated, options))
+            self._add_endpoint(TaskEndpoint(self.name, decorated, options, raises))
             return decorated
 
         return declare if function is None else declare(function)

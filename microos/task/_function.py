@@ -18,7 +18,7 @@ from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.types import is_async, require_awaited
 from microos._kernel.calls.incoming import Handler
 from microos.discovery._eligibility import Standing
-from microos.errors import LimitError, RejectedError
+from microos.errors import LimitError, MicroosError, RejectedError
 from microos.settings import TaskSettings
 from microos.task._commands import FunctionSpec
 from microos.task._context import TaskContext
@@ -146,9 +146,20 @@ class TaskEndpoint(Endpoint):
     is_task = True
     usage = "it is a task; use node.tasks.enqueue(...), whose handle gives you the result"
 
-    def __init__(self, service: str, function: Callable[..., Any], options: TaskOptions) -> None:
+    def __init__(
+        self,
+        service: str,
+        function: Callable[..., Any],
+        options: TaskOptions,
+        raises: Sequence[type[MicroosError]] = (),
+    ) -> None:
         super().__init__(
-            service, function, function=options.name or "", internal=True, timeout=options.timeout
+            service,
+            function,
+            function=options.name or "",
+            internal=True,
+            timeout=options.timeout,
+            raises=raises,
         )
         check_task_name(self.name)
         if self.yields or self.stream_index is not None:
