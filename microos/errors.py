@@ -106,19 +106,39 @@ class MicroosError(Exception):
         Args:
             message: A human-readable description. Empty by default.
             reason: A machine-readable code. Defaults to the class's `reason`.
-            facts: Any further details, which are stored in `facts`.
+            facts: Any further details, which are stored in `facts`. In your own subclass, they also
+                become attributes.
         """
         super().__init__(message)
         if reason is not None:
             self.reason = reason
         self.facts = facts
+        if facts and not type(self).__module__.startswith("microos."):
+            _add_attributes(self, facts)
+
+    @property
+    def error_name(self) -> str:
+        """The stable name of the error's class, even if this process doesn't declare that class."""
+        received = vars(self).get("_received")
+        return str(received.names[0]) if received else _name_of(type(self))
+
+    @property
+    def error_fields(self) -> dict[str, Any]:
+        """The error's public attributes by name, even if this process doesn't declare its class."""
+        return {name: value for name, value in _state_of(self).items() if _is_public(name)}
+
+    def __repr__(self) -> str:
+        if self.error_name == _name_of(type(self)):
+            return super().__repr__()
+        return f"<{super().__repr__()} for {self.error_name} {self.error_fields}>"
 
 
 class UnavailableError(MicroosError):
     """The operation had no effect, so it is safe to retry.
 
     `reason` is `deadline`, `taken`, `draining`, `connection_lost`, `unknown_token`, `retries`,
-    `bind`, `storage`, `events_unavailable` or `provider`, unless a subclass defines its own codes.
+    `bind`, `storage`, `events_unavailable`, `not_idempotent` or `provider`, unless a subclass
+    defines its own codes.
 
     Example:
         >>> list_offers = microos.remote("offers.list", returns=list[str])
@@ -230,10 +250,9 @@ class RejectedError(MicroosError):
     token without a cluster secret uses `no_secret`. Background tasks use `unknown_task` and, for a
     task that never started, `cancelled`, `expired` and `dependency`.
 
-    To reject a call, raise this class or your own subclass from a handler. If the calling process
-    has imported your subclass, the error is re-raised in that process with its type and attributes
-    intact. Otherwise, the caller receives an instance of the nearest base class that it has
-    imported.
+    To reject a call, raise this class or your own subclass from a handler. A caller catches your
+    subclass with any class of the same name, and otherwise finds it in `error_name` and
+    `error_fields`. To rename the class, keep its name with `class New(RejectedError, name="Old")`.
 
     Example:
         >>> stock = microos.Service("stock")
@@ -450,6 +469,32 @@ class SettingsError(MicroosError, ValueError):
 
     def __reduce__(self) -> tuple[object, ...]:
         return type(self), (self.errors,), vars(self)
+
+
+def _name_of(kind: type[MicroosError]) -> str:
+    name: str = vars(kind).get("_declared_name", kind.__name__)
+    return name
+
+
+def _state_of(error: MicroosError) -> dict[str, Any]:
+    state: Any = object.__getstate__(error)
+    if isinstance(state, tuple):  # The class defines `__slots__`.
+        in_dict, in_slots = state
+        return {**in_dict, **in_slots}
+    return {**state}
+
+
+def _is_public(name: str) -> bool:
+    """Return whether an attribute is one of the application's fields."""
+    is_ours = name in ("facts", "http_status") or hasattr(MicroosError, name)
+    return not (is_ours or name.startswith("_"))
+
+
+def _add_attributes(error: MicroosError, facts: dict[str, object]) -> None:
+    for name, value in facts.items():
+        is_method = callable(getattr(type(error), name, None))
+        if _is_public(name) and not is_method:
+            vars(error).setdefault(name, value)
 
 
 def _causes(error: MicroosError) -> Iterator[MicroosError]:

@@ -25,6 +25,9 @@ Origin = Literal["application", "microos", "request"]
 ORIGIN = "_origin"
 """The name of the attribute that holds an error's `Origin`, which `MicroosError.__new__` sets."""
 
+RAISED_AS = "_raised_as"
+"""The name of the attribute that holds the built-in class as which an error was received."""
+
 _BY_NAME = {
     name: kind
     for name, kind in vars(errors).items()
@@ -43,7 +46,13 @@ def error_from_name(name: str, message: str, reason: str) -> MicroosError:
 
 def public_error_name(error: MicroosError) -> str:
     """Return the name of the error's closest public base class, which peers can reconstruct."""
-    return next(kind.__name__ for kind in type(error).__mro__ if kind.__module__ == errors.__name__)
+    raised: type = vars(error).get(RAISED_AS, type(error))
+    return next(kind.__name__ for kind in raised.__mro__ if kind.__module__ == errors.__name__)
+
+
+def is_raised_as(error: BaseException, kinds: type | tuple[type, ...]) -> bool:
+    """Like `isinstance`, but go by the provider's class, since a caller's may have other bases."""
+    return issubclass(vars(error).get(RAISED_AS, type(error)), kinds)
 
 
 def importable_name(module: str) -> str:

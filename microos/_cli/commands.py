@@ -35,6 +35,7 @@ from microos._cli.target import CommandTarget, click, global_options, print_json
 from microos._node.admin.output import missing_notice
 from microos._node.admin.parameters import parse_label
 from microos.errors import MicroosError, UnavailableError, UncertainError
+from microos.rpc.failure import shown_fields
 
 EXIT_CODES = """\b
 Exit codes:
@@ -59,6 +60,10 @@ def run(arguments: Sequence[str]) -> int:
     except (click.Abort, KeyboardInterrupt):
         return INTERRUPTED
     except MicroosError as error:
+        fields = shown_fields(error)
+        if fields is not None and "--json" in arguments:
+            failure = {"type": error.error_name, "reason": error.reason, "message": str(error)}
+            print_json({"error": {**failure, "fields": fields}})
         return report_error("microos", error)
     except OSError as error:
         return report_write_error("microos", error)

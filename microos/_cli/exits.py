@@ -12,6 +12,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 from typing import TextIO
@@ -24,6 +25,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
+from microos.rpc.failure import shown_fields
 
 USAGE = 2
 UNAVAILABLE = 3
@@ -41,6 +43,10 @@ CODES: tuple[tuple[type[MicroosError], int], ...] = (
 def report_error(program: str, error: MicroosError) -> int:
     """Print an error on one line, or one line per invalid setting, and return the exit code."""
     lines = error.errors if isinstance(error, SettingsError) else [" ".join(str(error).split())]
+    fields = shown_fields(error)
+    if fields is not None:
+        suffix = f" {json.dumps(fields, ensure_ascii=False)}" if fields else ""
+        lines = [f"{error.error_name}: {lines[0]}{suffix}"]
     for line in lines:
         _print_error(f"{program}: {escape_for_terminal(line)}\n")
     return next((code for kind, code in CODES if isinstance(error, kind)), 1)

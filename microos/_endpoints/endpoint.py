@@ -91,7 +91,7 @@ class TypedContract:
         name: str,
         returns: Any,
         *,
-        idempotent: bool,
+        idempotent: bool | None,
         timeout: float | None,
         yields: bool = False,
         raises: Sequence[type[MicroosError]] = (),
@@ -111,7 +111,7 @@ class TypedContract:
         self.idempotent = idempotent
         self.timeout = timeout
         self.raises = declared_errors(name, raises)
-        self.encoded = EncodedContract(name, idempotent, timeout, APPLICATION)
+        self.encoded = EncodedContract(name, idempotent, timeout, APPLICATION, self.raises)
         """The same endpoint, for a caller that has already encoded the arguments."""
         self.result_codec = codec_of(returns, name)
         self._item_codec = UNTYPED
@@ -235,7 +235,7 @@ class Endpoint(TypedContract):
         handler: types.Handler,
         *,
         function: str = "",
-        idempotent: bool = False,
+        idempotent: bool | None = False,
         timeout: float | None = None,
         internal: bool = False,
         limit: RateLimit | None = None,
@@ -254,7 +254,7 @@ class Endpoint(TypedContract):
             # A task's schema is its fingerprint, which a new timeout must not change.
             call_timeout = None if self.is_subscriber else timeout
             schema = types.schema(
-                name, signature, handler, idempotent=idempotent, timeout=call_timeout
+                name, signature, handler, idempotent=bool(idempotent), timeout=call_timeout
             )
         self.schema = schema
         """The JSON Schema of the arguments and result, encoded deterministically. It is empty for
@@ -727,7 +727,7 @@ class JsonContract(msgspec.Struct, frozen=True):
     """
 
     name: str
-    idempotent: bool
+    idempotent: bool | None
     yields: bool
     timeout: float | None = None
     keywords: dict[str, Any] = {}

@@ -1,6 +1,6 @@
 """Client stubs, which let you call an endpoint without importing its handler.
 
-    @microos.remote("payments.charge", idempotent=True)
+    @microos.remote("payments.charge")
     async def charge(order_id: str, card: str, amount_cents: int) -> Receipt:
         raise NotImplementedError  # Never runs, but type checkers require a body.
 
@@ -230,7 +230,7 @@ class RemoteDecorator(msgspec.Struct, frozen=True):
     """The decorator that `remote` returns when it isn't given a result type."""
 
     name: str
-    idempotent: bool
+    idempotent: bool | None
     timeout: float | None
     raises: Sequence[type[MicroosError]]
 
@@ -258,7 +258,7 @@ class RemoteDecorator(msgspec.Struct, frozen=True):
 def remote(
     name: str,
     *,
-    idempotent: bool = ...,
+    idempotent: bool | None = ...,
     timeout: float | None = ...,
     raises: Sequence[type[MicroosError]] = ...,
 ) -> Callable[[F], F]: ...
@@ -267,7 +267,7 @@ def remote(
     name: str,
     *,
     yields: type[T],
-    idempotent: bool = ...,
+    idempotent: bool | None = ...,
     timeout: float | None = ...,
     raises: Sequence[type[MicroosError]] = ...,
 ) -> RemoteStream[T]: ...
@@ -276,7 +276,7 @@ def remote(
     name: str,
     *,
     returns: type[R],
-    idempotent: bool = ...,
+    idempotent: bool | None = ...,
     timeout: float | None = ...,
     raises: Sequence[type[MicroosError]] = ...,
 ) -> Remote[R]: ...
@@ -285,7 +285,7 @@ def remote(
     name: str,
     *,
     returns: None,
-    idempotent: bool = ...,
+    idempotent: bool | None = ...,
     timeout: float | None = ...,
     raises: Sequence[type[MicroosError]] = ...,
 ) -> Remote[None]: ...
@@ -294,7 +294,7 @@ def remote(
     name: str,
     *,
     returns: Any,
-    idempotent: bool = ...,
+    idempotent: bool | None = ...,
     timeout: float | None = ...,
     raises: Sequence[type[MicroosError]] = ...,
 ) -> Remote[Any]: ...
@@ -303,7 +303,7 @@ def remote(
     *,
     returns: Any = UNSET,
     yields: Any = UNSET,
-    idempotent: bool = False,
+    idempotent: bool | None = None,
     timeout: float | None = None,
     raises: Sequence[type[MicroosError]] = (),
 ) -> Any:
@@ -318,10 +318,9 @@ def remote(
         returns: The result type. A union such as `Receipt | None` is validated at run time, but
             mypy can't infer it and treats the result as `Any`.
         yields: The item type of a server-streaming endpoint. Use this instead of `returns`.
-        idempotent: Whether a call can be repeated without additional side effects, which makes it
-            safe to retry and hedge. Defaults to False.
-        timeout: The default timeout for calls, in seconds. If None, the `rpc.timeout` setting
-            applies, except to streaming calls, which then have no timeout.
+        idempotent: Pass False to never repeat a call that may have run. By default, the instance
+            that receives the call decides, and True can't overrule it.
+        timeout: The default timeout for calls, in seconds. Defaults to the endpoint's own.
         raises: The classes to raise for the endpoint's errors of the same names. By default, any
             class of that name in this process catches an error.
 
@@ -338,7 +337,7 @@ def remote(
         >>> @stock.rpc
         ... async def count(item: str) -> int:
         ...     return 5
-        >>> @microos.remote("stock.count", idempotent=True)
+        >>> @microos.remote("stock.count")
         ... async def count_stock(item: str) -> int:
         ...     raise NotImplementedError
         >>> await node.call(count_stock, "book")

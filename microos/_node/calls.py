@@ -87,7 +87,7 @@ class CallStarter:
         endpoint: str,
         arguments: tuple[Any, ...],
         *,
-        idempotent: bool,
+        idempotent: bool | None,
         timeout: float,
         only: InstanceSelector | None,
         stream_timeout: float = math.inf,
@@ -128,8 +128,6 @@ class CallStarter:
             A `Stream` if the endpoint yields, and otherwise a coroutine for its single result.
         """
         timeout, key, selector = options
-        if timeout is None and contract.timeout is None:
-            timeout = math.inf  # `rpc.timeout` doesn't apply to streams.
         path = self._kernel.paths.for_streams(current_front_end.get())
         # Without a data path of its own, the call runs in the node's thread.
         scheduler = cast(TaskScheduler, (path or self._kernel.calls).scheduler)

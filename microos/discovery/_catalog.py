@@ -26,7 +26,7 @@ from microos._kernel.membership.health import HealthAdvert, health_of
 from microos._kernel.membership.ring_membership import advert_of
 from microos._kernel.statistics import QueueStatistics
 from microos.discovery._instance import Instance, InstanceChange, changes_between
-from microos.discovery._record import ServiceRecord, decode_record, is_internal
+from microos.discovery._record import EndpointOptions, ServiceRecord, decode_record, is_internal
 from microos.discovery._self_preservation import SelfPreservation
 from microos.errors import LimitError, RemoteProtocolError
 from microos.gossip.members import GossipMember, MemberState
@@ -103,6 +103,13 @@ class ServiceCatalog:
 
     def instances(self, service: str) -> tuple[Instance, ...]:
         return self.snapshot.get(service, ())
+
+    def options(self, service: str) -> dict[str, Mapping[str, EndpointOptions]]:
+        """Return the endpoint options of the instances that announce them, by node ID."""
+        listings = zip(self.instances(service), self.records.get(service, ()), strict=True)
+        return {
+            each.node: record.options for each, record in listings if record.options is not None
+        }
 
     def publish(self, own: dict[str, ServiceRecord]) -> None:
         """Replace the services that this node announces."""

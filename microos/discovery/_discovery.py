@@ -153,13 +153,6 @@ class Discovery(Handle):
             >>> node.discovery.instances("billing")[0].url
             'http://127.0.0.1:8080'
         """
-        _check_name(service)
-        if not is_internal(service):
-            self._kernel.members.require_allowed(service)
-        _check_endpoint_limits(service, endpoints, schemas or {})
-        _check_port(service, port)
-        self._check_not_shadowing(service, endpoints)
-
         record = ServiceRecord(
             name=service,
             version=version,
@@ -170,6 +163,16 @@ class Discovery(Handle):
             subscriptions=subscriptions,
             host=host,
         )
+        self._announce(record)
+
+    def _announce(self, record: ServiceRecord) -> None:
+        service = record.name
+        _check_name(service)
+        if not is_internal(service):
+            self._kernel.members.require_allowed(service)
+        _check_endpoint_limits(service, record.endpoints, record.schemas)
+        _check_port(service, record.port)
+        self._check_not_shadowing(service, record.endpoints)
         _check_decodable(record)
 
         announced = {**self._catalog.own, service: record}
@@ -181,7 +184,7 @@ class Discovery(Handle):
             )
         self._catalog.publish(announced)
 
-        is_own_server = port and not host
+        is_own_server = record.port and not record.host
         if is_own_server:
             self._suggest_telemetry_name(service)
 

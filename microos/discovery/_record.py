@@ -42,6 +42,16 @@ class Subscription(msgspec.Struct, frozen=True, array_like=True):
     """
 
 
+class EndpointOptions(msgspec.Struct, frozen=True, array_like=True):
+    """The options of `Service.rpc` that callers act on."""
+
+    idempotent: bool = False
+    timeout: Annotated[float, msgspec.Meta(gt=0)] | None = None
+
+
+DEFAULT_OPTIONS = EndpointOptions()
+
+
 class ServiceRecord(msgspec.Struct, frozen=True, array_like=True):
     """One service instance, as announced by its node."""
 
@@ -56,6 +66,10 @@ class ServiceRecord(msgspec.Struct, frozen=True, array_like=True):
     subscriptions: Annotated[tuple[Subscription, ...], _EndpointCount] = ()
     host: _Text = ""
     """The host that the service listens on, or an empty string to use the node's host."""
+    options: dict[str, EndpointOptions] | None = None
+    """The options of each endpoint, even an internal one, unless they are the defaults. Built-in
+    services announce None, which keeps every node's record small.
+    """
 
 
 Record = Annotated[tuple[ServiceRecord, ...], msgspec.Meta(max_length=limits.SERVICES_PER_NODE)]

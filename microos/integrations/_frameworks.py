@@ -26,6 +26,8 @@ from microos.errors import (
     UnauthorizedError,
     UnavailableError,
 )
+from microos.router._error_classes import capture, is_application_error
+from microos.rpc.failure import shown_fields
 from microos.trace._web import _record_handled_exception
 
 logger = logging.getLogger("microos.http")
@@ -54,7 +56,10 @@ def public_response(error: MicroosError, method: str, path: str) -> RawResponse:
         logger.error("%s %r failed with status %d", method, path, status, exc_info=error)
         _record_handled_exception()
     elif kind == "rejected":
-        failure.update(type=type(error).__name__, reason=error.reason, message=str(error))
+        failure.update(type=error.error_name, reason=error.reason, message=str(error))
+        capture(error)
+        if fields := shown_fields(error):
+            failure["fields"] = fields
     headers = {"Content-Type": "application/json", "Cache-Control": "no-store"}
     if status == 401:
         headers["WWW-Authenticate"] = "Bearer"
@@ -76,7 +81,7 @@ def _public_status(error: MicroosError, api_status: int) -> int:
 
 
 def _is_deployment_fault(error: MicroosError) -> bool:
-    if origin_of(error) == "application":
+    if origin_of(error) == "application" or is_application_error(error):
         return False
     if type(error) is LimitError:
         return error.reason == "quota"  # A store or a disk is full, however small the request.

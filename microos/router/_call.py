@@ -6,8 +6,8 @@
                                                                             ▼
                                                                    decode ─▶ result
 
-The deadline is computed up front from the call's `timeout` argument, falling back to the endpoint's
-default timeout and then to the node's default. Deadlines propagate: a call made inside a handler
+The deadline is computed up front from the call's `timeout` argument, falling back to the stub's,
+the instances' and then the node's default. Deadlines propagate: a call made inside a handler
 expires at least max(2 ms, 5%) before the handler's own deadline, which leaves the handler time to
 respond. No attempt or backoff extends past the deadline, and middleware is cancelled if it overruns
 the deadline by `MIDDLEWARE_GRACE` seconds.
@@ -25,6 +25,7 @@ from typing import Any
 import msgspec
 
 from microos._base import shared_state
+from microos._base.exceptions import is_raised_as
 from microos._base.security.access import Authorizer, actor, acts_for_operator
 from microos._base.telemetry.durations import FAILED, SpanDurations, is_mismatch, outcome_of
 from microos._base.telemetry.log_record import safe_str
@@ -46,12 +47,12 @@ from microos.router._middleware import (
     compose,
     filter_middleware,
 )
-from microos.router._retry import lacks_endpoint, never_started
+from microos.router._retry import lacks_endpoint, never_started, refuses_repeats
 from microos.router._selection import InstanceSelector
-from microos.router._state import RoutedAttempt, RoutedEndpoint
+from microos.router._state import NO_NODES, RoutedAttempt, RoutedEndpoint
 from microos.router._tags import SplitTags
 from microos.rpc.failure import load_of
-from microos.rpc.messages import ResponseFrame
+from microos.rpc.messages import JSON, REPEATABLE, ResponseFrame
 from microos.rpc.metadata import Metadata
 
 MARGIN_MIN = 0.002
@@ -176,12 +177,15 @@ class CallDispatcher:
     ) -> Any:
         """Make a call and return its result. See `Routing.call` for arguments and errors."""
         now = self._scheduler.now()
-        deadline = self._deadline(contract, timeout, now)
         name = contract.name
         shared = self._shared
         endpoint = shared.endpoints.get(name)
         if endpoint is None or not endpoint.service.was_known:
             endpoint = await self._look_up_in_node(name)
+        if timeout is None:
+            fallback = shared.timeout if streams is None else inf
+            timeout = contract.timeout or endpoint.default_timeout(selector, fallback)
+        deadline = self._deadline(contract, timeout, now)
 
         # Describe the call, in the form in which middleware sees it too.
         span = shared.recorder.span("call", name, durations=shared.durations)
@@ -209,6 +213,7 @@ class CallDispatcher:
                 now = self._scheduler.now()
 
             if self.has_middleware:
+                _mark(call, is_repeatable=endpoint.is_idempotent(contract.idempotent))
                 with span.as_current():
                     result = await self._run_middleware(call)
             else:
@@ -244,14 +249,12 @@ class CallDispatcher:
         look_up = partial(self._shared.look_up, name)
         return await self._scheduler.in_node(run_inline(look_up))
 
-    def _deadline(self, contract: EndpointContract, timeout: float | None, now: float) -> float:
+    def _deadline(self, contract: EndpointContract, timeout: float, now: float) -> float:
         """Return the deadline for a call that starts now.
 
         Raises:
             UnavailableError: If the enclosing handler's deadline leaves no time for the call.
         """
-        if timeout is None:
-            timeout = self._shared.timeout if contract.timeout is None else contract.timeout
         if not timeout > 0.0:  # Unlike `<=`, this also rejects NaN.
             raise ValueError(f"{contract.name}: the timeout must be positive, got {timeout!r}")
         outer = current_deadline.get()
@@ -274,7 +277,7 @@ class CallDispatcher:
             except UnavailableError as error:
                 # `UnavailableError` promises that no handler ran, but middleware may raise it after
                 # an attempt that did start one.
-                if call._attempts_started:
+                if call._attempts_started and is_raised_as(error, UnavailableError):
                     raise _interrupted_error(call, error) from error
                 raise
         # We only get here if the timeout has cancelled the chain.
@@ -315,14 +318,23 @@ class CallDispatcher:
                 f"call to {call.endpoint!r} was not sent: deadline exceeded; increase the timeout",
                 reason="deadline",
             )
+        may_have_run = call.attempt > 0 and call._may_have_run  # Middleware may proceed twice.
         with shared_state.lock:
             service.budget.record_call(now)
-            candidate = endpoint.choose(now, call.key, call._selector)
-            assert candidate is not None  # No instance has declined the call yet.
+            unsafe = endpoint.not_idempotent if may_have_run and call.idempotent else NO_NODES
+            candidate = endpoint.choose(now, call.key, call._selector, declined=unsafe)
+            if candidate is None:
+                raise UnavailableError(
+                    f"call to {call.endpoint!r} was not repeated: no instance is idempotent",
+                    reason="not_idempotent",
+                )
             attempt = endpoint.begin(candidate, now, call.key, call._selector)
             call._latest_attempt = attempt
         call.attempt += 1
         call.instance = attempt.instance
+        if not may_have_run:
+            claim = call._contract.idempotent
+            _mark(call, is_repeatable=endpoint.is_idempotent_on(attempt.instance, claim))
         return EncodedCall(call, body, endpoint, endpoint.policy.retry, attempt)
 
     async def _retry(self, encoded: EncodedCall, failure: MicroosError) -> Any:
@@ -336,7 +348,8 @@ class CallDispatcher:
                 if retry_at > self._scheduler.now():
                     await self._scheduler.sleep_until(retry_at)
                 with shared_state.lock:
-                    attempt = call._latest_attempt = _route_retry(encoded, self._scheduler.now())
+                    attempt = _route_retry(encoded, failure, self._scheduler.now())
+                    call._latest_attempt = attempt
                 call.attempt += 1
                 call.instance = attempt.instance
                 try:
@@ -361,6 +374,10 @@ class CallDispatcher:
             encoded.has_renewed_token = await self._try_to_renew_token(call)
             if encoded.has_renewed_token:
                 return self._scheduler.now()
+
+        if refuses_repeats(error) and call.idempotent and not call._may_have_run:
+            encoded.was_refused = True
+            return self._scheduler.now()
 
         assert call.instance is not None
         retry_state.failed(call.instance.node, error)
@@ -428,7 +445,7 @@ class CallDispatcher:
             else:
                 waiter: OutcomeWaiter = self._scheduler.waiter()
                 cancel = encoded.post(self._calls, attempt, waiter.settle)
-                if call._contract.idempotent:  # Only then may a second instance run the call too.
+                if call._flags & REPEATABLE:  # Only then may a second instance run the call too.
                     request = HedgeableRequest(encoded, attempt, cancel)
                     response = await self._wait_hedged(request, waiter)
                 else:
@@ -443,10 +460,11 @@ class CallDispatcher:
             call._span.record_attempt(number, attempt.instance.name, now - attempt.since, to_raise)
 
             try:
-                if isinstance(to_raise, MicroosError) and has_application_errors(to_raise):
+                if isinstance(to_raise, MicroosError) and self._must_restore(call, to_raise):
                     # Rebuilding the application's exception class runs its code, so it needs the
                     # executor.
-                    to_raise = await self._executor(partial(restore, to_raise))
+                    raises = getattr(call._contract, "raises", ())
+                    to_raise = await self._executor(partial(restore, to_raise, raises))
                     # A plain `raise` would add `error` to the traceback, as the context.
                     raise to_raise from to_raise.__cause__
                 if to_raise is error:
@@ -472,6 +490,11 @@ class CallDispatcher:
         if self.has_middleware:  # We may then be outside the application's thread.
             return await self._executor(partial(result.decode_attempt, call._contract))
         return result
+
+    def _must_restore(self, call: OutgoingCall, error: MicroosError) -> bool:
+        # What a gateway passes on must not depend on the classes that its process happens to have.
+        is_for_application = self.has_middleware or not call._flags & JSON
+        return is_for_application and has_application_errors(error)
 
     def _stream(self, encoded: EncodedCall, attempt: RoutedAttempt) -> Awaitable[ResponseFrame]:
         """Send a streaming call, and transfer its items until it ends.
@@ -543,22 +566,38 @@ def _is_hedge_due(encoded: EncodedCall, newest: RoutedAttempt, now: float) -> bo
     return len(endpoint.candidates) > 1 and now - newest.since >= delay
 
 
-def _route_retry(encoded: EncodedCall, now: float) -> RoutedAttempt:
+def _mark(call: OutgoingCall, *, is_repeatable: bool) -> None:
+    """Decide whether a call may be repeated. This must not change once it may have run."""
+    if is_repeatable:
+        call._flags |= REPEATABLE
+    else:
+        call._flags &= ~REPEATABLE
+
+
+def _route_retry(encoded: EncodedCall, failure: MicroosError, now: float) -> RoutedAttempt:
     """Choose the instance for a call's next attempt, or raise the call's final error."""
     call = encoded.call
     retry_state = encoded.retry_state
+    endpoint = encoded.endpoint
+    declined = retry_state.declined
+    if call._may_have_run and call.idempotent:
+        declined = declined | endpoint.not_idempotent
     try:
-        candidate = encoded.endpoint.choose(
-            now, call.key, call._selector, tried=retry_state.nodes, declined=retry_state.declined
+        candidate = endpoint.choose(
+            now, call.key, call._selector, tried=retry_state.nodes, declined=declined
         )
     except MicroosError as error:
         if retry_state.last is not None:
             error.__cause__ = retry_state.last
         raise retry_state.final_error(error)  # noqa: B904 - `from` would replace a handler's cause
     if candidate is None:  # Every instance has declined the call.
-        assert retry_state.last is not None
-        raise retry_state.final_error(retry_state.last)
-    return encoded.endpoint.begin(candidate, now, call.key, call._selector)
+        raise retry_state.final_error(failure)
+    attempt = endpoint.begin(candidate, now, call.key, call._selector)
+    if not call._may_have_run:
+        claim = False if encoded.was_refused else call._contract.idempotent
+        _mark(call, is_repeatable=endpoint.is_idempotent_on(attempt.instance, claim))
+        retry_state.idempotent = call.idempotent
+    return attempt
 
 
 def _can_fail_over(encoded: EncodedCall) -> bool:
@@ -568,7 +607,8 @@ def _can_fail_over(encoded: EncodedCall) -> bool:
     assert call.instance is not None
     with shared_state.lock:
         selected = encoded.endpoint.selected(call._selector)
-    has_others = any(each.node_id != call.instance.node for each in selected)
+    excluded = {call.instance.node, *encoded.endpoint.not_idempotent}
+    has_others = any(each.node_id not in excluded for each in selected)
     return encoded.retry_state.has_spare_attempt and not call._streams.have_started and has_others
 
 

@@ -25,6 +25,8 @@ class EncodedCall(msgspec.Struct, eq=False):
     """The retry policy when the call started, which applies until it ends."""
     first_attempt: RoutedAttempt
     has_renewed_token: bool = False
+    was_refused: bool = False
+    """Whether an instance has turned out not to be idempotent, contrary to our catalog."""
     winning_hedge: RoutedAttempt | None = None
     """The latest hedge that responded before the request that it was sent for."""
     _retry_state: RetryState | None = None

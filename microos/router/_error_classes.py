@@ -2,34 +2,44 @@
 
     handler's error ─▶ capture ─▶ `ErrorSubclass` ─▶ built-in error ─▶ restore ─▶ original class
 
-The callee sends the names of the exception class and its base classes, along with the encoded
-attributes. The caller looks those names up among the subclasses of `MicroosError` that already
-exist in its process, so a peer can never cause the caller to import a module or instantiate an
-unrelated class. The error is rebuilt without calling `__init__`, whose signature is unknown.
+The callee sends the stable names of the exception class and its base classes, along with the
+encoded attributes. The caller looks those names up among the application's subclasses of
+`MicroosError` that already exist in its process, so a peer can never make it import a module. The
+error is rebuilt without calling `__init__`, whose signature is unknown.
+
+`except` only goes by inheritance. If no single class covers all matches and the callee's built-in
+class, the caller therefore raises a *blend*, which inherits from them all. If nothing matches, it
+raises the built-in class. Either way the error keeps what was received, so that forwarding it loses
+nothing.
 
 `capture` and `restore` run application code, such as validators, so they must be called in the
-application's thread. If a node hasn't imported the class, it raises the nearest available base
-class, with the serialized original error attached. If this substitute propagates out of a handler,
-the upstream caller can still restore the original class.
+application's thread.
 """
 
 from __future__ import annotations
 
+import logging
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import InitVar
 from dis import get_instructions
+from functools import lru_cache
 from inspect import get_annotations, isfunction
 from typing import Any, ClassVar, get_origin, get_type_hints
 
-from microos._base.exceptions import ORIGIN, importable_name, is_microos_module
+import msgspec
+
+from microos._base.exceptions import ORIGIN, RAISED_AS, is_microos_module
 from microos._base.values import UNTYPED, Codec, codec_of
-from microos.errors import MicroosError, _causes
+from microos._base.values.secrets import MASK, add_marker, mask, split_marker
+from microos.errors import MicroosError, _add_attributes, _causes, _is_public, _name_of, _state_of
 from microos.rpc.failure import CAPTURED, LOAD, RECEIVED
 from microos.rpc.messages import CLASSES_MAX, ErrorSubclass
 
-LOCAL_ATTRIBUTES = (LOAD, ORIGIN, CAPTURED, RECEIVED)
+logger = logging.getLogger("microos.router")
+
+LOCAL_ATTRIBUTES = (LOAD, ORIGIN, RAISED_AS, CAPTURED, RECEIVED)
 """Attributes that are only meaningful within this process."""
 
 DECLARED = b"d"
@@ -52,8 +62,7 @@ def has_application_errors(error: MicroosError) -> bool:
 
 def error_name(kind: type[MicroosError]) -> str:
     """Return the name by which other processes know a class. It isn't inherited."""
-    name: str = vars(kind).get("_declared_name", kind.__name__)
-    return name
+    return _name_of(kind)
 
 
 def declared_errors(
@@ -83,13 +92,18 @@ def declared_fields(kind: type[MicroosError]) -> dict[str, Any]:
     A field is an annotated attribute, or a parameter that `__init__` stores under the same name.
     Its type is `Any` if the annotation is missing or can't be resolved.
     """
+    hints = {name: _hint(kind, name) for name in _declared_names(kind)}
+    return {name: hint for name, hint in hints.items() if not _is_pseudo_field(hint)}
+
+
+@lru_cache(256)
+def _declared_names(kind: type) -> tuple[str, ...]:
     names: list[str] = []
     for base in reversed(kind.__mro__):
         if not is_microos_module(base.__module__):
             names += _annotations(base)
             names += _stored_parameters(vars(base).get("__init__"))
-    hints = {name: _hint(kind, name) for name in names if _is_public(name)}
-    return {name: hint for name, hint in hints.items() if not _is_pseudo_field(hint)}
+    return tuple(filter(_is_public, names))
 
 
 def _stored_parameters(constructor: object) -> list[str]:
@@ -103,16 +117,18 @@ def _stored_parameters(constructor: object) -> list[str]:
     return [name for name in parameters if name in attributes or name in keywords]
 
 
-def _hint(kind: type[MicroosError], name: str) -> Any:
+@lru_cache(1024)
+def _hint(kind: type, name: str) -> Any:
     """Return an attribute's annotation, or else that of its `__init__` parameter, or `Any`."""
     for base in kind.__mro__:
         if is_microos_module(base.__module__):
             continue
         parameter = name.lstrip("_")  # As in `self._user = user`.
         for owner, key in ((base, name), (vars(base).get("__init__"), parameter)):
-            # Resolve only this annotation, because another one may be unresolvable.
             with suppress(Exception):
-                holder = type("Holder", (), {"__annotations__": {key: _annotations(owner)[key]}})
+                # Resolve only this annotation, because another one may be unresolvable.
+                annotation = _annotations(owner)[key]
+                holder = type("Holder", (), {"__annotations__": {key: annotation}})
                 module = getattr(sys.modules.get(base.__module__), "__dict__", {})
                 return get_type_hints(holder, dict(vars(base)), module, include_extras=True)[key]
     return Any
@@ -130,10 +146,6 @@ def _is_pseudo_field(hint: Any) -> bool:
     return (get_origin(hint) or hint) is ClassVar or isinstance(hint, InitVar)
 
 
-def _is_public(name: str) -> bool:
-    return _is_field(name) and not name.startswith("_") and name not in ("args", "facts", "reason")
-
-
 def _is_application_class(kind: type) -> bool:
     return issubclass(kind, MicroosError) and not is_microos_module(kind.__module__)
 
@@ -144,23 +156,47 @@ def _is_application_class(kind: type) -> bool:
 def capture(error: MicroosError) -> None:
     """Serialize the class names and attributes of an error and its causes for transmission."""
     for each in filter(is_application_error, _causes(error)):
-        kind = type(each)
-        names = []
-        for base in kind.__mro__:
-            if issubclass(base, MicroosError) and not is_microos_module(base.__module__):
-                names += _names(base)
-        fields = {name: _encode(kind, name, value) for name, value in _attributes(each).items()}
-        vars(each)[CAPTURED] = ErrorSubclass(names[:CLASSES_MAX], fields)
+        if not _is_substitute(each):
+            vars(each)[CAPTURED] = _serialize(each)
+
+
+def _serialize(error: MicroosError) -> ErrorSubclass:
+    kind = type(error)
+    names = [error_name(base) for base in kind.__mro__ if _is_application_class(base)]
+    original = vars(error).get(RECEIVED) or ErrorSubclass(names[:CLASSES_MAX], {})
+    fields = dict(original.fields)
+    shown = dict(original.shown or {})
+    for name, value in _attributes(error).items():
+        field = _encode(kind, name, value)
+        if name in fields and _is_as_received(error, name, field):
+            continue  # Our class may know only a part of the value, or not that it is secret.
+        fields[name] = field
+        was_masked = MASK.encode() in shown.pop(name, b"")
+        if field and _is_public(name):
+            with suppress(Exception):  # Not every value has a JSON form.
+                plain = MASK if was_masked else _show(_codec(kind, name), value, field)
+                shown[name] = msgspec.json.encode(plain)
+    return ErrorSubclass(original.names, fields, shown)
+
+
+def _is_as_received(error: MicroosError, name: str, field: bytes) -> bool:
+    try:
+        return field == _encode(type(error), name, _decode(error, name))
+    except Exception:
+        return True  # The attribute was never set, so this is only our class's default.
 
 
 def _attributes(error: MicroosError) -> dict[str, object]:
-    state: Any = object.__getstate__(error)
-    # The state is a tuple if the class defines `__slots__`.
-    if isinstance(state, tuple):
-        in_dict, in_slots = state
-        attributes = {**in_dict, **in_slots}
-    else:
-        attributes = {**state}
+    attributes = _state_of(error)
+    for name in declared_fields(type(error)):
+        with suppress(Exception):  # The value may also be a default or a property of the class.
+            attributes[name] = getattr(error, name)
+    # The facts that are also attributes travel as such, with their declared types.
+    attributes["facts"] = {
+        name: value
+        for name, value in error.facts.items()
+        if name not in attributes or attributes[name] is not value
+    }
     # Only send `args` if all of its items are scalars. Non-scalar items are constructor arguments,
     # and encoding them here would bypass their declared types.
     if all(isinstance(argument, str | int | float | None) for argument in error.args):
@@ -172,92 +208,187 @@ def _encode(kind: type[MicroosError], name: str, value: object) -> bytes:
     # Fall back to another encoding on failure, because the error must still reach the caller. An
     # attribute's type may differ from the type of the corresponding constructor parameter, as in
     # `self.user = user.id`.
-    with suppress(Exception):
-        return DECLARED + _codec(kind, name).encode(value)
+    codec = _codec(kind, name)
+    if codec.hint is not Any:
+        with suppress(Exception):
+            return DECLARED + codec.encode(value)
     with suppress(Exception):
         return UNDECLARED + UNTYPED.encode(value)
     return b""
 
 
+def _show(declared: Codec[Any], value: object, field: bytes) -> Any:
+    """Return a field as plain JSON data without its secrets, given what `_encode` made of it."""
+    if declared.declares_secrets and not field.startswith(DECLARED):
+        return MASK
+    codec = declared if field.startswith(DECLARED) else UNTYPED
+    secrets = codec.secrets_in(value)
+    if not all(isinstance(secret, str) for secret in secrets):
+        return MASK  # It would have another form in JSON, where we couldn't find it.
+    digests, _ = split_marker(add_marker(field[1:], secrets))
+    return mask(msgspec.json.decode(codec.render(value, "")), digests)
+
+
 # Caller side.
 
 
-def restore(error: MicroosError) -> MicroosError:
-    """Rebuild a received error and its causes, using the most specific classes available."""
+def restore(error: MicroosError, raises: Sequence[type[MicroosError]] = ()) -> MicroosError:
+    """Rebuild a received error and its causes, so that the classes of their names catch them.
+
+    Args:
+        raises: The stub's classes, which take precedence over others of the same names.
+    """
     cause = None
     for each in reversed([*_causes(error)]):
-        restored = _restore(each)
+        restored = _restore(each, raises) if RECEIVED in vars(each) else each
         object.__setattr__(restored, "__cause__", cause)
         cause = restored
     return restored
 
 
-def _restore(base: MicroosError) -> MicroosError:
-    """Rebuild one received error as the most specific of its classes that exists here."""
-    sent: ErrorSubclass | None = vars(base).get(RECEIVED)
-    if sent is None:
-        return base
-    classes = _subclasses_by_name(type(base))
-    for name in sent.names:
-        if name not in classes:
-            continue
-        with suppress(Exception):  # A custom `__new__` may require arguments.
-            kind = classes[name]
-            error = _copy_as(kind, base)
-            _set_attributes(kind, error, sent.fields)
-            # Only a substitute keeps the serialized original, so that it can be forwarded.
-            is_original_class = name == sent.names[0]
-            if is_original_class:
-                del vars(error)[RECEIVED]
-            return error
-    return base
+def _restore(received: MicroosError, raises: Sequence[type[MicroosError]]) -> MicroosError:
+    built_in = vars(received).setdefault(RAISED_AS, type(received))
+    preferred = [base for kind in raises for base in kind.__mro__ if _is_application_class(base)]
+    known = _application_classes()
+    matches: list[type[MicroosError]] = []
+    for name in vars(received)[RECEIVED].names:
+        named = [kind for kind in preferred if error_name(kind) == name]
+        named = named or [kind for kind in known if error_name(kind) == name]
+        if len(named) > 1:
+            named.sort(key=lambda kind: _misfit(kind, received))
+        matches += named
 
-
-def _subclasses_by_name(base: type[MicroosError]) -> dict[str, type[MicroosError]]:
-    classes = {}
-    # On a name collision, the most recently defined class takes precedence.
-    for kind in _subclasses(base):
-        name, *aliases = _names(kind)
-        classes[name] = kind
-        for alias in aliases:
-            classes.setdefault(alias, kind)
-    return classes
-
-
-def _copy_as(kind: type[MicroosError], received: MicroosError) -> MicroosError:
-    """Return a copy of the built-in error `received` that is an instance of the subclass `kind`."""
-    # Bypass `__init__`, whose signature is unknown, and `__setattr__`, because the class may be a
-    # frozen dataclass.
-    error = kind.__new__(kind)
+    error = _new_error((*dict.fromkeys(matches), built_in), received.args)
     vars(error).update(vars(received))
-    object.__setattr__(error, "args", received.args)
+    _set_attributes(error)
+    if _is_substitute(error):
+        _add_note(error, f"the error is {error.error_name!r}, which this process doesn't declare")
+    for name in declared_fields(type(error)):
+        if name not in vars(received)[RECEIVED].fields and _lacks(error, name):
+            _add_note(error, f"the remote node's {error.error_name} has no field {name!r}")
     return error
 
 
-def _set_attributes(
-    kind: type[MicroosError], error: MicroosError, fields: dict[str, bytes]
-) -> None:
-    """Decode the attributes that `_encode` produced for the class `kind`, and set them."""
-    # Filter the names again, so that a peer can't overwrite methods or special attributes.
-    for name in filter(_is_field, fields):
+def _lacks(error: MicroosError, name: str) -> bool:
+    return name not in vars(error) and not hasattr(type(error), name)
+
+
+def _application_classes() -> list[type[MicroosError]]:
+    """Return the error classes that the application has defined, with later siblings first."""
+    classes = {}
+    for kind in filter(_is_application_class, _subclasses(MicroosError)):
+        if "_blended" not in vars(kind):
+            # `dataclass(slots=True)` replaces its class with a copy, and the original lingers.
+            classes[vars(kind).get("__dataclass_params__", kind)] = kind
+    return list(reversed(classes.values()))
+
+
+def _misfit(kind: type[MicroosError], received: MicroosError) -> tuple[int, bool]:
+    """Rank the classes of one name. The first supplies the methods and the types of the fields."""
+    sent = set(filter(_is_public, vars(received)[RECEIVED].fields))
+    return len(sent.symmetric_difference(declared_fields(kind))), kind.reason != received.reason
+
+
+def _new_error(classes: tuple[type[MicroosError], ...], args: tuple[Any, ...]) -> MicroosError:
+    """Create an error that all of these classes catch, without running their constructors."""
+    kind = _covering_class(classes)
+    try:
+        error = MicroosError.__new__(kind)
+    except TypeError:  # A base such as `OSError` insists on allocating its instances itself.
+        error = kind.__new__(kind)
+    object.__setattr__(error, "args", args)  # The class may be a frozen dataclass.
+    return error
+
+
+@lru_cache(256)
+def _covering_class(classes: tuple[type[MicroosError], ...]) -> type[MicroosError]:
+    """Return a subclass of all of these classes, which is one of them if possible."""
+    covering, *others = classes
+    for other in others:
+        if issubclass(covering, other):
+            continue
         try:
-            value = _decode(kind, name, fields[name])
+            covering = other if issubclass(other, covering) else _blend(covering, other, classes)
+        except Exception as error:  # For example, both have `__slots__`.
+            logger.warning(
+                "%r will not catch remote errors that are raised as %r (%s); choose the class "
+                "with raises=[...] on the stub",
+                other,
+                covering,
+                error,
+            )
+    return covering
+
+
+def _blend(first: type, second: type, classes: tuple[type, ...]) -> type[MicroosError]:
+    # The second class's methods may rely on fields that the error doesn't have.
+    inherited = ("__module__", "__str__", "__repr__", "__eq__", "__hash__")
+    namespace = {name: getattr(first, name) for name in inherited}
+    namespace["_blended"] = True
+    namespace["_declared_name"] = error_name(first)
+    # `pickle` can't find a blend by its name.
+    namespace["__reduce__"] = lambda self: (_new_error, (classes, self.args), _state_of(self))
+    return type(first.__name__, (first, second), namespace)
+
+
+def _set_attributes(error: MicroosError) -> None:
+    """Decode the attributes that an error has arrived with, and set them."""
+    sent: ErrorSubclass = vars(error)[RECEIVED]
+    other_facts: dict[str, object] = {}
+    # Filter the names again, so that a peer can't overwrite methods or special attributes.
+    for name in filter(_is_field, sent.fields):
+        try:
+            value = _decode(error, name)
             if name == "facts":
-                error.facts.update(value)  # Keep those that only the built-in error had.
+                other_facts.update(value)
+                continue
+            if name == "args" and _would_lose_message(error, value):
+                continue
+            if name in error.facts:
+                error.facts[name] = value
+            if isinstance(getattr(type(error), name, None), property):
+                vars(error)[name] = value  # The property computes its own, and may be read-only.
             else:
                 object.__setattr__(error, name, value)
         except Exception:
             # The caller needs the error more than the attribute, so only leave a note.
             if name not in ("args", "facts", "reason"):  # These were also sent as strings.
-                vars(error).setdefault("__notes__", []).append(
+                _add_note(
+                    error,
                     f"exception attribute {name!r} was not transmitted because it is too large, "
-                    "is not serializable, or has a different type on the remote node"
+                    "is not serializable, or has a different type on the remote node",
                 )
+    error.facts.update(other_facts)
+    if sent.shown is None:  # In 0.4.0, keywords didn't become attributes.
+        _add_attributes(error, {str(name): value for name, value in other_facts.items()})
 
 
-def _decode(kind: type[MicroosError], name: str, field: bytes) -> Any:
-    codec = _codec(kind, name) if field.startswith(DECLARED) else UNTYPED
-    return codec.decode(field[1:])
+def _would_lose_message(error: MicroosError, args: tuple[Any, ...]) -> bool:
+    """Return whether the callee's class has made the message with a `__str__` that ours lacks."""
+    has_own_str = type(error).__str__ is not Exception.__str__
+    return not has_own_str and not str(Exception(*args)).startswith(str(error))
+
+
+def _decode(error: MicroosError, name: str) -> Any:
+    """Decode a received attribute, as the type that our class declares for it."""
+    sent: ErrorSubclass = vars(error)[RECEIVED]
+    field = sent.fields[name]
+    codec = _codec(type(error), name)
+    is_declared = field.startswith(DECLARED)
+    if codec.hint is Any and (is_declared or _is_substitute(error)):
+        shown = (sent.shown or {}).get(name, b"")
+        if MASK.encode() in shown:  # Without its type, a secret would end up in logs.
+            return msgspec.json.decode(shown)
+    try:
+        return codec.decode(field[1:])
+    except Exception:
+        if is_declared:
+            raise
+        return UNTYPED.decode(field[1:])
+
+
+def _add_note(error: MicroosError, note: str) -> None:
+    vars(error).setdefault("__notes__", []).append(note)  # `add_note` fails if the class is frozen.
 
 
 def _subclasses(kind: type[MicroosError]) -> Iterator[type[MicroosError]]:
@@ -269,11 +400,9 @@ def _subclasses(kind: type[MicroosError]) -> Iterator[type[MicroosError]]:
 # Shared helpers.
 
 
-def _names(kind: type) -> list[str]:
-    """Return a class's `module:qualname`, plus an importable alias if a script defines it."""
-    name = importable_name(kind.__module__)
-    modules = [name] if name == kind.__module__ else ["__main__", name]
-    return [f"{module}:{kind.__qualname__}" for module in modules]
+def _is_substitute(error: MicroosError) -> bool:
+    """Return whether a base class stands in for a received error's own."""
+    return error.error_name != error_name(type(error))
 
 
 def _is_field(name: str) -> bool:
@@ -285,14 +414,7 @@ def _is_field(name: str) -> bool:
 
 
 def _codec(kind: type[MicroosError], name: str) -> Codec[Any]:
-    """Return an attribute's codec, based on its annotation or that of its `__init__` parameter."""
-    for base in kind.__mro__:
-        if is_microos_module(base.__module__):
-            continue
-        constructor = vars(base).get("__init__")
-        parameter = name.lstrip("_")  # As in `self._user = user`.
-        for owner, key in ((base, name), (constructor, parameter)):
-            with suppress(Exception):  # The annotation may be unresolvable or unsupported.
-                if owner is not None and key in get_annotations(owner):
-                    return codec_of(get_type_hints(owner, include_extras=True)[key], name)
-    return UNTYPED
+    try:
+        return codec_of(_hint(kind, name), name)
+    except Exception:  # The annotation may be unsupported.
+        return UNTYPED

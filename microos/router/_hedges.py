@@ -89,6 +89,7 @@ class HedgedRequest:
 
         endpoint.retries += 1
         self._call.attempt += 1
+        self._call._was_hedged = True
         hedge = endpoint.begin(candidate, now, self._call.key, self._call._selector)
         self.newest = hedge
 
@@ -108,9 +109,10 @@ class HedgedRequest:
         tried = dict(retry_state.nodes)  # Maps each node that was tried to whether it responded.
         for attempt in unanswered:
             tried[attempt.node_id] = False
+        declined = retry_state.declined | endpoint.not_idempotent
         try:
             candidate = endpoint.choose(
-                now, call.key, call._selector, tried=tried, declined=retry_state.declined
+                now, call.key, call._selector, tried=tried, declined=declined
             )
         except MicroosError:
             return None  # No instance matches the call any more, or all circuits are open.

@@ -38,7 +38,9 @@ from microos._base.types import NodeId, is_untrusted
 from microos._kernel.calls.incoming import NO_METADATA
 from microos._kernel.calls.outgoing import CallerStreams
 from microos.discovery._instance import Instance
+from microos.errors import MicroosError
 from microos.router._selection import InstanceSelector
+from microos.rpc.messages import REPEATABLE
 
 KINDS = ("call", "attempt", "handler")
 
@@ -57,12 +59,12 @@ class EndpointContract(Protocol):
         """The name, as `service.function`. Only the service part may contain dots."""
 
     @property
-    def idempotent(self) -> bool:
-        """Whether the call can be repeated without additional side effects."""
+    def idempotent(self) -> bool | None:
+        """Whether the caller considers the call safe to repeat, or None if it doesn't say."""
 
     @property
     def timeout(self) -> float | None:
-        """The default timeout in seconds, or None to use the node's default."""
+        """The default timeout in seconds, or None to inherit it."""
 
     @property
     def flags(self) -> int:
@@ -90,9 +92,10 @@ class EncodedContract(msgspec.Struct, frozen=True):
     """
 
     name: str
-    idempotent: bool
+    idempotent: bool | None
     timeout: float | None
     flags: int
+    raises: tuple[type[MicroosError], ...]
 
     def encode(self, arguments: tuple[Any, ...]) -> bytes:
         body: bytes = arguments[0]
@@ -154,6 +157,7 @@ class OutgoingCall(msgspec.Struct, eq=False):
     """The streams of a streaming call. `proceed` doesn't return until they have finished."""
     _attempts_started: int = 0
     """The number of attempts so far that may have started a handler."""
+    _was_hedged: bool = False
     _latest_attempt: Any = None
     """The latest `RoutedAttempt`."""
     _bound_token: str = ""
@@ -179,8 +183,15 @@ class OutgoingCall(msgspec.Struct, eq=False):
 
     @property
     def idempotent(self) -> bool:
-        """Whether the endpoint is declared safe to retry."""
-        return self._contract.idempotent
+        """Whether `instance` declares the endpoint safe to retry, and the stub doesn't object.
+
+        Before the first attempt, this is true only if it holds for every instance.
+        """
+        return bool(self._flags & REPEATABLE)
+
+    @property
+    def _may_have_run(self) -> bool:
+        return self._attempts_started > 0 or self._was_hedged
 
     @property
     def _sent_metadata(self) -> Mapping[str, str] | None:

@@ -13,6 +13,11 @@ at most once per instance and doesn't count as a retry. All other retries are li
 count, the service's retry budget and the deadline. To avoid retry amplification, we don't retry a
 call if its failure was caused by a nested call that has already been retried.
 
+Instances may disagree on whether an endpoint is idempotent, and gossip may be out of date. A call
+is therefore only repeated if all of its requests are marked `REPEATABLE`, and an instance whose
+endpoint isn't idempotent declines such a request. If no handler can have started by then, the call
+is sent again without the mark.
+
 The first retry is immediate if there is an untried instance. Later retries wait for a random time
 between 0 and min(1 s, 25 ms·2ⁿ), but never less than the `retry_after` delay that the callee
 requested.
@@ -28,6 +33,7 @@ Reliability Engineering" (2016), ch. 22, retries.
 from __future__ import annotations
 
 from microos._base.backoff import Backoff
+from microos._base.exceptions import is_raised_as
 from microos._base.types import RandomSource
 from microos.errors import (
     LeaseLostError,
@@ -61,7 +67,7 @@ class RetryState:
 
     def __init__(self, retry: Retry | None, *, idempotent: bool, deadline: float) -> None:
         self._retry = retry or NO_RETRIES
-        self._idempotent = idempotent
+        self.idempotent = idempotent
         self._deadline = deadline
         self.nodes: dict[str, bool] = {}
         """Maps each node tried so far to whether it responded. An error counts as a response.
@@ -84,7 +90,7 @@ class RetryState:
     @property
     def has_spare_attempt(self) -> bool:
         """Whether the call may be attempted again even if a handler has already started."""
-        return self._idempotent and 1 + self.retries < self._retry.attempts
+        return self.idempotent and 1 + self.retries < self._retry.attempts
 
     def hedge(self, now: float, budget: RetryBudget) -> bool:
         """Reserve a retry for hedging an overdue request. Return False if none is available."""
@@ -140,7 +146,7 @@ class RetryState:
         # deadline.
         timed_out = isinstance(cause, UncertainError) and cause.reason == "deadline"
         had_no_time = timed_out and load_of(error) is not None
-        return self._idempotent and isinstance(cause, TRANSIENT) and not had_no_time
+        return self.idempotent and is_raised_as(cause, TRANSIENT) and not had_no_time
 
     def final_error(self, error: MicroosError) -> MicroosError:
         """Return the error that the call as a whole should raise.
@@ -177,16 +183,20 @@ class RetryState:
 
 def never_started(error: BaseException) -> bool:
     """Return whether an error guarantees that no handler started."""
-    return isinstance(error, UnavailableError) or (
+    return is_raised_as(error, UnavailableError) or (
         isinstance(error, RejectedError) and lacks_endpoint(error)
     )
 
 
 def has_declined(error: MicroosError) -> bool:
-    """Return whether the instance declined the call (it is draining or lacks the endpoint)."""
-    return lacks_endpoint(error) or (
-        isinstance(error, UnavailableError) and error.reason == "draining"
-    )
+    """Return whether the instance declined a call that another one may accept."""
+    is_draining = is_raised_as(error, UnavailableError) and error.reason == "draining"
+    return is_draining or lacks_endpoint(error) or refuses_repeats(error)
+
+
+def refuses_repeats(error: MicroosError) -> bool:
+    """Return whether the instance declined a request for being marked `REPEATABLE`."""
+    return type(error) is UnavailableError and error.reason == "not_idempotent"
 
 
 def lacks_endpoint(error: MicroosError) -> bool:

@@ -149,7 +149,7 @@ class Routing:
             contract: The endpoint's name, encoding and defaults.
             arguments: The handler's positional arguments.
             timeout: Seconds allowed for all attempts combined, or `inf` for no limit. Defaults to
-                the contract's timeout and then to the node's default. Inside a handler, the timeout
+                the contract's, the instances' and then the node's. Inside a handler, the timeout
                 is capped by the handler's deadline.
             key: An affinity key. Calls with equal keys are routed to the same instance for as long
                 as that instance is usable.
@@ -289,6 +289,7 @@ class Routing:
         service.sync(
             instances,
             self._callers,
+            options=self._discovery._catalog.options(service.name),
             failing=self._reports.failing(service.name, [each.node for each in instances]),
             zone=self._zone,
             callers_in_zone=self._callers_in_zone,

@@ -25,8 +25,10 @@ from microos._base import shared_state
 from microos._base.callbacks import do_nothing
 from microos._base.fields import closest_name
 from microos._base.telemetry.durations import FAILED, SpanDurations, is_mismatch, outcome_of
+from microos._base.telemetry.log_record import log_event
 from microos._base.types import NodeId, RandomSource, is_in_region
 from microos.discovery._instance import Instance
+from microos.discovery._record import DEFAULT_OPTIONS, EndpointOptions
 from microos.errors import (
     CircuitOpenError,
     MicroosError,
@@ -42,7 +44,7 @@ from microos.router._budget import RetryBudget
 from microos.router._outliers import InstanceEjected, Outliers
 from microos.router._pick import Candidate, EndpointLatency, LoadBalancer
 from microos.router._policy import LeastLoad, Policy, RoundRobin
-from microos.router._retry import has_declined, lacks_endpoint
+from microos.router._retry import has_declined, lacks_endpoint, refuses_repeats
 from microos.router._selection import ANY, InstanceSelector
 from microos.router._split import TrafficSplit, oldest_version
 from microos.rpc.failure import load_of
@@ -124,6 +126,8 @@ class RoutedService:
 
         self.instances: dict[str, Instance] = {}
         """The service's instances, keyed by node ID."""
+        self.options: Mapping[str, Mapping[str, EndpointOptions]] = {}
+        """The `ServiceRecord.options` of the instances that announce them, keyed by node ID."""
         self.unhealthy: dict[str, str] = {}
         """The health of each instance with a failing or warning check, keyed by node ID."""
         self.endpoints: dict[str, RoutedEndpoint] = {}
@@ -156,6 +160,7 @@ class RoutedService:
         instances: Sequence[Instance],
         callers: int,
         *,
+        options: Mapping[str, Mapping[str, EndpointOptions]] = MappingProxyType({}),
         failing: Mapping[str, None] = NO_NODES,
         zone: str = "",
         callers_in_zone: float = 1.0,
@@ -167,6 +172,7 @@ class RoutedService:
             zone: This node's zone.
             callers_in_zone: The fraction of the region's callers that are in this zone, in (0, 1].
         """
+        self.options = options
         self.failing = failing
         self.zone = zone
         if zone:
@@ -323,6 +329,8 @@ class RoutedEndpoint:
         """
         self.candidates = self._find_candidates()
         """The instances that may serve the endpoint. Read-only."""
+        self._read_options()
+        self._has_warned_of_stub = False
 
         # The policy, and what `set_policy` rebuilds when it changes.
         self._random = random
@@ -396,6 +404,7 @@ class RoutedEndpoint:
             node: each for node, each in self._unimplemented.items() if instances.get(node) == each
         }
         self.candidates = self._find_candidates()
+        self._read_options()
         for node in removed:
             self.outliers.forget(node)
             if self.circuits is not None:
@@ -406,6 +415,7 @@ class RoutedEndpoint:
         if self.service.instances.get(instance.node) == instance:
             self._unimplemented[instance.node] = instance
             self.candidates = self._find_candidates()
+            self._read_options()
 
     @property
     def is_missing(self) -> bool:
@@ -423,6 +433,64 @@ class RoutedEndpoint:
             f"service {self.service.name!r} has no endpoint {self.function!r}; {advice}",
             reason="unknown_endpoint",
         )
+
+    # What the instances declare.
+
+    def _read_options(self) -> None:
+        announced = self.service.options
+        self._options: dict[str, EndpointOptions] = {
+            each.node_id: announced[each.node_id].get(self.function, DEFAULT_OPTIONS)
+            for each in self.candidates
+            if each.node_id in announced
+        }
+        self.not_idempotent = {
+            node: None for node, options in self._options.items() if not options.idempotent
+        }
+        """The nodes that must not get a call which may have run already."""
+        timeouts = tuple(dict.fromkeys(each.timeout for each in self._options.values()))
+        self._timeouts = timeouts or (None,)
+
+    def default_timeout(self, selector: InstanceSelector | None, fallback: float) -> float:
+        """Return the longest timeout among the instances that a call may reach.
+
+        Args:
+            fallback: The timeout of an instance that declares none.
+        """
+        timeouts = self._timeouts
+        if len(timeouts) == 1:
+            return timeouts[0] or fallback
+        if selector is not None:
+            with shared_state.lock:
+                nodes = [each.node_id for each in self.selected(selector)]
+            selected = tuple(self._options.get(node, DEFAULT_OPTIONS).timeout for node in nodes)
+            timeouts = selected or timeouts
+        return max(timeout or fallback for timeout in timeouts)
+
+    def is_idempotent(self, claim: bool | None) -> bool:
+        """Return whether a call may be repeated wherever it goes, given its stub's `idempotent`."""
+        if self.not_idempotent:
+            return False
+        return bool(self._options) if claim is None else claim
+
+    def is_idempotent_on(self, instance: Instance, claim: bool | None) -> bool:
+        """Like `is_idempotent`, but for one instance. Warn once if it contradicts the stub."""
+        options = self._options.get(instance.node)
+        if options is None:
+            return bool(claim)  # The instance declines the request if this is wrong.
+        if claim and not options.idempotent and not self._has_warned_of_stub:
+            self._has_warned_of_stub = True
+            log_event(
+                lambda _, record: self.observe(record),
+                "warning",
+                "router.stub_overruled",
+                endpoint=self.name,
+                instance=instance.name,
+                version=instance.version,
+                advice="the endpoint is not idempotent; remove idempotent=True from the stub",
+            )
+        return options.idempotent and (claim is None or claim)
+
+    # Choosing an instance.
 
     def hedge_delay(self, timeout: float) -> float:
         """Return the number of seconds to wait for a response before hedging the request.
@@ -459,9 +527,8 @@ class RoutedEndpoint:
         """
         service = self.service
 
-        # First, rule out the instances that must not get the call. A call with `declined` nodes
-        # counts as restricted too, because they have all been tried.
-        is_restricted = selector is not None or tried
+        # First, rule out the instances that must not get the call.
+        is_restricted = selector is not None or tried or declined
         avoided: Collection[str] = ()
         if (self.outliers.probations or self.outliers.reported) and self.circuits is not None:
             avoided = self.outliers.draw_avoided(_affinity(key, selector), now)
@@ -793,6 +860,8 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         """
         if lacks_endpoint(error):
             self._endpoint.mark_unimplemented(self.instance)
+        elif refuses_repeats(error):
+            self._record_circuit_success(now)  # Only our catalog is out of date.
         elif isinstance(error, UnavailableError) and error.reason == "draining":
             self._balancer.mark_draining(self._candidate, now)
         elif _is_throttling(error):

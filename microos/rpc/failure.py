@@ -9,9 +9,13 @@ than rejected, because the caller must always receive an error.
 
 from __future__ import annotations
 
-from msgspec.structs import asdict
+from contextlib import suppress
+from typing import Any
 
-from microos._base.codec import encode
+import msgspec
+from msgspec.structs import asdict, replace
+
+from microos._base.codec import DECODE_ERRORS, encode
 from microos._base.exceptions import error_from_name, public_error_name
 from microos.errors import MicroosError, _causes
 from microos.rpc.messages import (
@@ -35,7 +39,7 @@ CAPTURED = "_captured"
 """The name of the attribute that holds an error's `ErrorSubclass` until the error is sent."""
 
 RECEIVED = "_received"
-"""The name of the attribute that holds a received `ErrorSubclass` until the class is restored."""
+"""The name of the attribute that holds the `ErrorSubclass` with which an error arrived."""
 
 LOAD = "_load"
 """The name of the attribute that holds the `LoadReport` that arrived with an error."""
@@ -55,6 +59,21 @@ def attach_load(error: MicroosError, load: LoadReport | None) -> None:
 def load_of(error: BaseException) -> LoadReport | None:
     """Return the load report that the callee sent with an error, if any."""
     return getattr(error, LOAD, None)
+
+
+def shown_fields(error: MicroosError) -> dict[str, Any] | None:
+    """Return the fields of a captured or received application error as plain JSON values.
+
+    Secrets are masked. The result is None for any other error.
+    """
+    subclass: ErrorSubclass | None = vars(error).get(CAPTURED) or vars(error).get(RECEIVED)
+    if subclass is None:
+        return None
+    fields = {}
+    for name, text in (subclass.shown or {}).items():
+        with suppress(*DECODE_ERRORS):  # A faulty peer's field must not displace its error.
+            fields[name] = msgspec.json.decode(text)
+    return fields
 
 
 def error_to_frame(id: int, error: MicroosError, load: LoadReport | None) -> FailureFrame:
@@ -105,14 +124,16 @@ def _unpack(packed: FailureFrame | ErrorCause) -> MicroosError:
     error.facts.update(packed.blobs or {})
     if packed.retry_after >= 0.0:
         error.facts[RETRY_AFTER] = packed.retry_after
-    if packed.subclass is not None:
-        vars(error)[RECEIVED] = packed.subclass
+    if packed.subclass is not None and packed.subclass.names:
+        # The tasks that failed under 0.4.0 have `module:qualname` instead of the name.
+        names = [name.rpartition(":")[2].rpartition(".")[2] for name in packed.subclass.names]
+        vars(error)[RECEIVED] = replace(packed.subclass, names=names)
     return error
 
 
 def _subclass_of(error: MicroosError, room: int) -> ErrorSubclass | None:
     """Return an application error's class names and attributes, trimmed to fit `room` bytes."""
-    subclass: ErrorSubclass | None = vars(error).get(RECEIVED) or vars(error).get(CAPTURED)
+    subclass: ErrorSubclass | None = vars(error).get(CAPTURED) or vars(error).get(RECEIVED)
     if subclass is None:
         return None
     fields = dict.fromkeys(subclass.fields, b"")
@@ -122,7 +143,16 @@ def _subclass_of(error: MicroosError, room: int) -> ErrorSubclass | None:
         if len(value) + 3 <= room:  # Allow 3 bytes for a larger MessagePack length prefix.
             fields[name] = value
             room -= len(value) + 3
-    return ErrorSubclass(subclass.names, fields) if room >= 0 else None
+    if room < 0:
+        return None
+    if subclass.shown is None:
+        return ErrorSubclass(subclass.names, fields)
+    shown = {}
+    for name, text in sorted(subclass.shown.items(), key=lambda field: len(field[1])):
+        room -= len(encode({name: text}))
+        if room >= 0:
+            shown[name] = text
+    return ErrorSubclass(subclass.names, fields, shown)
 
 
 def _encodable_facts(facts: dict[str, object], room: int) -> dict[str, Fact | bytes]:

@@ -115,6 +115,9 @@ APPLICATION = 32
 CONSOLE = 64
 """Marks a `COMMAND` call whose caller presented the node's HTTP token instead of an account's."""
 
+REPEATABLE = 128
+"""Marks a request that may run elsewhere too. An endpoint that isn't idempotent declines it."""
+
 DEPTH_SHIFT = 8
 """The bit offset within the flags at which the call's nesting depth is stored (`lanes.py`)."""
 
@@ -192,9 +195,11 @@ class ErrorSubclass(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An application-defined error class and its attributes (`router/_error_classes.py`)."""
 
     names: Annotated[list[str], Meta(max_length=CLASSES_MAX)]
-    """The `module:qualname` of the class and its non-microos bases, most specific first."""
+    """The stable names of the class and its non-microos bases, most specific first."""
     fields: dict[str, bytes]
     """The encoded attributes, keyed by name. A value is `b""` if it couldn't be sent."""
+    shown: dict[str, bytes] | None = None
+    """The public fields as JSON, with their secrets masked. Errors that 0.4.0 stored have None."""
 
 
 class ErrorCause(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -121,16 +121,7 @@ class ServiceHost:
         if self._lifespans is not None:
             await self._lifespans.start()
         for record in service_records(self.services):
-            self._discovery.announce(
-                record.name,
-                version=record.version,
-                host=record.host,
-                port=record.port,
-                labels=record.labels,
-                endpoints=record.endpoints,
-                schemas=record.schemas,
-                subscriptions=record.subscriptions,
-            )
+            self._discovery._announce(record)
 
     def serve_builtin(self, service: Service) -> None:
         """Start serving one of microos's own services on the running node."""

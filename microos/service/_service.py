@@ -43,7 +43,13 @@ from microos._base.types import Address
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.protection import RateLimit
 from microos._endpoints.remote import DECLARATION
-from microos.discovery._record import ServiceRecord, Subscription, is_internal
+from microos.discovery._record import (
+    DEFAULT_OPTIONS,
+    EndpointOptions,
+    ServiceRecord,
+    Subscription,
+    is_internal,
+)
 from microos.errors import MicroosError
 from microos.event._topic import (
     ATTEMPTS,
@@ -299,8 +305,8 @@ class Service:
                 none is required.
             public: Whether to allow unauthenticated calls, unless an authorization rule denies
                 them. Defaults to False.
-            raises: Your own error classes that belong to the endpoint's contract. Others reach the
-                caller too. Empty by default.
+            raises: Your own error classes that belong to the endpoint's contract. A rejection
+                reaches the caller even if it isn't listed. Empty by default.
 
         Returns:
             The handler itself, so you can still call it directly; or a decorator, if `handler` is
@@ -979,6 +985,17 @@ def service_records(services: Iterable[Service]) -> tuple[ServiceRecord, ...]:
                 schemas={endpoint.function: endpoint.schema for endpoint in listed},
                 subscriptions=tuple(subscription for _, subscription in service._subscribers),
                 host=service._address.host,
+                options=None if service._is_reserved else _announced_options(service),
             )
         )
     return tuple(records)
+
+
+def _announced_options(service: Service) -> dict[str, EndpointOptions]:
+    announced = {}
+    for endpoint in service._endpoints.values():
+        timeout = None if endpoint.timeout is None else float(endpoint.timeout)
+        options = EndpointOptions(bool(endpoint.idempotent), timeout)
+        if options != DEFAULT_OPTIONS and not endpoint.is_subscriber:
+            announced[endpoint.function] = options
+    return announced

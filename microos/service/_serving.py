@@ -39,7 +39,7 @@ from microos._base import limits
 from microos._base.callbacks import do_nothing, in_context
 from microos._base.clock import Clock
 from microos._base.codec import encode
-from microos._base.exceptions import mark_as_request_error, origin_of, unwrap_group
+from microos._base.exceptions import is_raised_as, mark_as_request_error, origin_of, unwrap_group
 from microos._base.security.access import LEEWAY, Authorizer, Identity, TokenRecipient
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import describe_error, log_event
@@ -63,7 +63,8 @@ from microos.errors import (
 from microos.monitor._checks import BoundCheck, HealthCheck
 from microos.router._error_classes import capture, has_application_errors, is_application_error
 from microos.router._middleware import compose
-from microos.rpc.messages import COMMAND, JSON, STREAMS, HandlerResponse
+from microos.router._retry import TRANSIENT
+from microos.rpc.messages import COMMAND, JSON, REPEATABLE, STREAMS, HandlerResponse
 from microos.rpc.metadata import Metadata
 from microos.service._current import Call, call_context
 from microos.service._service import Service, task_context_of
@@ -383,6 +384,11 @@ class _EndpointServer:
         # must not benefit from those, so it is checked again without them.
         if incoming.flags & COMMAND and incoming.source:
             self._check_command(identity)
+        if incoming.flags & REPEATABLE and not self._endpoint.idempotent:
+            raise UnavailableError(
+                f"{self._name} is not idempotent here, so it declined a call that may be repeated",
+                reason="not_idempotent",
+            )
 
         metadata = Metadata(incoming.metadata) if incoming.metadata else NO_METADATA
         reply_metadata: dict[str, str] = {}
@@ -907,19 +913,20 @@ class _ErrorBoundary(NamedTuple):
     def error_for_caller(self, endpoint: Endpoint, error: Exception | SystemExit) -> MicroosError:
         """Convert a handler's exception into the error that its caller should receive."""
         unwrapped = unwrap_group(error)  # Nurseries wrap exceptions in groups.
-        if isinstance(unwrapped, MicroosError) and self._may_send_unchanged(unwrapped):
+        if isinstance(unwrapped, MicroosError) and self._may_send_unchanged(endpoint, unwrapped):
             return unwrapped
         failure = self._log_and_wrap(endpoint, error)
         failure.__cause__ = _microos_error_in(error) or error
         failure.__context__ = error  # A task's worker takes the original exception from here.
         return failure
 
-    def _may_send_unchanged(self, error: MicroosError) -> bool:
+    def _may_send_unchanged(self, endpoint: Endpoint, error: MicroosError) -> bool:
         """Return whether an error describes the caller's own request, rather than a nested one."""
         if self.passes_errors_through or origin_of(error) == "request":
             return True
-        if not isinstance(error, RejectedError):
-            return False
+        if not is_raised_as(error, RejectedError):
+            # A transient error would make a promise about the call, such as that it never started.
+            return isinstance(error, endpoint.raises) and not is_raised_as(error, TRANSIENT)
         return origin_of(error) == "application" or is_application_error(error)
 
     def _log_and_wrap(self, endpoint: Endpoint, error: Exception | SystemExit) -> RemoteError:

@@ -36,9 +36,10 @@ from microos.errors import (
     RemoteProtocolError,
     UnavailableError,
     UncertainError,
+    root_cause,
 )
 from microos.router._error_classes import restore
-from microos.rpc.failure import frame_to_error
+from microos.rpc.failure import frame_to_error, shown_fields
 from microos.rpc.messages import FailureFrame
 from microos.task._commands import ChangeTask, RescheduleTask, TaskAction
 from microos.task._current import running_attempt
@@ -147,6 +148,7 @@ class TaskHandle(Handle, Generic[R]):
             after=[id_of(key) for key in task.after],
             expires=task.expires or 0.0,
             trace=task.span[:16].hex(),
+            error_fields=_shown_error_fields(task.data) if task.state == "failed" else {},
         )
 
     @in_caller
@@ -183,6 +185,8 @@ class TaskHandle(Handle, Generic[R]):
             # thread.
             result: R = (self._contract or UNTYPED).decode(without_marker(outcome.data))
             return result
+        if outcome.state == "failed" and outcome.data:
+            _raise_stored_error(self.id, outcome, self._contract)
         _raise_for(self.id, outcome)
 
     async def cancel(self, *, timeout: float = TIMEOUT) -> bool:
@@ -343,13 +347,14 @@ def _unfinished_error(id: str, status: TaskStatus, timeout: float) -> UncertainE
     )
 
 
-def _raise_stored_error(id: str, outcome: TaskOutcome) -> NoReturn:
+def _raise_stored_error(id: str, outcome: TaskOutcome, contract: TypedContract | None) -> NoReturn:
     """Raise the error of a failed task's last attempt."""
-    failure = restore(_decode_error(outcome.data))
+    stored = _decode_error(outcome.data)
+    failure = restore(stored, () if contract is None else contract.raises)
     # These two classes promise the caller that nothing has happened. That is only certain if the
     # task was rejected on its first attempt, so in any other case they are wrapped.
-    promises_no_effect = isinstance(failure, RejectedError | UnavailableError)
-    had_no_effect = outcome.attempts == 1 and isinstance(failure, RejectedError)
+    promises_no_effect = isinstance(stored, RejectedError | UnavailableError)
+    had_no_effect = outcome.attempts == 1 and isinstance(stored, RejectedError)
     if promises_no_effect and not had_no_effect:
         message = f"task {id!r} failed after {outcome.attempts} attempts: {failure}"
         raise RemoteError(message) from failure
@@ -357,11 +362,7 @@ def _raise_stored_error(id: str, outcome: TaskOutcome) -> NoReturn:
 
 
 def _raise_for(id: str, outcome: TaskOutcome) -> NoReturn:
-    """Raise the error for a task that has finished without a result."""
-    if outcome.state == "failed" and outcome.data:
-        _raise_stored_error(id, outcome)
-
-    # There is no stored error, so build one from the outcome.
+    """Raise the error for a task that has finished without a result or a stored error."""
     message = {
         "succeeded": f"task {id!r} succeeded, but its result is unavailable",
         "failed": f"task {id!r} failed",
@@ -388,6 +389,10 @@ def _shown_arguments(stored: bytes, *, takes_secrets: bool) -> dict[str | int, A
     if takes_secrets and not has_marker(stored):
         digests = MASK_ALL  # The sender didn't know the types, so any argument may be a secret.
     return {name: _masked(value, digests) for name, value in _arguments_by_name(body).items()}
+
+
+def _shown_error_fields(stored: bytes) -> dict[str, Any]:
+    return shown_fields(root_cause(_decode_error(stored))) or {}
 
 
 def _shown_result(stored: bytes) -> Any:

@@ -184,6 +184,8 @@ class TaskDetails:
     """The Unix time after which the task no longer starts, or 0 if there is none."""
     trace: str
     """The ID of the trace in which the task was enqueued."""
+    error_fields: dict[str, Any]
+    """The fields of your own error that failed the task, as JSON values with secrets masked."""
 
 
 StoredAttempt = tuple[int, str, float, float, str, str]

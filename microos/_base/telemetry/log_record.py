@@ -21,6 +21,7 @@ import msgspec
 
 from microos._base.exceptions import redact_pydantic_input
 from microos._base.urls import redact_urls
+from microos.errors import MicroosError
 
 NAMES_MAX = 4096
 """The maximum number of cached node names. Any additional nodes are logged by ID instead."""
@@ -181,7 +182,8 @@ def safe_excerpt(value: Any, length: int) -> str:
 
 def describe_error(error: BaseException, length: int) -> str:
     """Return an exception's class name and redacted message, in at most `length` characters."""
-    return f"{type(error).__name__}: {safe_excerpt(error, length)}"[:length]
+    name = error.error_name if isinstance(error, MicroosError) else type(error).__name__
+    return f"{name}: {safe_excerpt(error, length)}"[:length]
 
 
 def _str_or_placeholder(value: Any) -> str:

@@ -21,7 +21,9 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from microos import errors
+from microos._base.exceptions import is_raised_as
 from microos._node.admin.output import to_jsonable
+from microos.rpc.failure import shown_fields
 
 HEADERS = {
     "Cache-Control": "no-store",
@@ -107,11 +109,13 @@ class RequestFailure(Struct):
     kind: ErrorKind
     """The error category, which determines whether the client can safely retry."""
     type: str
-    """The name of the exception class."""
+    """The stable name of the exception class, which may be one of the application's."""
     reason: str
     """A machine-readable error code, which a handler that rejects a call can choose."""
     message: str
     details: Sequence[InvalidField]
+    fields: dict[str, Any] | UnsetType = UNSET
+    """The fields of an error that the application defines, with secrets masked."""
 
 
 def encode(content: Any) -> bytes:
@@ -130,7 +134,7 @@ def json_response(
 
 def classify(error: Exception) -> tuple[ErrorKind, int]:
     """Return the kind and status code of an error's class."""
-    return next((kind, status) for of, kind, status in KINDS if isinstance(error, of))
+    return next((kind, status) for of, kind, status in KINDS if is_raised_as(error, of))
 
 
 def retry_headers(error: Exception) -> dict[str, str]:
@@ -171,10 +175,15 @@ def error_response(error: Exception) -> RawResponse:
     if isinstance(public, errors.RejectedError | errors.UnavailableError):
         status = STATUSES.get(reason, status)
 
-    details: Any = _invalid_fields(error) or public.facts.get("details", ())
+    fields = shown_fields(public)
+    # An application's error may have a field named `details`, of any shape and with secrets.
+    own_details = public.facts.get("details", ()) if fields is None else ()
+    details: Any = _invalid_fields(error) or own_details
     failure = RequestFailure(
-        kind=kind, type=type(public).__name__, reason=reason, message=str(error), details=details
+        kind=kind, type=public.error_name, reason=reason, message=str(error), details=details
     )
+    if fields is not None:
+        failure.fields = fields
     response = json_response({"error": failure}, status)
     response.headers.update(retry_headers(error))
     return response

@@ -340,3 +340,57 @@ async def test_an_update_whose_function_outlasts_its_timeout_is_not_written_late
         # The patient updates keep the key contended, and lend a shared write their deadline.
         patient = partial(update, int, timeout=PATIENCE)
         await app.gather(patient, partial(impatient, update), patient)
+
+
+class Embargo(RejectedError):
+    country: str
+
+
+class CallersEmbargo(UnavailableError, name="Embargo"):
+    """A copy whose base class would make the call look safe to retry."""
+
+    country: str
+
+
+class Strike(microos.MicroosError):
+    pass
+
+
+@pytest.mark.slow
+@pytest.mark.guarantee("errors", "Handler failures and retries")
+async def test_a_callers_own_class_catches_an_error_without_affecting_retries(app: App) -> None:
+    post, runs = microos.Service("post"), Counter[str]()
+
+    @post.rpc(idempotent=True, raises=[Strike])
+    async def ship(country: str) -> None:
+        runs[country] += 1
+        raise Strike if country == "FR" else Embargo("not there", country=country)
+
+    @post.rpc
+    async def track(country: str) -> AsyncIterator[int]:
+        yield 1
+        await microos.current_node().call(ship, country)
+
+    @post.task(raises=[Embargo])
+    async def deliver(country: str) -> None:
+        await ship(country)
+
+    await app.open(post)
+    node = await app.open()
+    stub: Any = partial(microos.remote, raises=[CallersEmbargo])
+
+    with pytest.raises(CallersEmbargo) as called:
+        await node.call(stub("post.ship", returns=None), "AQ")
+    with pytest.raises(CallersEmbargo) as streamed:
+        [each async for each in node.call(stub("post.track", yields=int), "AQ")]
+    handle = await node.tasks.enqueue(stub("post.deliver", returns=None), "AQ")
+    with pytest.raises(CallersEmbargo) as stored:
+        await handle.result()
+    with pytest.raises(Strike):
+        await node.call(ship, "FR")
+
+    assert runs == {"AQ": 3, "FR": 1}
+    assert (await handle.details()).error_fields == {"country": "AQ"}
+    for raised in (called, streamed, stored):
+        assert raised.value.country == "AQ"
+        assert Embargo not in type(raised.value).__mro__

@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import sys
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -87,12 +86,12 @@ def test_retry_after_is_kept_as_a_fact() -> None:
     assert sent_and_decoded(OverloadedError("slow down", retry_after="soon")).facts == {}
 
 
-class OutOfStock(RejectedError):
+class EmptyShelf(RejectedError):
     """An application-defined error."""
 
 
 def test_an_application_subclass_arrives_as_itself() -> None:
-    assert type(sent_and_decoded(OutOfStock("none left", reason="stock"))) is OutOfStock
+    assert type(sent_and_decoded(EmptyShelf("none left", reason="stock"))) is EmptyShelf
 
 
 def naming(*names: str) -> FailureFrame:
@@ -103,37 +102,36 @@ def naming(*names: str) -> FailureFrame:
 
 
 def test_a_class_that_is_not_imported_arrives_as_its_nearest_base_and_is_forwarded() -> None:
-    sent = naming("this:SoldOut", f"{__name__}:OutOfStock")
+    sent = naming("Discontinued", "EmptyShelf")
 
     arrived = restore(frame_to_error(sent))
 
-    assert "this" not in sys.modules
-    assert type(arrived) is OutOfStock
+    assert (arrived.error_name, arrived.error_fields) == ("Discontinued", {"shelf": 7})
+    assert type(arrived) is EmptyShelf
     assert (str(arrived), vars(arrived)["shelf"], load_of(arrived)) == ("none left", 7, None)
     assert callable(arrived.add_note)
     capture(arrived)
     assert error_to_frame(1, arrived, None).subclass == sent.subclass
 
 
-@pytest.mark.parametrize(
-    "name", ["elsewhere:OutOfStock", "builtins:SystemExit", "microos.errors:UnavailableError"]
-)
+@pytest.mark.parametrize("name", ["this:Zen", "SystemExit", "UnavailableError"])
 def test_a_peer_cannot_choose_an_unrelated_class(name: str) -> None:
     assert type(restore(frame_to_error(naming(name)))) is RejectedError
+    assert "this" not in sys.modules
 
 
-def test_a_class_of_a_script_matches_that_of_its_module(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "__main__", SimpleNamespace(__file__="/srv/shop.py"))
-    in_script = type("Closed", (RejectedError,), {"__module__": "__main__"})
+def test_an_error_that_was_stored_with_its_module_path_is_found_by_its_name() -> None:
+    fields = {"facts": b"d" + encode({"shelf": 7})}
+    subclass = ErrorSubclass(["old.shop:make.<locals>.EmptyShelf"], fields)
+    stored = FailureFrame(1, None, "RejectedError", "stock", "none left", subclass=subclass)
 
-    assert type(restore(frame_to_error(naming("shop:Closed")))) is in_script
-    error = in_script("until Monday")
-    capture(error)
-    assert error_to_frame(1, error, None).subclass.names[:2] == ["__main__:Closed", "shop:Closed"]  # type: ignore[union-attr]
+    arrived = restore(frame_to_error(stored))
+
+    assert (type(arrived), arrived.error_fields) == (EmptyShelf, {"shelf": 7})
 
 
 def test_a_long_chain_of_large_causes_fits_into_a_frame_and_keeps_its_root() -> None:
-    error: MicroosError = OutOfStock("none left")
+    error: MicroosError = EmptyShelf("none left")
     vars(error).update(small=1, huge="x" * 99_999)
     for _ in range(3 * CAUSES_MAX):
         cause, error = error, RemoteError("é" * 9999, traceback="x" * 99_999, id="x" * 3000)
@@ -143,7 +141,7 @@ def test_a_long_chain_of_large_causes_fits_into_a_frame_and_keeps_its_root() -> 
 
     assert len(encode(error_to_frame(1, error, None))) <= limits.RPC_FRAME_MAX
     assert len(outer) == CAUSES_MAX
-    assert (type(root), vars(root)["small"]) == (OutOfStock, 1)
+    assert (type(root), vars(root)["small"]) == (EmptyShelf, 1)
     assert "'huge' was not transmitted" in root.__notes__[0]
 
 

@@ -105,7 +105,7 @@ async def _call_and_collect(
         endpoint,
         positional,
         keywords=keywords,
-        idempotent=False,
+        idempotent=None,
         timeout=timeout,
         stream_timeout=timeout,
         only=None,

@@ -247,8 +247,8 @@ async def call(
 
     Args:
         keywords: Pass a keyword argument, whose VALUE is JSON like an ARGUMENT.
-        idempotent: Declare the call idempotent, so that it is retried even if it may already have
-            run.
+        idempotent: Retry the call even if it may already have run, provided that the endpoint is
+            declared idempotent.
         on: Send the call to the node with this name or ID.
         version: Call only instances that run this version.
         labels: Call only instances with this label.

@@ -122,6 +122,7 @@ class ShownTask(Struct):
     after: list[str]
     """The IDs of the dependencies that haven't succeeded yet."""
     error: str
+    error_fields_json: str
     trace: str
     arguments_json: str
     """The arguments as JSON text, so that clients don't round large integers."""
@@ -191,6 +192,7 @@ async def show(node: Node, id: TaskId, *, name: TaskName = "", timeout: float) -
         details.status,
         expires=details.expires,
         after=details.after,
+        error_fields_json=json_text(details.error_fields) if details.error_fields else "",
         trace=details.trace,
         arguments_json=json_text(to_jsonable(details.arguments)),
         result_json=json_text(to_jsonable(details.result)) if has_result else "",

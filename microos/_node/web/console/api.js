@@ -13,6 +13,7 @@ export class ApiError extends Error {
     this.kind = body?.error?.kind || "unavailable"; // unavailable | uncertain | rejected | remote
     this.type = body?.error?.type || "UnavailableError";
     this.details = body?.error?.details || [];
+    this.fields = body?.error?.fields || {};
   }
 }
 
@@ -185,7 +186,8 @@ async function open(method, path, body, signal, isRetry = false) {
     if (sent) sessionStorage.setItem(LOGOUT_REASON_KEY, reason);
     location.reload(); // This also ends the subscriptions, which would otherwise retry forever.
   }
-  throw new ApiError(response.status, await response.json().catch(() => null));
+  const parsing = response.text().then(parse);
+  throw new ApiError(response.status, await parsing.catch(() => null));
 }
 
 export const send = (method, path, body) =>

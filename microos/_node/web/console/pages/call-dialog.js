@@ -233,6 +233,12 @@ export function CallDialog({ service, endpoint, onClose }) {
             `
           }
           ${
+            Object.keys(error?.fields ?? {}).length > 0 &&
+            html`
+              <pre class="code wrap">${formatJson(error.fields)}</pre>
+            `
+          }
+          ${
             result &&
             html`
               <${CallResult} outcome=${result} />

@@ -170,6 +170,7 @@ function TaskDialog({ id, name, onClose }) {
     ]),
     ["Runtime", formatRuntime(task)],
     ["Arguments", task.arguments_json, "mono"],
+    ["Error fields", task.error_fields_json, "mono"],
     ["Result", task.result_json, "mono"],
     ["Error", task.error, "mono error"],
     ["Trace", task.trace && traceLink],
