@@ -26,7 +26,7 @@ from microos._base import limits
 from microos._base.arguments import require_bool, require_count, require_seconds, require_str
 from microos._base.codec import encode
 from microos._base.exceptions import MultiStepChange
-from microos._base.values.secrets import add_marker, without_marker
+from microos._base.values.secrets import UNKNOWN_SECRET, add_marker, without_marker
 from microos._base.values.times import Duration, Instant
 from microos._endpoints.endpoint import Endpoint, TypedContract
 from microos._endpoints.remote import DECLARATION, reject_coroutine, take_options
@@ -606,6 +606,9 @@ def _encode_arguments(
 ) -> bytes:
     body = contract.encode_call(arguments, keywords, options)
     secrets = contract.secrets_in(arguments, keywords)
+    is_stub = not (isinstance(contract, Endpoint) and contract.is_task)
+    if is_stub and (secrets or contract.takes_secrets):
+        secrets = [UNKNOWN_SECRET]  # The task may declare more secrets than its stub does.
     # Even an empty marker says something: that we knew which parameters to look at.
     return add_marker(body, secrets) if secrets or contract.takes_secrets else body
 

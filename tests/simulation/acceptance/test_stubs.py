@@ -61,8 +61,13 @@ class Payment:
             await cluster.sleep(2.0)  # Refills the retry budget.
             call = cluster[0].call(stub, order, how, node=f"n{order}", fallback="any", timeout=2)
             with pytest.raises((microos.RemoteError, microos.UncertainError)):
-                await (anext(call) if hasattr(call, "__aiter__") else call)
+                await call
         return list(self.charges.values())
+
+
+async def read_in_vain(items: AsyncIterator[int]) -> None:
+    with pytest.raises(microos.UncertainError):
+        await anext(items)
 
 
 def assert_only_safe_calls_were_repeated(runs: list[list[int]]) -> None:
@@ -87,12 +92,25 @@ def test_a_call_runs_twice_only_on_idempotent_instances(
         await payment.connect(cluster)
         for claim in (None, True):
             charge = microos.remote("payment.charge", returns=None, idempotent=claim)
-            stream = microos.remote("payment.installments", yields=int, idempotent=claim)
-            for stub, how in ((charge, "hangs"), (charge, "fails"), (stream, "fails")):
-                assert_only_safe_calls_were_repeated(await payment.runs(cluster, stub, how))
+            for how in ("hangs", "fails"):
+                assert_only_safe_calls_were_repeated(await payment.runs(cluster, charge, how))
 
         cautious = microos.remote("payment.charge", returns=None, idempotent=False)
         assert await payment.runs(cluster, cautious, "fails") == [[1], [2], [3]]
+
+        stream = microos.remote("payment.installments", yields=int, idempotent=True)
+        for machine, expected in ((1, [1, 2]), (UNSAFE, [UNSAFE])):
+            payment.charges.clear()
+            await cluster.sleep(5.0)
+            async with trio.open_nursery() as nursery:
+                items = cluster[0].call(
+                    stream, 0, "hangs", node=f"n{machine}", fallback="any", timeout=2
+                )
+                nursery.start_soon(read_in_vain, items)
+                await cluster.wait_until(lambda: bool(payment.charges), 1.0)
+                cluster.crash(machine)
+            assert payment.charges[0] == expected
+
         warned = [each["endpoint"] for each in logged_fields(cluster, "router.stub_overruled")]
         assert warned == ([] if catalog == "stale" else [charge.name, stream.name])
 

@@ -108,7 +108,7 @@ def test_a_copy_keeps_the_message_and_says_which_field_is_missing() -> None:
 
 
 def test_http_clients_see_the_public_fields_without_secrets() -> None:
-    local = returned(details={"pin": SecretStr("hunter2")}, key=SecretBytes(b"hunter2"))
+    local = returned(details={"first": PARCEL}, key=SecretBytes(b"hunter2"))
     responses = [
         public_response(local, "GET", "/"),
         public_response(restore(received(local), [ParcelReturned]), "GET", "/"),
@@ -118,7 +118,7 @@ def test_http_clients_see_the_public_fields_without_secrets() -> None:
     for response in responses:
         failure = json.loads(response.body)["error"]
         assert (response.status, failure["type"]) == (409, "ParcelReturned")
-        assert failure["fields"] == {**SHOWN, "details": {"pin": MASK}, "key": MASK}
+        assert failure["fields"] == {**SHOWN, "details": {"first": SHOWN["parcel"]}}
         assert b"hunter2" not in response.body
 
     crash = RemoteError("the handler failed")

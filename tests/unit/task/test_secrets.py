@@ -99,6 +99,12 @@ def test_no_fate_of_a_task_reveals_its_secret() -> None:
     @shop.task
     async def register(key: Annotated[SecretStr, AfterValidator(reject)]) -> None: ...
 
+    @shop.task
+    async def rotate(old: SecretStr, new: SecretStr) -> None: ...
+
+    @remote("shop.rotate")
+    async def rotate_carelessly(old: SecretStr, new: str) -> None: ...
+
     @remote("absent.pay")
     async def pay_elsewhere(login: Login) -> None: ...
 
@@ -110,6 +116,7 @@ def test_no_fate_of_a_task_reveals_its_secret() -> None:
             await failed.result()
         await failed.retry()
         waiting = await tasks.with_options(delay=3600).enqueue(pay_elsewhere, LOGIN)
+        careless = await tasks.enqueue(rotate_carelessly, SecretStr("old"), TEXT)
         plain = {"user": "ann", "key": TEXT}
         untyped = await tasks.enqueue(remote("shop.pay", returns=None), plain)
         invalid = await tasks.enqueue(remote("shop.register", returns=None), TEXT)
@@ -122,7 +129,7 @@ def test_no_fate_of_a_task_reveals_its_secret() -> None:
         assert received == [LOGIN] * 3
         assert (await failed.details()).arguments == {"login": SHOWN}
         assert "is too weak" in (await invalid.status()).error
-        for handle in (failed, waiting, untyped, invalid):
+        for handle in (failed, waiting, untyped, invalid, careless):
             shown = repr(await show(cluster[0], handle.id, timeout=5))
             assert MASK in shown and TEXT not in shown
 
