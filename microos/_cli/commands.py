@@ -22,6 +22,7 @@ from microos._cli import (  # noqa: F401
     backup,
     completion,
     console,
+    contracts,
     lock,
     logs,
     overview,

@@ -11,7 +11,8 @@ SECTIONS = {
     "": {
         "Application": "dev run",
         "Cluster": "overview status members doctor top console ring leave",
-        "Service": "services health schema call route forget",
+        "Service": "services health call route forget",
+        "Contract": "schema generate",
         "Data": "config kv db",
         "Messaging": "publish subscribe event task",
         "Coordination": "lock leader locks unlock",

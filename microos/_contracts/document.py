@@ -1,15 +1,17 @@
 """The structure of a contract, and its form as a file.
 
-Every `$ref` points into the contract's own `$defs`. `_base/values/schemas.py` describes the schemas.
+Every `$ref` points into the contract's own `$defs`. See also `_base/values/schemas.py`.
 """
 
+import json
 from collections.abc import Iterator
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 from msgspec import Meta, Struct, field
 
-Schema = dict[str, Any]
+from microos._base.values.schemas import Schema
+
 Seconds = Annotated[float, Meta(gt=0)] | Literal["inf"]
 
 
@@ -70,7 +72,6 @@ class DescribedEndpoint(DescribedFunction, kw_only=True):
     shared: bool = False
     wait: bool = False
     rate_key: str | None = None
-    """The name of the parameter or the function."""
 
 
 class DescribedTask(DescribedFunction, kw_only=True):
@@ -103,8 +104,9 @@ class DescribedError(ContractPart, kw_only=True):
 
     description: str = ""
     bases: list[str]
-    """The direct base classes, which are errors in this contract or in `microos.errors`."""
+    """The direct bases: this contract's errors, or built-in ones such as `microos.LimitError`."""
     reason: str = ""
+    http_status: int | None = None
     fields: Schema
     """An object with a property for each field, including the inherited ones."""
 
@@ -129,4 +131,5 @@ class ServiceContract(ContractPart, kw_only=True):
 
 def format_contract(contract: ServiceContract) -> str:
     """Return a contract as indented JSON, in which equal contracts are equal byte for byte."""
-    return msgspec.json.format(msgspec.json.encode(contract, order="deterministic")).decode()
+    # Unlike msgspec, `json` escapes the characters that a terminal or an editor would act on.
+    return json.dumps(msgspec.to_builtins(contract, order="deterministic"), indent=2)

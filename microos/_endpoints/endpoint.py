@@ -254,7 +254,12 @@ class Endpoint(TypedContract):
             # A task's schema is its fingerprint, which a new timeout must not change.
             call_timeout = None if self.is_subscriber else timeout
             schema = types.schema(
-                name, signature, handler, idempotent=idempotent, timeout=call_timeout
+                name,
+                signature,
+                handler,
+                idempotent=idempotent,
+                timeout=call_timeout,
+                raises=declared_errors(name, raises),
             )
         self.schema = schema
         """The JSON Schema of the arguments and result, encoded deterministically. It is empty for

@@ -30,7 +30,11 @@ from typing import Annotated, Any, NamedTuple, get_args, get_origin
 import msgspec
 
 from microos._base import limits
-from microos._base.values import UNTYPED, codec_of, hints_of, json_schemas
+from microos._base.exceptions import is_microos_module
+from microos._base.values import UNTYPED, codec_of, hints_of
+from microos._base.values.schemas import SharedDefinitions, in_stable_order
+from microos.errors import MicroosError
+from microos.router._error_classes import declared_fields, error_name
 
 Handler = Callable[..., Any]
 ASYNC_STREAMS = (AsyncGenerator, AsyncIterable, AsyncIterator)
@@ -301,6 +305,7 @@ def schema(
     *,
     idempotent: bool,
     timeout: float | None = None,
+    raises: Sequence[type[MicroosError]] = (),
 ) -> bytes:
     """Return the JSON Schemas of an endpoint's arguments and result, with shared definitions.
 
@@ -312,28 +317,37 @@ def schema(
     deterministic, so equal types produce equal bytes. The handler's docstring, if it has one,
     becomes the `description`, and an idempotent endpoint has `"idempotent": true`.
 
+    `rendered` describes the result for HTTP clients, if they get something other than Python
+    callers do, such as a model's computed fields. `raises` names the declared errors, and `errors`
+    describes them and their base classes.
+
     Raises:
         TypeError: If a type isn't supported, or a default can't be represented in JSON.
     """
-    # Arguments are described as they are accepted, and the result as it is serialized, which can
-    # differ for a pydantic model. If both define a type, the arguments' version wins.
-    parameter_schemas, parameter_definitions = json_schemas(
-        [codec_of(parameter.kind, name) for parameter in signature.parameters]
-    )
-    (result_schema,), result_definitions = json_schemas(
-        [codec_of(signature.returns, name)], "serialization"
-    )
+    definitions = SharedDefinitions()
+    parameter_schemas = [
+        codec_of(parameter.kind, f"{name}: `{parameter.name}`").json_schema(definitions)
+        for parameter in signature.parameters
+    ]
+    result_codec = codec_of(signature.returns, name)
+    result_schema = result_codec.json_schema(definitions)
+    rendered_schema = result_codec.json_schema(definitions, "serialization")
 
     # The encoder sorts the keys, so the order in which they are added doesn't matter.
     document: dict[str, Any] = {
         "title": name,
-        "$defs": result_definitions | parameter_definitions,
+        "$defs": definitions.schemas,
         **_describe_parameters(name, signature.parameters, parameter_schemas),
     }
     if signature.yields:
         document["yields"] = result_schema
     else:
         document["returns"] = result_schema
+    if rendered_schema != result_schema:
+        document["rendered"] = rendered_schema
+    if raises:
+        document["raises"] = sorted(map(error_name, raises))
+        document["errors"] = _describe_errors(name, raises, definitions)
     if idempotent:
         document["idempotent"] = True
     if timeout is not None:
@@ -378,6 +392,8 @@ def _describe_parameters(
         }
     if stream is not None:
         described["takes"] = schema_of[stream.name]
+        if not stream.is_keyword_only:
+            described["takes"]["x-position"] = parameters.index(stream)
     return described
 
 
@@ -387,17 +403,58 @@ def _add_default(name: str, parameter: HandlerParameter, parameter_schema: dict[
     if parameter.field and parameter.field.default_factory:
         return  # Its value may differ each time, but equal signatures must have equal schemas.
     try:
-        parameter_schema["default"] = msgspec.Raw(UNTYPED.render(parameter.default, ""))
+        rendered = msgspec.json.decode(UNTYPED.render(parameter.default, ""))
     except TypeError as error:
         raise TypeError(
             f"{name}: the default value of `{parameter.name}` is not JSON serializable: "
             f"{error}; use a JSON-compatible value or None"
         ) from error
+    parameter_schema["default"] = in_stable_order(parameter.default, rendered)
 
 
-def _description(handler: Handler) -> str:
-    """Return a handler's docstring, cut to the length that a schema may have."""
-    text = inspect.cleandoc(handler.__doc__ or "")
+def _describe_errors(
+    name: str, raises: Sequence[type[MicroosError]], definitions: SharedDefinitions
+) -> dict[str, Any]:
+    """Describe some errors, and their base classes, which a caller may catch instead."""
+    classes = {
+        error_name(base): base
+        for kind in raises
+        for base in reversed(kind.__mro__)
+        if issubclass(base, MicroosError) and not is_microos_module(base.__module__)
+    }
+    described = {}
+    for class_name, kind in sorted(classes.items()):
+        properties = {
+            field: codec_of(hint, f"{name}: `{class_name}.{field}`").json_schema(definitions)
+            for field, hint in declared_fields(kind).items()
+        }
+        described[class_name] = {
+            "description": _description(kind),
+            "bases": [
+                _base_name(base) for base in kind.__bases__ if issubclass(base, MicroosError)
+            ],
+            "reason": _class_attribute(kind, "reason", str) or "",
+            "http_status": _class_attribute(kind, "http_status", int),
+            "fields": {"type": "object", "properties": properties, "required": sorted(properties)},
+        }
+    return described
+
+
+def _class_attribute(kind: type, name: str, expected: type) -> Any:
+    """Return a constant of a class, or None if only its instances have one, as with a property."""
+    value = getattr(kind, name, None)
+    return value if isinstance(value, expected) else None
+
+
+def _base_name(base: type[MicroosError]) -> str:
+    return f"microos.{base.__name__}" if is_microos_module(base.__module__) else error_name(base)
+
+
+def _description(declared: Any) -> str:
+    """Return the docstring of a handler or a class, cut to the length that a schema may have."""
+    text = inspect.cleandoc(declared.__doc__ or "")
+    if text.startswith(f"{declared.__name__}("):
+        return ""  # A dataclass invents this from its signature, with module paths.
     text = text.encode(errors="backslashreplace").decode()  # JSON can't hold a lone surrogate.
     if len(text) > limits.DESCRIPTION_LENGTH:
         return text[: limits.DESCRIPTION_LENGTH - 1] + "…"

@@ -57,6 +57,7 @@ from microos.service._host import ServiceHost
 from microos.service._service import (
     Service,
     always_spread_endpoints,
+    event_codecs,
     has_process_tasks,
     service_records,
 )
@@ -169,7 +170,7 @@ def build_features(
 
     # The application's handlers, health checks, leader tasks and lifespan hooks.
     checks = CheckRunner(kernel, kernel.name, eligibility)
-    own_services = [*services, node_service(kernel, discovery)]
+    own_services = [*services, node_service(kernel, discovery, services)]
     host = ServiceHost(
         kernel, discovery, catalog, checks, leader_tasks, front_ends, middleware, own_services
     )
@@ -191,7 +192,9 @@ def build_features(
         TaskTimer(task_store).register()
 
     # Messages and events. A delayed event waits in the task store.
-    messages = MessageBus(kernel, catalog, eligibility, host.message_subscribers())
+    messages = MessageBus(
+        kernel, catalog, eligibility, host.message_subscribers(), event_codecs(services)
+    )
     event_parts, events = _build_events(kernel, host, messages, task_store, eligibility)
 
     # Tables in external databases.

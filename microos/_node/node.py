@@ -329,9 +329,12 @@ class Node(NodeHandle):
             ValueError: If the topic is invalid.
             LimitError: If the message is too large.
         """
+        messages = self._features.messages
+        codec = messages.declared_codecs.get(topic, UNTYPED)
         # Formatting the error's prefix costs about as much as encoding a small literal does.
-        data = encode_literal(message) or UNTYPED.encode(message, f"cannot publish to {topic!r}")
-        return await in_node(self._features.messages.publish(topic, data))
+        literal = encode_literal(message) if codec is UNTYPED else None
+        data = literal or codec.encode(message, f"cannot publish to {topic!r}")
+        return await in_node(messages.publish(topic, data))
 
     @overload
     def subscribe(

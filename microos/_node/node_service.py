@@ -4,11 +4,13 @@ statistics = microos.remote("microos.statistics", returns=dict[str, Any])
 await node.call(statistics, node="shop-2")
 """
 
+from collections.abc import Sequence
 from typing import Any
 
 from microos._kernel.kernel import Kernel
 from microos._kernel.statistics import NodeStatistics
 from microos.discovery._discovery import Discovery
+from microos.errors import RejectedError
 from microos.service._service import Service
 
 
@@ -19,8 +21,8 @@ class NodeService(Service):
     _passes_errors_through = True
 
 
-def node_service(kernel: Kernel, discovery: Discovery) -> Service:
-    """Return the built-in service for a node."""
+def node_service(kernel: Kernel, discovery: Discovery, services: Sequence[Service]) -> Service:
+    """Return the built-in service for a node that hosts `services`."""
     service = NodeService("microos")
 
     # Mark the endpoints as internal. Otherwise, their schemas would push every node's service
@@ -45,5 +47,17 @@ def node_service(kernel: Kernel, discovery: Discovery) -> Service:
             endpoints = discovery.endpoints(name)
             schemas[name] = {endpoint: discovery.schema(name, endpoint) for endpoint in endpoints}
         return schemas
+
+    @service.rpc(idempotent=True, internal=True)
+    async def contract(name: str) -> str:
+        """Return the contract of one of this node's services, as JSON."""
+        from microos._contracts.describe import describe  # Most nodes are never asked.
+        from microos._contracts.document import format_contract
+
+        kernel.access.require_scope("contracts", "microos:service:read")
+        for each in services:
+            if each.name == name:
+                return format_contract(describe(each))
+        raise RejectedError(f"{name} has no contract, because it isn't declared with a Service")
 
     return service

@@ -258,7 +258,7 @@ class EventWriter:
         Args:
             topic: A platform topic, or one that has passed `check_publishable`.
             origin: Defaults to this node's service name, falling back to the node name.
-            codec: Encodes the value, unless a content type is given.
+            codec: Encodes the value, unless a content type is given or a service declares the type.
 
         Raises:
             TypeError, ValueError, LimitError: If an argument is invalid.
@@ -277,6 +277,7 @@ class EventWriter:
                     f"content_type is specified, got {type(value).__name__}"
                 )
         else:
+            codec = self._messages.declared_codecs.get(topic, codec)
             data = codec.encode(value, f"topic {topic!r}")
         if len(data) > limits.EVENT_MAX:
             raise LimitError(

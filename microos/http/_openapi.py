@@ -18,6 +18,7 @@ import msgspec
 import msgspec.inspect
 
 from microos._base.fields import field_docstrings
+from microos._base.values.schemas import Schema, map_references
 from microos._base.version import microos_version
 from microos._node.admin.operations.service_statistics import signature_of
 from microos._node.admin.parameters import UnixTime
@@ -26,8 +27,6 @@ from microos._node.node import Node
 from microos._node.web.endpoint import ETAG, HttpBinding
 from microos._node.web.event_json import BATCH, EVENT, JSON
 from microos._node.web.responses import KINDS, STATUSES, RequestFailure, ResponseMeta
-
-Schema = dict[str, Any]
 
 REF = "#/components/schemas/{name}"
 STRING = {"type": "string"}
@@ -286,13 +285,6 @@ def _narrow(schema: Schema, **properties: Schema) -> Schema:
     return kept | {"properties": schema["properties"] | properties}
 
 
-def _rewrite_refs(part: Any, prefix: str) -> Any:
+def _rewrite_refs(schema: Schema, prefix: str) -> Schema:
     """Rewrite a schema's `$defs` references to point to the document's components."""
-    if isinstance(part, list):
-        return [_rewrite_refs(item, prefix) for item in part]
-    if not isinstance(part, dict):
-        return part
-    rewritten = {key: _rewrite_refs(value, prefix) for key, value in part.items()}
-    if isinstance(part.get("$ref"), str):
-        rewritten["$ref"] = REF.format(name=f"{prefix}.{part['$ref'].removeprefix('#/$defs/')}")
-    return rewritten
+    return map_references(schema, lambda name: REF.format(name=f"{prefix}.{name}"))

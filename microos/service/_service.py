@@ -40,6 +40,7 @@ from microos._base.arguments import require_count, require_seconds, require_str
 from microos._base.security.access import check_scope_name
 from microos._base.signatures import signature_of
 from microos._base.types import Address
+from microos._base.values import Codec
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.protection import RateLimit
 from microos._endpoints.remote import DECLARATION
@@ -50,9 +51,11 @@ from microos.event._topic import (
     DurableSubscription,
     StartPosition,
     check_patterns,
+    check_publishable,
 )
 from microos.monitor._checks import HealthCheck
 from microos.service._current import Resource
+from microos.service._declared_event import DeclaredEvent
 from microos.service._subscriber import SubscriberEndpoint
 from microos.settings import TaskSettings
 from microos.sync._leader_task import LeaderTask
@@ -81,6 +84,9 @@ TASK_INTERRUPTIONS = 5
 
 _NODE_ADDRESS = Address("", 0)
 """Announced in place of a host and a port by a service that is reached through its own node."""
+
+_EVENTS = "__microos_events__"
+"""Gives a handler its service's events, because a task's child process imports only the handler."""
 
 M = TypeVar("M", bound=Callable[..., Coroutine[Any, Any, None] | None])
 """A message handler."""
@@ -173,6 +179,8 @@ class Service:
         """The subscriptions to transient messages, keyed by function name."""
         self._durable_subscriptions: dict[str, DurableSubscription] = {}
         """The durable subscriptions, keyed by function name."""
+        self._events: dict[str, DeclaredEvent] = {}
+        """What the service publishes, by topic."""
         self._schedules: list[tuple[Endpoint, CronSchedule]] = []
         """The tasks that were declared with `cron`, each with its schedule."""
         self._checks: dict[str, HealthCheck] = {}
@@ -461,6 +469,31 @@ class Service:
             return handler
 
         return declare
+
+    def publishes(self, topic: str, type: Any) -> None:
+        """Declare the type of the events or messages that this service publishes to a topic.
+
+        The event becomes part of the service's contract. Whatever a node with this service
+        publishes to the topic is validated as that type, and carries only its fields.
+
+        Args:
+            topic: A dot-separated name, such as `order.placed`, without wildcards.
+            type: The type of the values.
+
+        Raises:
+            TypeError: If the type isn't supported.
+            ValueError: If the topic is invalid, or the service has already declared it.
+
+        Example:
+            >>> orders = microos.Service("orders")
+            >>> orders.publishes("order.placed", int)
+            >>> await node.events.topic("order.placed").publish(995, id="o-1")
+            'o-1'
+        """
+        check_publishable(topic)
+        if topic in self._events:
+            raise ValueError(f"service {self.name!r} already declares the event {topic!r}")
+        self._events[topic] = DeclaredEvent(topic, type)
 
     @overload
     def task(self, function: H, /) -> H: ...
@@ -890,6 +923,7 @@ class Service:
                 f"{declared.name}; define a separate wrapper function"
             )
         setattr(handler, DECLARATION, endpoint)
+        setattr(handler, _EVENTS, self._events)
         self._endpoints[endpoint.function] = endpoint
 
     def __repr__(self) -> str:
@@ -923,6 +957,8 @@ def unannounced_service(
     service = Service(name, version=version)
     service._is_announced = False
     service._endpoints = {task.function: task for task in tasks}
+    for task in service._tasks:
+        service._events |= getattr(task.handler, _EVENTS, {})
     service._resources = list(resources)
     return service
 
@@ -950,6 +986,19 @@ def declared_functions(services: Iterable[Service]) -> list[Callable[..., Any]]:
         functions += [task.function for task in service._leader_tasks.values()]
         functions += [resource._function for resource in service._resources]
     return functions
+
+
+def event_codecs(services: Iterable[Service]) -> dict[str, Codec[Any]]:
+    """Return the codec for each topic that one of a node's services has declared."""
+    codecs: dict[str, Codec[Any]] = {}
+    for service in services:
+        for topic, event in service._events.items():
+            if codecs.setdefault(topic, event.codec).hint != event.codec.hint:
+                raise ValueError(
+                    f"{service.name} and another service of this node declare different types for "
+                    f"the event {topic!r}; declare the same type, or use separate nodes"
+                )
+    return codecs
 
 
 def always_spread_endpoints(services: Iterable[Service]) -> set[str]:

@@ -20,7 +20,7 @@ Protocol messages don't use this package. They are serialized by `microos._base.
 produces a canonical encoding.
 """
 
-from microos._base.values.codec import UNTYPED, Codec, codec_of, json_schemas, storage_codec_of
+from microos._base.values.codec import UNTYPED, Codec, codec_of, storage_codec_of
 from microos._base.values.errors import InvalidValueError
 from microos._base.values.shapes import hints_of
 
@@ -30,6 +30,5 @@ __all__ = [
     "InvalidValueError",
     "codec_of",
     "hints_of",
-    "json_schemas",
     "storage_codec_of",
 ]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
@@ -15,6 +15,8 @@ from microos._base.extras import missing_extra
 from microos._base.values.columns import ColumnWriter, is_unchanged
 from microos._base.values.errors import SUPPORTED, InvalidValueError, SubstituteError, redact_error
 from microos._base.values.literals import TUPLE_HEADER, encode_literal
+from microos._base.values.msgspec_schemas import MsgspecSchemaWriter
+from microos._base.values.schemas import Schema, SharedDefinitions, in_stable_order
 from microos._base.values.secrets import UNKNOWN_SECRET, SecretFinder
 from microos._base.values.shapes import PRIMITIVES, Shape, is_secret_type, shape_of
 from microos._base.values.tags import MARKER, UNSET, has_only_unset_tags, resolve_tags
@@ -25,7 +27,7 @@ from microos.errors import MicroosError
 T = TypeVar("T")
 
 SchemaMode = Literal["validation", "serialization"]
-"""Whether a JSON schema describes accepted input (validation) or rendered output."""
+"""Whether a JSON schema describes what `encode` and `decode` exchange, or what `render` writes."""
 
 _PACK: dict[Format, Callable[[Any], bytes]] = {
     "msgpack": encode_in_order,
@@ -129,6 +131,8 @@ class Codec(Generic[T]):
         self.declares_secrets = any(is_secret_type(shape.cls) for shape in shapes)
         self._may_hold_secrets = any(shape.kind in ("any", "custom") for shape in shapes)
 
+        self._schemas: dict[SchemaMode, tuple[Schema, dict[str, Schema]]] = {}
+
         self._pydantic = _pydantic_validator(hint, self.shape)
         """The pydantic validator, or None if msgspec validates this type."""
         self.is_primitive = self._pydantic is None and all(map(_is_primitive, shapes))
@@ -139,7 +143,7 @@ class Codec(Generic[T]):
         else:
             has_validators = self._has_models  # `_decode_custom` runs the validators of each model.
             if not self.is_primitive and hint is not Any:
-                _msgspec_schemas([hint], "validation")  # Raises for unsupported nested types.
+                self._own_schema("validation")  # Raises for unsupported nested types.
             # These parse and validate in a single pass.
             self._decode_msgpack = msgspec.msgpack.Decoder(hint, dec_hook=_decode_custom).decode
             self._decode_json = msgspec.json.Decoder(hint, dec_hook=_decode_custom).decode
@@ -152,6 +156,24 @@ class Codec(Generic[T]):
         self._may_have_tags = self.shape.cls not in (str, bytes, int, bool)
         """Whether the MessagePack form can contain tags. If not, we skip scanning it for them."""
         self._is_primitive_tuple = self.is_primitive and self.shape.cls is tuple
+
+    # JSON schemas.
+
+    def json_schema(
+        self, definitions: SharedDefinitions, mode: SchemaMode = "validation"
+    ) -> Schema:
+        """Return the type's JSON Schema, and add the records and enums in it to `definitions`."""
+        return definitions.adopt(*self._own_schema(mode))
+
+    def _own_schema(self, mode: SchemaMode) -> tuple[Schema, dict[str, Schema]]:
+        if mode in self._schemas:
+            return self._schemas[mode]
+        if self._pydantic is not None:
+            self._schemas[mode] = self._pydantic.json_schema(mode)
+        else:
+            writer = MsgspecSchemaWriter(partial(_describe_custom, mode), _render_default)
+            self._schemas[mode] = writer.write(self.hint)
+        return self._schemas[mode]
 
     # Encoding.
 
@@ -552,42 +574,15 @@ _COLUMN_WRITERS = {
 # JSON schemas.
 
 
-def json_schemas(
-    codecs: Sequence[Codec[Any]], mode: SchemaMode = "validation"
-) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-    """Return each type's JSON Schema, and the shared definitions that they refer to."""
-    hints = [codec.hint for codec in codecs if codec._pydantic is None]
-    from_msgspec, definitions = _msgspec_schemas(hints, mode)
-    schemas = [
-        from_msgspec.pop(0) if codec._pydantic is None else codec._pydantic.json_schema(mode)
-        for codec in codecs
-    ]
-    _hoist_definitions([schemas, list(definitions.values())], definitions)
-    return schemas, definitions
+def _render_default(value: Any) -> Any:
+    """Return the default of a field as JSON data, or raise `TypeError`."""
+    rendered = msgspec.json.encode(value, enc_hook=_render_custom)
+    return in_stable_order(value, msgspec.json.decode(rendered))
 
 
-def _msgspec_schemas(
-    hints: Sequence[Any], mode: SchemaMode
-) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-    def custom(cls: Any) -> dict[str, Any]:
-        if not hasattr(cls, "__pydantic_validator__"):
-            return msgspec.json.schema(_primitive_base(cls))
-        schema: dict[str, Any] = _cached_codec(cls, None)._pydantic.json_schema(mode)
-        return schema
-
-    schemas, definitions = msgspec.json.schema_components(hints, schema_hook=custom)
-    return list(schemas), definitions
-
-
-def _hoist_definitions(part: Any, definitions: dict[str, Any]) -> None:
-    """Move the `$defs` that pydantic nests in its schemas into the shared `definitions`."""
-    if isinstance(part, dict):
-        definitions.update(part.pop("$defs", {}))
-        for child in part.values():
-            _hoist_definitions(child, definitions)
-    elif isinstance(part, list):
-        for child in part:
-            _hoist_definitions(child, definitions)
+def _describe_custom(mode: SchemaMode, cls: Any, definitions: SharedDefinitions) -> Schema:
+    described = cls if hasattr(cls, "__pydantic_validator__") else _primitive_base(cls)
+    return _cached_codec(described, None).json_schema(definitions, mode)
 
 
 UNTYPED: Codec[Any] = Codec(Any)

@@ -147,6 +147,8 @@ class ColumnWriter(ValueWriter):
         fields = shape.sent_fields
         if not fields or shape.is_root_model or WHOLE_MODEL in shape.fields_with_serializers:
             return None
+        if shape.omits_unset:  # Its records don't all have the same fields.
+            return None
         try:
             columns = {field.key: _attributes(records, field.name) for field in fields}
         except AttributeError:

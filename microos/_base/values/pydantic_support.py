@@ -10,9 +10,11 @@ from typing import Any, get_args
 
 import pydantic
 import pydantic_core
-from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode
+from pydantic.json_schema import JsonSchemaMode
 
 from microos._base.values.errors import InvalidValueError, redact_input
+from microos._base.values.pydantic_schemas import PydanticSchemaWriter
+from microos._base.values.schemas import Schema
 from microos._base.values.shapes import PRIMITIVES, WHOLE_MODEL, Shape
 
 ERRORS_SHOWN = 5
@@ -146,18 +148,13 @@ class PydanticValidator:
             dumped = self._adapter.dump_python(value, by_alias=True, warnings=False)
             return pydantic_core.to_json(dumped, bytes_mode="base64", inf_nan_mode="null")
 
-    def json_schema(self, mode: JsonSchemaMode) -> dict[str, Any]:
-        """Return the JSON schema of the type, with its definitions under `$defs`."""
-        return self._adapter.json_schema(mode=mode, schema_generator=_LenientSchema)
-
-
-class _LenientSchema(GenerateJsonSchema):
-    """Describes types that have no JSON Schema as "any value" instead of failing."""
-
-    ignored_warning_kinds = {"skipped-choice", "non-serializable-default"}  # noqa: RUF012
-
-    def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> dict[str, Any]:
-        return {}
+    def json_schema(self, mode: JsonSchemaMode) -> tuple[Schema, dict[str, Schema]]:
+        """Return the JSON schema of the type, and the definitions that it refers to."""
+        # Unlike `json_schema`, this leaves the outermost model among the definitions.
+        schemas, document = pydantic.TypeAdapter.json_schemas(
+            [(None, mode, self._adapter)], schema_generator=PydanticSchemaWriter
+        )
+        return schemas[None, mode], document.get("$defs", {})
 
 
 def _copy(plain: Any) -> Any:
@@ -248,7 +245,10 @@ def _adapter(shape: Shape) -> pydantic.TypeAdapter[Any]:
 
 def json_format(shape: Shape) -> str:
     """Return a custom shape's JSON Schema `format`, or else its `type`, or an empty string."""
-    schema = _adapter(shape).json_schema(schema_generator=_LenientSchema)
+    try:
+        schema = _adapter(shape).json_schema()
+    except pydantic.PydanticInvalidForJsonSchema:
+        return ""
     return "" if "contentMediaType" in schema else str(schema.get("format", schema.get("type", "")))
 
 

@@ -41,6 +41,11 @@ SCALARS = (*PRIMITIVES, bytearray, memoryview, Enum, date, datetime, time, timed
 WHOLE_MODEL = "*"
 """A placeholder field name indicating that a `model_serializer` serializes the whole model."""
 
+OMITS_UNSET = "__microos_omits_unset__"
+"""Marks a generated model in which None stands for a default that only the provider can compute,
+such as a random ID. The fields that are unset and None aren't sent.
+"""
+
 _NEUTRAL_ANNOTATIONS = ("SerializeAsAny", "Discriminator", "Tag", "_AllowAnyJson")
 """pydantic annotations that don't affect serialization. The last one comes from `JsonValue`."""
 
@@ -100,6 +105,8 @@ class Shape:
         """Whether this is a SQLModel table class, which validates only in `model_validate`."""
         self.fields_with_serializers: frozenset[str] = frozenset()
         """The model's fields that have a `field_serializer`, or `WHOLE_MODEL` for all of them."""
+        self.omits_unset = False
+        """Whether the model has the attribute `OMITS_UNSET`."""
         self.instance_of = cls
         """The class for `isinstance` checks, without type arguments: `Page` for `Page[Item]`."""
 
@@ -399,6 +406,7 @@ class _ShapeBuilder:
         if shape.is_model:
             cls.model_rebuild(raise_errors=False)  # Resolve any forward references.
             shape.is_table = bool(cls.model_config.get("table"))
+            shape.omits_unset = hasattr(cls, OMITS_UNSET)
             shape.is_root_model = cls.__pydantic_root_model__
             shape.instance_of = cls.__pydantic_generic_metadata__["origin"] or cls
             config = cls.model_config

@@ -324,6 +324,9 @@ class ValueWriter:
             plain |= self._extra_fields(value)
         # Tell the reader which fields were never set, so that it can restore `model_fields_set`.
         unset = _unset_fields(value, shape, plain)
+        if shape.omits_unset:
+            for key in [key for key in unset if plain[key] is None]:
+                del plain[key], unset[key]
         if unset:
             plain[UNSET] = unset
         return plain

@@ -38,7 +38,7 @@ from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import is_in_trace
 from microos._base.types import NodeId
-from microos._base.values import InvalidValueError, codec_of
+from microos._base.values import Codec, InvalidValueError, codec_of
 from microos._kernel.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._kernel.calls.peer import DeferredResponder
 from microos._kernel.execution.batches import BatchRunnerFactory, NodeBatchRunner
@@ -133,6 +133,7 @@ class MessageBus:
 
     Args:
         subscribers: The handlers declared with `Service.on`, by endpoint name.
+        declared_codecs: The codecs of the topics declared with `Service.publishes`.
     """
 
     def __init__(
@@ -141,8 +142,10 @@ class MessageBus:
         catalog: ServiceCatalog,
         eligibility: Eligibility,
         subscribers: Mapping[str, MessageSubscriber],
+        declared_codecs: Mapping[str, Codec[Any]],
     ) -> None:
         self._kernel = kernel
+        self.declared_codecs = declared_codecs
         self.access = kernel.access
         self._clock = kernel.runtime.clock
         self._sender = MessageSender(kernel)

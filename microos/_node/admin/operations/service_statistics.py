@@ -383,4 +383,5 @@ def signature_of(schema: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, A
         items |= keywords["properties"]
         required += keywords["required"]
     parameters = {"type": "object", "properties": items, "required": required, **definitions}
-    return parameters, {**schema.get("returns", schema.get("yields", {})), **definitions}
+    result = schema.get("returns", schema.get("yields", {}))
+    return parameters, {**schema.get("rendered", result), **definitions}

@@ -79,6 +79,13 @@ class HealthReport(Struct):
     """The engines that nodes can't use, or null if the caller lacks `microos:node:read`."""
 
 
+class RunningContract(Struct):
+    version: str
+    node: str
+    """One of the nodes that have this version and this contract."""
+    contract: dict[str, Any]
+
+
 class TrafficShare(Struct):
     service: str
     version: str
@@ -163,16 +170,11 @@ async def changes(
 @operation(
     "schema",
     scope="microos:service:read",
+    command=None,
     show=lambda schemas, _: [msgspec.json.format(json_text(schemas))],
 )
 async def schema(node: Node, endpoint: EndpointName) -> EndpointSchemas:
-    """Print the JSON schemas of an endpoint.
-
-    The output describes the endpoint's arguments and its result.
-
-    Example:
-        microos schema orders.place
-    """
+    """Return the JSON schemas of an endpoint's arguments, result and errors."""
     service, _, name = endpoint.rpartition(".")
     schemas = node.discovery.schema(service, name)
     if schemas is None:
@@ -180,6 +182,33 @@ async def schema(node: Node, endpoint: EndpointName) -> EndpointSchemas:
             f"no schema found for {endpoint}; `microos services` lists all endpoints"
         )
     return schemas
+
+
+@operation("contracts", scope="microos:service:read", command=None)
+async def contracts(
+    node: Node, service: ServiceName, *, version: str | None = None, timeout: float
+) -> list[RunningContract]:
+    """Return each distinct version and contract among the instances of a service."""
+    from microos._endpoints.remote import remote
+
+    running = node.discovery.instances(service)
+    selected = [each for each in running if version in (None, each.version)]
+    if not running:
+        raise RejectedError(f"no instance of {service} is running; `microos services` lists all")
+    if not selected:
+        versions = ", ".join(sorted({each.version for each in running}))
+        raise RejectedError(f"no instance of {service} has the version {version}, only {versions}")
+
+    # Ask every instance, because code can change without its version. For the same reason, one that
+    # doesn't answer fails the operation.
+    ask = remote("microos.contract", returns=str, idempotent=True)
+    distinct = {}
+    for each in selected:
+        text = await node.with_options(node=each.node, timeout=timeout).call(ask, service)
+        if (each.version, text) not in distinct:
+            contract = msgspec.json.decode(text, type=dict[str, Any])
+            distinct[each.version, text] = RunningContract(each.version, each.name, contract)
+    return [distinct[key] for key in sorted(distinct)]
 
 
 def _show_health(report: Any, _: Arguments) -> Output:
