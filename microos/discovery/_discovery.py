@@ -1,7 +1,7 @@
 """`node.discovery`, through which applications announce services and look them up."""
 
 from collections import deque
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain, islice
 from typing import Any
@@ -17,7 +17,13 @@ from microos._kernel.execution.watch import Watch
 from microos._kernel.kernel import Kernel
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._instance import Instance, InstanceChange, changes_between
-from microos.discovery._record import ServiceRecord, Subscription, decode_record, is_internal
+from microos.discovery._record import (
+    EndpointOptions,
+    ServiceRecord,
+    Subscription,
+    decode_record,
+    is_internal,
+)
 from microos.errors import LimitError, RemoteProtocolError
 from microos.gossip.members import listed_members
 
@@ -409,6 +415,18 @@ def _check_decodable(record: ServiceRecord) -> None:
             f"service {record.name!r}: version must be a string, port an integer and labels a "
             f"mapping of strings: {error.__cause__ or error}"
         ) from error
+
+
+def announce_record(discovery: Discovery, record: ServiceRecord) -> None:
+    """Like `Discovery.announce`, but for a `Service`, whose record also has options."""
+    discovery._announce(record)
+
+
+def endpoint_options(
+    discovery: Discovery, service: str
+) -> dict[str, Mapping[str, EndpointOptions]]:
+    """Return what each instance of a service declares about its endpoints, by node ID."""
+    return discovery._catalog.options(service)
 
 
 def nodes_serving(discovery: Discovery, service: str) -> Collection[str] | None:

@@ -92,18 +92,13 @@ def declared_fields(kind: type[MicroosError]) -> dict[str, Any]:
     A field is an annotated attribute, or a parameter that `__init__` stores under the same name.
     Its type is `Any` if the annotation is missing or can't be resolved.
     """
-    hints = {name: _hint(kind, name) for name in _declared_names(kind)}
-    return {name: hint for name, hint in hints.items() if not _is_pseudo_field(hint)}
-
-
-@lru_cache(256)
-def _declared_names(kind: type) -> tuple[str, ...]:
     names: list[str] = []
     for base in reversed(kind.__mro__):
-        if not is_microos_module(base.__module__):
+        if not _declares_nothing(base):
             names += _annotations(base)
             names += _stored_parameters(vars(base).get("__init__"))
-    return tuple(filter(_is_public, names))
+    hints = {name: _hint(kind, name) for name in dict.fromkeys(names) if _is_public(name)}
+    return {name: hint for name, hint in hints.items() if not _is_pseudo_field(hint)}
 
 
 def _stored_parameters(constructor: object) -> list[str]:
@@ -117,11 +112,10 @@ def _stored_parameters(constructor: object) -> list[str]:
     return [name for name in parameters if name in attributes or name in keywords]
 
 
-@lru_cache(1024)
-def _hint(kind: type, name: str) -> Any:
+def _hint(kind: type[MicroosError], name: str) -> Any:
     """Return an attribute's annotation, or else that of its `__init__` parameter, or `Any`."""
     for base in kind.__mro__:
-        if is_microos_module(base.__module__):
+        if _declares_nothing(base):
             continue
         parameter = name.lstrip("_")  # As in `self._user = user`.
         for owner, key in ((base, name), (vars(base).get("__init__"), parameter)):
@@ -132,6 +126,10 @@ def _hint(kind: type, name: str) -> Any:
                 module = getattr(sys.modules.get(base.__module__), "__dict__", {})
                 return get_type_hints(holder, dict(vars(base)), module, include_extras=True)[key]
     return Any
+
+
+def _declares_nothing(base: type) -> bool:
+    return base.__module__ == "builtins" or is_microos_module(base.__module__)
 
 
 def _annotations(owner: Any) -> dict[str, Any]:
@@ -300,7 +298,7 @@ def _new_error(classes: tuple[type[MicroosError], ...], args: tuple[Any, ...]) -
     return error
 
 
-@lru_cache(256)
+@lru_cache(256)  # det: the result depends on nothing but the classes
 def _covering_class(classes: tuple[type[MicroosError], ...]) -> type[MicroosError]:
     """Return a subclass of all of these classes, which is one of them if possible."""
     covering, *others = classes

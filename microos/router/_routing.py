@@ -18,7 +18,7 @@ from microos._kernel.execution.handle import run_inline
 from microos._kernel.execution.portal.proxy import Adapter, SameLoopAdapter, adapt_middleware
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.ring_membership import advert_of
-from microos.discovery._discovery import Discovery
+from microos.discovery._discovery import Discovery, endpoint_options
 from microos.errors import LimitError
 from microos.gossip.members import MemberState
 from microos.router._call import CallDispatcher, DispatchContext
@@ -289,7 +289,7 @@ class Routing:
         service.sync(
             instances,
             self._callers,
-            options=self._discovery._catalog.options(service.name),
+            options=endpoint_options(self._discovery, service.name),
             failing=self._reports.failing(service.name, [each.node for each in instances]),
             zone=self._zone,
             callers_in_zone=self._callers_in_zone,

@@ -19,7 +19,7 @@ from microos._kernel.execution.portal.front_ends import FrontEnds
 from microos._kernel.execution.portal.proxy import SameLoopAdapter, adapt_middleware
 from microos._kernel.kernel import Kernel
 from microos.discovery._catalog import ServiceCatalog
-from microos.discovery._discovery import Discovery
+from microos.discovery._discovery import Discovery, announce_record
 from microos.errors import RejectedError, SettingsError
 from microos.event._messages.transient import MessageSubscriber
 from microos.event._record import Event
@@ -121,7 +121,7 @@ class ServiceHost:
         if self._lifespans is not None:
             await self._lifespans.start()
         for record in service_records(self.services):
-            self._discovery._announce(record)
+            announce_record(self._discovery, record)
 
     def serve_builtin(self, service: Service) -> None:
         """Start serving one of microos's own services on the running node."""
