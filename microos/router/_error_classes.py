@@ -24,7 +24,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import InitVar
 from dis import get_instructions
-from functools import lru_cache
 from inspect import get_annotations, isfunction
 from typing import Any, ClassVar, get_origin, get_type_hints
 
@@ -275,7 +274,7 @@ def _application_classes() -> list[type[MicroosError]]:
     """Return the error classes that the application has defined, with later siblings first."""
     classes = {}
     for kind in filter(_is_application_class, _subclasses(MicroosError)):
-        if "_blended" not in vars(kind):
+        if not _is_blend(kind):
             # `dataclass(slots=True)` replaces its class with a copy, and the original lingers.
             classes[vars(kind).get("__dataclass_params__", kind)] = kind
     return list(reversed(classes.values()))
@@ -298,7 +297,6 @@ def _new_error(classes: tuple[type[MicroosError], ...], args: tuple[Any, ...]) -
     return error
 
 
-@lru_cache(256)  # det: the result depends on nothing but the classes
 def _covering_class(classes: tuple[type[MicroosError], ...]) -> type[MicroosError]:
     """Return a subclass of all of these classes, which is one of them if possible."""
     covering, *others = classes
@@ -306,7 +304,7 @@ def _covering_class(classes: tuple[type[MicroosError], ...]) -> type[MicroosErro
         if issubclass(covering, other):
             continue
         try:
-            covering = other if issubclass(other, covering) else _blend(covering, other, classes)
+            covering = other if issubclass(other, covering) else _blend(covering, other)
         except Exception as error:  # For example, both have `__slots__`.
             logger.warning(
                 "%r will not catch remote errors that are raised as %r (%s); choose the class "
@@ -318,15 +316,28 @@ def _covering_class(classes: tuple[type[MicroosError], ...]) -> type[MicroosErro
     return covering
 
 
-def _blend(first: type, second: type, classes: tuple[type, ...]) -> type[MicroosError]:
+def _blend(first: type[MicroosError], second: type[MicroosError]) -> type[MicroosError]:
+    for existing in first.__subclasses__():
+        if _is_blend(existing) and existing.__bases__ == (first, second):
+            return existing
     # The second class's methods may rely on fields that the error doesn't have.
     inherited = ("__module__", "__str__", "__repr__", "__eq__", "__hash__")
     namespace = {name: getattr(first, name) for name in inherited}
     namespace["_blended"] = True
     namespace["_declared_name"] = error_name(first)
-    # `pickle` can't find a blend by its name.
-    namespace["__reduce__"] = lambda self: (_new_error, (classes, self.args), _state_of(self))
+    namespace["__reduce__"] = _reduce_blend
     return type(first.__name__, (first, second), namespace)
+
+
+def _is_blend(kind: type) -> bool:
+    return "_blended" in vars(kind)
+
+
+def _reduce_blend(error: MicroosError) -> tuple[object, ...]:
+    """Describe an error by its blend's bases, because `pickle` can't find the blend by name."""
+    bases = [base for base in type(error).__mro__ if issubclass(base, MicroosError)]
+    classes = tuple(base for base in bases if not _is_blend(base))
+    return _new_error, (classes, error.args), _state_of(error)
 
 
 def _set_attributes(error: MicroosError) -> None:

@@ -408,7 +408,7 @@ class FakeNode:
             if endpoint == "orders.pay":
                 raise RemoteError("orders.pay failed") from UncertainError("the write timed out")
             if endpoint == "orders.reserve":
-                raise type("SoldOut", (ConflictError,), {"__module__": "shop"})("sold out")
+                raise type("NoneLeft", (ConflictError,), {"__module__": "shop"})("sold out")
             return msgspec.json.encode([*arguments, keywords] if keywords else arguments)
 
         return respond()
