@@ -13,7 +13,7 @@ REQUIREMENTS = {
     "cassandra": ["cassandra-driver>=3.29.2"],
     "channels": ["channels>=4.2.2"],
     "cli": ["click>=8.1", "rich>=14"],
-    "codegen": ["datamodel-code-generator>=0.118"],
+    "codegen": ["datamodel-code-generator>=0.118", "black>=25", "isort>=6"],
     "cron": ["cronsim>=2.7", "tzdata>=2024.1"],
     "dev": ["watchfiles>=1", "werkzeug>=3"],
     "django": ["django>=5.2"],

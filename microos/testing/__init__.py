@@ -7,7 +7,7 @@
 | `processes` | `microos-node` processes on loopback | clients, and killing real processes |
 
 The pytest fixtures `microos_nodes`, `microos_aio_nodes` and `microos_processes` wrap `nodes` and
-`processes`, and clean up when the test ends.
+`processes`, and clean up when the test ends. `fake` replaces a service of another code base.
 """
 
 from typing import TYPE_CHECKING
@@ -17,6 +17,7 @@ from microos._base.exports import export_lazily
 if TYPE_CHECKING:
     from microos.testing._daemons import Process, Processes, eventually, free_port, processes
     from microos.testing._delays import run_tasks, skip_delays
+    from microos.testing._fake import fake
     from microos.testing._loopback import LocalCluster, nodes
     from microos.testing._sim.cluster import Cluster
     from microos.testing._sim.network import LinkFault
@@ -30,6 +31,7 @@ __all__ = [
     "Processes",
     "cluster",
     "eventually",
+    "fake",
     "free_port",
     "nodes",
     "processes",

@@ -13,6 +13,7 @@ from uuid import UUID, uuid4
 import msgspec
 import pydantic
 from pydantic import BaseModel, Field
+from typing_extensions import TypeAliasType
 
 import microos
 
@@ -123,6 +124,13 @@ class Tree(msgspec.Struct):
     cat: Cat | None = None
 
 
+class Empty(BaseModel):
+    pass
+
+
+Nested = TypeAliasType("Nested", "int | list[Nested]")
+
+
 class Other:
     @dataclass
     class Line:
@@ -160,6 +168,8 @@ VALUES: dict[str, tuple[Any, Any]] = {
     "awkward": (Awkward, Awkward(TODAY, (1,), Color.RED, 1, 2, 3, 4)),
     "page": (Page[Cat], Page[Cat].model_validate({"items": [Cat()], "next": 2})),
     "tree": (Tree, Tree([Tree([], Cat())])),
+    "empty": (Empty, Empty()),
+    "nested": (Nested, [1, [2]]),
     "json": (pydantic.JsonValue, {"a": [1, None]}),
     "places": (
         tuple[pydantic.HttpUrl, IPv4Address, Path],

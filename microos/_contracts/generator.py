@@ -1,0 +1,193 @@
+"""Writes the Python module with which another code base uses a service.
+
+Invariant: text from the contract only enters the source through `source.py`, or as a parameter's
+name, which `validation.py` has checked to be an identifier.
+
+The stubs set neither `idempotent` nor `timeout`, so they follow the instance that they call.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from graphlib import TopologicalSorter
+from typing import Any
+
+from microos._base.extras import missing_extra
+from microos._base.values.schemas import Schema
+from microos._contracts.document import DescribedFunction, DescribedParameter, ServiceContract
+from microos._contracts.models import GeneratedModels
+from microos._contracts.source import IMPORTS, PROVIDER_DEFAULT, USED_NAMES, NameScope, literal
+from microos.errors import SettingsError
+
+try:
+    import black
+    import isort
+except ImportError as error:
+    raise ImportError(missing_extra("generating a client", "codegen")) from error
+
+HEADER = "# Written by `microos generate`. Don't edit this file; generate it again.\n\n"
+
+
+def generate_client(contract: ServiceContract) -> str:
+    """Return the source of a client for a contract that has passed `check_contract`.
+
+    Raises:
+        SettingsError: If the contract has no equivalent in Python.
+    """
+    try:
+        tree = ast.parse("\n".join(_ClientWriter(contract).statements()))
+        _remove_unused_imports(tree)
+        source = isort.code(ast.unparse(tree), profile="black", known_third_party=["microos"])
+        compile(source, "the client", "exec")
+    except (SyntaxError, RecursionError, re.error) as error:
+        raise SettingsError([f"cannot generate a client for {contract.service}: {error}"]) from None
+    # Unless it is told to be fast, black verifies that it hasn't changed the code's meaning.
+    return HEADER + black.format_file_contents(source, fast=False, mode=black.Mode())
+
+
+class _ClientWriter:
+    def __init__(self, contract: ServiceContract) -> None:
+        self._contract = contract
+        self._module = module = NameScope(USED_NAMES)
+        self._function_names = {name: module.claim(name) for name, _ in contract.functions()}
+        self._error_names = {name: module.claim(name) for name in contract.errors}
+        self._models = GeneratedModels([*_used_schemas(contract)], contract.definitions, module)
+
+    def statements(self) -> Iterator[str]:
+        contract = self._contract
+        yield literal(f"A client for the service {contract.service}.")
+        yield IMPORTS
+        yield from self._models.statements
+
+        bases = {name: error.bases for name, error in contract.errors.items()}
+        for name in TopologicalSorter(bases).static_order():
+            if name in contract.errors:
+                yield from self._error(name)
+
+        stubs = [line for name, each in contract.functions() for line in self._stub(name, each)]
+        if any(PROVIDER_DEFAULT in line for line in stubs):
+            yield f"{PROVIDER_DEFAULT}: Any = {literal(PROVIDER_DEFAULT)}"
+        yield from stubs
+
+        event_types = {}
+        for topic, event in contract.events.items():
+            alias = self._module.claim(re.sub(r"[\W_]", "", topic.title()) + "Event")
+            event_types[topic] = alias
+            yield f"{self._module.claim(topic.upper())}: Final = {literal(topic)}"
+            yield f"{alias}: TypeAlias = {self._models.annotation(event.value)}"
+        yield self._declarations(event_types)
+
+    def _error(self, name: str) -> Iterator[str]:
+        error = self._contract.errors[name]
+        class_name = self._error_names[name]
+        header = [self._error_names.get(base, base) for base in error.bases]
+        if class_name != name:
+            header.append(f"name={literal(name)}")
+        yield f"class {class_name}({', '.join(header)}):"
+        if error.description:
+            yield f"    {literal(error.description)}"
+        yield f"    reason = {literal(error.reason)}"
+        if error.http_status is not None:
+            yield f"    http_status = {literal(error.http_status)}"
+
+        fields = error.fields["properties"]
+        if not fields:
+            return
+        scope = NameScope(fields)
+        this = scope.claim("self")
+        message = scope.claim("message")
+        keywords = [f"{field}: {self._models.annotation(fields[field])}" for field in fields]
+        yield f"    def __init__({this}, {message}: str = '', *, {', '.join(keywords)}) -> None:"
+        yield f"        microos.MicroosError.__init__({this}, {message})"
+        yield from (f"        {this}.{field} = {field}" for field in fields)
+
+    def _stub(self, name: str, function: DescribedFunction) -> Iterator[str]:
+        options = [literal(f"{self._contract.service}.{name}")]
+        if function.raises:
+            options.append(
+                f"raises=[{', '.join(self._error_names[each] for each in function.raises)}]"
+            )
+        result = self._models.annotation(function.result)
+        if function.yields is not None:
+            result = f"AsyncIterator[{result}]"
+        description = function.description
+        if name in self._contract.tasks:
+            description += "\n\nThis is a task, so pass it to `node.tasks.enqueue`."
+
+        yield f"@microos.remote({', '.join(options)})"
+        yield f"async def {self._function_names[name]}({self._parameters(function)}) -> {result}:"
+        if description:
+            yield f"    {literal(description.strip())}"
+        yield "    raise NotImplementedError"
+        if function.yields is not None:
+            yield "    yield"
+
+    def _parameters(self, function: DescribedFunction) -> str:
+        parameters = function.parameters()
+        positional = [self._parameter(each) for each in parameters if not each.is_keyword_only]
+        keyword_only = [self._parameter(each) for each in parameters if each.is_keyword_only]
+        if takes := function.takes:
+            stream = f"{takes['title']}: AsyncIterator[{self._models.annotation(takes)}]"
+            if "x-position" in takes:
+                positional.insert(takes["x-position"], stream)
+            else:
+                keyword_only.append(stream)
+        return ", ".join([*positional, "*", *keyword_only] if keyword_only else positional)
+
+    def _parameter(self, parameter: DescribedParameter) -> str:
+        source = f"{parameter.name}: {self._models.annotation(parameter.schema)}"
+        if parameter.is_required:
+            return source
+        # The default is only for the reader and for fakes, because an omitted argument isn't sent.
+        return f"{source} = {self._models.default(parameter.schema) or PROVIDER_DEFAULT}"
+
+    def _declarations(self, event_types: dict[str, str]) -> str:
+        """Return what `microos.testing.fake` needs to know beyond the stubs."""
+        contract = self._contract
+        endpoints = {
+            self._function_names[name]: _options(each, "idempotent", "timeout", "scope", "public")
+            for name, each in contract.endpoints.items()
+        }
+        tasks = {
+            self._function_names[name]: _options(each, "attempts", "timeout", "at_most_once")
+            for name, each in contract.tasks.items()
+        }
+        events = ", ".join(f"{literal(topic)}: {alias}" for topic, alias in event_types.items())
+        return (
+            f"__microos_contract__: dict[str, Any] = {{'service': {literal(contract.service)}, "
+            f"'endpoints': {literal(endpoints)}, 'tasks': {literal(tasks)}, "
+            f"'events': {{{events}}}}}"
+        )
+
+
+def _options(function: DescribedFunction, *names: str) -> dict[str, Any]:
+    return {name: getattr(function, name) for name in names if getattr(function, name)}
+
+
+def _used_schemas(contract: ServiceContract) -> Iterator[Schema]:
+    for _, function in contract.functions():
+        yield from (parameter.schema for parameter in function.parameters())
+        yield function.result
+        if function.takes is not None:
+            yield function.takes
+    for error in contract.errors.values():
+        yield from error.fields["properties"].values()
+    for event in contract.events.values():
+        yield event.value
+
+
+def _remove_unused_imports(module: ast.Module) -> None:
+    used = {"annotations"} | {each.id for each in ast.walk(module) if isinstance(each, ast.Name)}
+    for node in ast.walk(module):
+        match node:
+            case ast.Call(ast.Name("TypeAliasType"), [_, ast.Constant(str(quoted))]):
+                used.update(re.findall(r"\w+", quoted))
+    for statement in list(module.body):
+        if isinstance(statement, ast.Import | ast.ImportFrom):
+            statement.names = [
+                each for each in statement.names if (each.asname or each.name) in used
+            ]
+            if not statement.names:
+                module.body.remove(statement)
