@@ -38,10 +38,9 @@ def generate_client(contract: ServiceContract) -> str:
     """
     try:
         tree = ast.parse("\n".join(_ClientWriter(contract).statements()))
-        _remove_unused_imports(tree)
-        source = isort.code(ast.unparse(tree), profile="black", known_third_party=["microos"])
+        source = _with_tidy_imports(tree)
         compile(source, "the client", "exec")
-    except (SyntaxError, RecursionError, re.error) as error:
+    except (SyntaxError, RecursionError) as error:
         raise SettingsError([f"cannot generate a client for {contract.service}: {error}"]) from None
     # Unless it is told to be fast, black verifies that it hasn't changed the code's meaning.
     return HEADER + black.format_file_contents(source, fast=False, mode=black.Mode())
@@ -178,16 +177,25 @@ def _used_schemas(contract: ServiceContract) -> Iterator[Schema]:
         yield event.value
 
 
-def _remove_unused_imports(module: ast.Module) -> None:
+def _with_tidy_imports(module: ast.Module) -> str:
+    """Return the source of a module, with only the imports that it uses, merged and sorted."""
     used = {"annotations"} | {each.id for each in ast.walk(module) if isinstance(each, ast.Name)}
     for node in ast.walk(module):
         match node:
             case ast.Call(ast.Name("TypeAliasType"), [_, ast.Constant(str(quoted))]):
                 used.update(re.findall(r"\w+", quoted))
-    for statement in list(module.body):
-        if isinstance(statement, ast.Import | ast.ImportFrom):
-            statement.names = [
-                each for each in statement.names if (each.asname or each.name) in used
-            ]
-            if not statement.names:
-                module.body.remove(statement)
+
+    docstring, *statements = module.body
+    imports = [each for each in statements if isinstance(each, ast.Import | ast.ImportFrom)]
+    definitions = [each for each in statements if each not in imports]
+    for statement in imports:
+        statement.names = [each for each in statement.names if (each.asname or each.name) in used]
+
+    # isort gets nothing else, because it obeys directives even within strings.
+    needed = _source_of([each for each in imports if each.names])
+    tidy = isort.code(needed, profile="black", known_third_party=["microos"])
+    return "\n".join([_source_of([docstring]), tidy, _source_of(definitions)])
+
+
+def _source_of(statements: list[ast.stmt]) -> str:
+    return ast.unparse(ast.Module(statements, type_ignores=[]))

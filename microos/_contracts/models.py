@@ -30,7 +30,7 @@ from microos._contracts.source import USED_NAMES, NameScope, expression, literal
 
 try:
     import datamodel_code_generator as library
-    import pydantic_core
+    from microos._base.values.pydantic_schemas import is_pydantic_pattern
     from pydantic import BaseModel
 except ImportError as error:
     raise ImportError(missing_extra("generating a client", "codegen")) from error
@@ -404,10 +404,5 @@ def _constraints(schema: Schema) -> str:
 
 
 def _pattern(pattern: Any) -> str:
-    """Prefer pydantic's own engine, which takes linear time but has no lookahead."""
-    try:
-        pydantic_core.SchemaValidator(pydantic_core.core_schema.str_schema(pattern=pattern))
-    except pydantic_core.SchemaError:
-        re.compile(pattern)  # Fail now, rather than when the client is imported.
-        return f"re.compile({literal(pattern)})"
-    return literal(pattern)
+    """Leave a pattern to pydantic, which takes linear time, unless it needs Python's features."""
+    return literal(pattern) if is_pydantic_pattern(pattern) else f"re.compile({literal(pattern)})"

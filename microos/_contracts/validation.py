@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter
 from keyword import iskeyword
 from typing import Annotated, Any, Literal
@@ -86,6 +87,10 @@ class _FieldsSchema(msgspec.Struct):
     required: list[str]
 
 
+class _Discriminator(msgspec.Struct):
+    mapping: dict[str, str | Schema] = {}
+
+
 def parse_contract(data: bytes, source: str) -> ServiceContract:
     """Return the contract in some JSON, or raise a `SettingsError` that names the `source`."""
     try:
@@ -158,6 +163,8 @@ def _check_function(contract: ServiceContract, name: str, function: DescribedFun
     _convert(function.arguments, _PositionalSchema, f"{place}: arguments")
     _convert(function.keywords, _FieldsSchema | None, f"{place}: keywords")
     _convert(function.takes, _NamedSchema | None, f"{place}: takes")
+    if isinstance(function, DescribedTask) and (function.takes, function.yields) != (None, None):
+        raise ValueError(f"{place}: a task cannot take or return a stream")
     names = [parameter.name for parameter in function.parameters()]
     if function.takes is not None:
         names.append(function.takes["title"])
@@ -205,6 +212,12 @@ class _SchemaChecker:
             _convert(content, _KEYWORD_TYPES.get(keyword, Any), f"{place}: `{keyword}`")
         if "$ref" in schema:
             self._follow(place, schema["$ref"])
+        if "pattern" in schema and not _is_pattern(schema["pattern"]):
+            raise ValueError(f"{place}: `pattern` is not a regular expression")
+        if "discriminator" in schema:
+            discriminator = _convert(schema["discriminator"], _Discriminator, place)
+            for member in discriminator.mapping.values():
+                self.check(place, {"$ref": member} if isinstance(member, str) else member, depth + 1)
         for step, inner in subschemas(schema):
             self.check(place + step, inner, depth + 1)
 
@@ -223,6 +236,16 @@ class _SchemaChecker:
         for name in self._definitions:
             self._follow(name, REFERENCE_PREFIX + name)
         _reject_cycle({name: [*_aliased(each)] for name, each in self._definitions.items()})
+
+
+def _is_pattern(pattern: str) -> bool:
+    with suppress(re.error, OverflowError):
+        return bool(re.compile(pattern))
+    try:
+        from microos._base.values.pydantic_schemas import is_pydantic_pattern
+    except ImportError:
+        return True  # We can't tell, and nothing will compile it without pydantic.
+    return is_pydantic_pattern(pattern)
 
 
 def _aliased(schema: Schema) -> Iterator[str]:

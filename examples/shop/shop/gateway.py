@@ -10,6 +10,7 @@ from microos.http import requires
 from microos.integrations.fastapi import NodeDep, install
 from shop import orders, stock
 from shop.models import Cart, Order, Product
+from shop.payment_client import Receipt
 
 app = FastAPI(title="Shop")
 install(app)
@@ -42,6 +43,11 @@ async def list_products(node: NodeDep) -> list[Product]:
 @app.post("/orders", status_code=201)
 async def place_order(cart: Cart, customer: Customer, node: NodeDep) -> Order:
     return await node.call(orders.place, cart, customer=customer.name)
+
+
+@app.post("/orders/{order_id}/payment")
+async def pay_for_order(order_id: str, customer: Customer, node: NodeDep) -> Receipt:
+    return await node.call(orders.pay, order_id, customer=customer.name)
 
 
 @app.get("/orders")

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import microos
 from microos import log
 from microos.db import Table
-from shop import stock
+from shop import payment_client, stock
 from shop.models import Cart, Order
 
 service = microos.Service("orders", version="1.0")
@@ -39,6 +39,19 @@ async def place(cart: Cart, customer: str) -> Order:
     if (order.customer, order.item, order.count) != (customer, cart.item, cart.count):
         raise microos.ConflictError(f"the order ID {cart.id!r} is taken; choose another")
     return order
+
+
+@service.rpc(idempotent=True, raises=[payment_client.CardDeclined])
+async def pay(order_id: str, customer: str) -> payment_client.Receipt:
+    """Pay for an order. Payment is another team's service, which we only know by its client."""
+    order = await find(order_id)
+    if order is None or order.customer != customer:
+        raise microos.RejectedError(f"you have no order {order_id!r}")
+    try:
+        return await payment_client.charge(order.id, order.total_cents)
+    except payment_client.CardDeclined as error:
+        logger.warning("payment declined", order=order.id, limit=error.limit_cents)
+        raise
 
 
 @service.rpc(idempotent=True)

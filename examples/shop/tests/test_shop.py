@@ -17,8 +17,17 @@ from shop.models import Cart, Order
 
 from microos import Settings
 from microos.aio import Node
-from microos.testing import eventually
-from shop import mail, orders, stock
+from microos.testing import eventually, fake
+from shop import mail, orders, payment_client, stock
+
+
+def charge(order_id: str, cents: int) -> payment_client.Receipt:
+    if cents > 3000:
+        raise payment_client.CardDeclined("too much", limit_cents=3000)
+    return payment_client.Receipt(order_id=order_id, cents=cents)
+
+
+payment = fake(payment_client, charge=charge)
 
 
 @pytest.fixture
@@ -36,7 +45,7 @@ def login() -> dict[str, str]:
 @pytest.fixture
 async def node(microos_aio_nodes: Any, settings: Settings) -> Any:
     """A node with five books in stock."""
-    services = orders.service, stock.service
+    services = orders.service, stock.service, payment
     (node,) = await microos_aio_nodes(1, *services, settings=settings, accounts={})
     await node.call(stock.fill, "book", 5, 1200)
     return node
@@ -73,6 +82,14 @@ async def test_no_item_is_sold_twice(ann: AsyncClient) -> None:
     )
 
     assert sorted(each.status_code for each in responses) == [201] * 5 + [409] * 3
+
+
+async def test_a_payment_is_accepted_up_to_the_limit(ann: AsyncClient) -> None:
+    small = (await ann.post("/orders", json={"item": "book"})).json()
+    large = (await ann.post("/orders", json={"item": "book", "count": 3})).json()
+
+    assert (await ann.post(f"/orders/{small['id']}/payment")).json()["cents"] == 1200
+    assert (await ann.post(f"/orders/{large['id']}/payment")).status_code == 402
 
 
 async def test_bad_credentials_are_rejected(

@@ -156,7 +156,10 @@ class MsgspecSchemaWriter:
         return schema
 
     def _field(self, field: inspect.Field) -> Schema:
-        schema = self._describe(field.type)
+        try:
+            schema = self._describe(field.type)
+        except TypeError as error:
+            raise TypeError(f"{field.name}: {error}") from None
         if field.default is not msgspec.NODEFAULT and field.default is not msgspec.UNSET:
             return schema | {"default": self._render_default(field.default)}
         if field.default_factory in EMPTY_DEFAULTS:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from pydantic.json_schema import GenerateJsonSchema
+from pydantic_core import SchemaError, SchemaValidator, core_schema
 
 from microos._base.values.schemas import (
     BYTES,
@@ -83,3 +84,12 @@ def _time_zone(schema: Any) -> Schema:
     if "tz_constraint" not in schema:
         return {}
     return {"x-timezone": schema["tz_constraint"] != "naive"}
+
+
+def is_pydantic_pattern(pattern: str) -> bool:
+    """Return whether pydantic's own regex dialect, which differs from Python's, has a pattern."""
+    try:
+        SchemaValidator(core_schema.str_schema(pattern=pattern))
+    except SchemaError:
+        return False
+    return True

@@ -1,0 +1,73 @@
+"""A fake can't do what the contract rules out for the provider."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from datetime import date
+from typing import Any
+
+import pytest
+
+import microos
+from microos.testing import fake, nodes
+
+
+class Invented(microos.RejectedError):
+    pass
+
+
+def test_a_fake_is_held_to_the_contract(client: Any) -> None:
+    def add(line: Any, count: Any, day: Any = date(2030, 1, 1)) -> Any:
+        match line.item:
+            case "closed":
+                raise client.ZooClosed(line=line, until=day)
+            case "invented":
+                raise Invented
+            case "wrong":
+                return {"price": 1}
+        return client.Line(item=line.item * count)
+
+    def scale(factor: int, numbers: Iterator[int], offset: int) -> Iterator[int]:
+        return (factor * each + offset for each in numbers)
+
+    service = fake(client, add=add, scale=scale, feed_all=lambda cat: cat.lives)
+    with nodes(1, service) as (node,):
+        assert node.call(client.add, client.Line(item="ha")).item == "haha"
+        assert list(node.call(client.scale, 2, iter([1, 2]))) == [2, 4]
+        assert node.tasks.enqueue(client.feed_all, client.Cat()).result() == 9
+        assert (node.discovery.schema("zoo", "add") or {})["idempotent"]
+        with pytest.raises(client.ZooClosed) as closed:
+            node.call(client.add, client.Line(item="closed"))
+        with pytest.raises(microos.RejectedError, match="greater than 0"):
+            node.call(client.add, client.Line(item="hay"), 0)
+        with pytest.raises(microos.RemoteError, match="does not match its declared type"):
+            node.call(client.add, client.Line(item="wrong"))
+        with pytest.raises(microos.RemoteError, match="Invented, which the contract doesn't"):
+            node.call(client.add, client.Line(item="invented"))
+        with pytest.raises(TypeError, match="expected Line"):
+            node.events.topic(client.ZOO_LINE_ADDED).publish(5)
+    assert closed.value.until == date(2030, 1, 1)
+
+
+async def test_a_fake_can_be_asynchronous(client: Any) -> None:
+    async def get_blob() -> bytes:
+        return b"x"
+
+    async def scale(factor: int, numbers: AsyncIterator[int], offset: int) -> AsyncIterator[int]:
+        yield factor * await anext(numbers) + offset
+
+    async def five() -> AsyncIterator[int]:
+        yield 5
+
+    async with nodes(1, fake(client, get_blob=get_blob, scale=scale)) as (node,):
+        assert await node.call(client.get_blob) == b"x"
+        assert [each async for each in node.call(client.scale, 2, five())] == [10]
+
+
+def test_a_fake_with_other_endpoints_or_parameters_is_rejected(client: Any) -> None:
+    with pytest.raises(TypeError, match="no endpoint or task 'hidden'"):
+        fake(client, hidden=lambda: None)
+    with pytest.raises(TypeError, match=r"zoo.add must take \(line, count, day\)"):
+        fake(client, add=lambda line, amount, day: line)
+    with pytest.raises(TypeError, match="`microos generate`"):
+        fake(microos)
