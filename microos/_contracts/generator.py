@@ -179,9 +179,11 @@ def _used_schemas(contract: ServiceContract) -> Iterator[Schema]:
 
 def _with_tidy_imports(module: ast.Module) -> str:
     """Return the source of a module, with only the imports that it uses, merged and sorted."""
-    used = {"annotations"} | {each.id for each in ast.walk(module) if isinstance(each, ast.Name)}
+    used = {"annotations"}
     for node in ast.walk(module):
         match node:
+            case ast.Name(name, ast.Load()):
+                used.add(name)
             case ast.Call(ast.Name("TypeAliasType"), [_, ast.Constant(str(quoted))]):
                 used.update(re.findall(r"\w+", quoted))
 

@@ -30,8 +30,9 @@ from microos._contracts.source import USED_NAMES, NameScope, expression, literal
 
 try:
     import datamodel_code_generator as library
-    from microos._base.values.pydantic_schemas import is_pydantic_pattern
     from pydantic import BaseModel
+
+    from microos._base.values.pydantic_schemas import is_pydantic_pattern
 except ImportError as error:
     raise ImportError(missing_extra("generating a client", "codegen")) from error
 

@@ -217,7 +217,9 @@ class _SchemaChecker:
         if "discriminator" in schema:
             discriminator = _convert(schema["discriminator"], _Discriminator, place)
             for member in discriminator.mapping.values():
-                self.check(place, {"$ref": member} if isinstance(member, str) else member, depth + 1)
+                self.check(
+                    place, {"$ref": member} if isinstance(member, str) else member, depth + 1
+                )
         for step, inner in subschemas(schema):
             self.check(place + step, inner, depth + 1)
 

@@ -8,17 +8,12 @@ import select
 import signal
 import subprocess
 import time
-from importlib.util import cache_from_source
 from doctest import ELLIPSIS, NORMALIZE_WHITESPACE, OutputChecker
+from importlib.util import cache_from_source
 from itertools import pairwise
 from pathlib import Path
 
-import pytest
-
-from microos.testing._daemons import FAST_BOOTSTRAP
-from tests.support.environments import clean_environment
-from tests.support.example_shop import copy_shop
-from tests.support.processes import TIMEOUT, free_port
+from tests.support.processes import TIMEOUT
 from tests.system.proc.pages import BLOCK
 
 COMMAND_TIMEOUT = 4 * TIMEOUT

@@ -4,12 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import select
-import signal
-import subprocess
-import time
-from doctest import ELLIPSIS, NORMALIZE_WHITESPACE, OutputChecker
-from itertools import pairwise
 from pathlib import Path
 
 import pytest

@@ -70,10 +70,12 @@ def test_moving_or_releasing_the_code_changes_no_byte(tmp_path: Path) -> None:
         assert printed == zoo_text()
 
 
-def test_a_running_version_gives_the_contract_of_its_code(capsys: pytest.CaptureFixture[str]) -> None:
-    with nodes(1, zoo.service) as (node,):
-        cluster = node.settings.cluster
-        settings = microos.Settings.local(cluster=cluster)
+def test_a_running_version_gives_the_contract_of_its_code(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    cluster = "zoo"
+    settings = microos.Settings.local(cluster=cluster)
+    with nodes(1, zoo.service, settings=settings) as (node,):
         canary = microos.Service("zoo", version="2")
 
         def schema(*arguments: str) -> tuple[int, str]:
@@ -159,7 +161,9 @@ def test_a_type_without_a_schema_is_reported_with_its_endpoint_and_field() -> No
         ("errors/ZooError/fields/properties/__class__", {}, r"ZooError: .* is private"),
     ],
 )
-def test_an_invalid_contract_is_reported_with_the_place(path: str, value: Any, message: str) -> None:
+def test_an_invalid_contract_is_reported_with_the_place(
+    path: str, value: Any, message: str
+) -> None:
     document = json.loads(zoo_text())
     *parents, key = path.split("/")
     reduce(getitem, parents, document)[key] = value

@@ -6,13 +6,13 @@ import ast
 import json
 import re
 import runpy
-from types import ModuleType
 import subprocess
 import sys
 from collections.abc import AsyncIterator
 from datetime import date
 from decimal import Decimal
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -156,7 +156,9 @@ def structure(source: str) -> list[str]:
         "exit(7)",
     ],
 )
-def test_text_from_a_contract_never_becomes_code(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_text_from_a_contract_never_becomes_code(
+    text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     harmless = generate_client(parse_contract(hostile_contract("a b"), "harmless"))
 
     source = generate_client(parse_contract(hostile_contract(text), "hostile"))
