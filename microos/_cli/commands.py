@@ -34,6 +34,7 @@ from microos._cli.runners import RUNNERS, run_runner
 from microos._cli.target import CommandTarget, click, global_options, print_json, write
 from microos._node.admin.output import missing_notice
 from microos._node.admin.parameters import parse_label
+from microos.config._paths import DEFAULT, document_name
 from microos.errors import MicroosError, UnavailableError, UncertainError
 
 EXIT_CODES = """\b
@@ -203,29 +204,34 @@ def metrics(target: CommandTarget, name: str | None, labels: Sequence[tuple[str,
 @custom("config get")
 @click.option("--reveal", is_flag=True, help="Decrypt secrets, which requires the cluster secret.")
 def config_get(target: CommandTarget, path: str, reveal: bool, **options: Any) -> None:
+    namespace = options["namespace"]
     if reveal:
-        from microos.config._paths import DEFAULT, document_name  # Only needed for --reveal.
-        from microos.config._secrets import resolve, secret_reader
+        from microos.config._secrets import resolve, secret_reader  # Only needed for --reveal.
 
         # Fetch the whole document, because decrypting a secret requires its location.
         state = target.call("config.get", path=document_name(path), sealed=True, **options)
-        reader = secret_reader("decrypted", target.keyring(), DEFAULT)
+        reader = secret_reader("decrypted", target.keyring(), [namespace])
         state |= {"path": path, "value": resolve(state["value"], path, reader)}
     else:
         state = target.call("config.get", path=path, **options)
-    if state["value"] is None and not _config_exists(target, path):
+    if state["value"] is None and not _config_exists(target, path, namespace):
         if target.as_json:
             print_json(state)
-        raise MicroosError(f"config {path!r} not found")
+        if namespace == DEFAULT:
+            raise MicroosError(f"config {path!r} not found")
+        raise MicroosError(
+            f"config {path!r} not found in the namespace {namespace}; `microos config sources "
+            f"--namespace {namespace} {path}` shows what it inherits"
+        )
     target.render("config.get", state)
 
 
-def _config_exists(target: CommandTarget, path: str) -> bool:
+def _config_exists(target: CommandTarget, path: str, namespace: str) -> bool:
     """Distinguish a stored null from a missing value, since `config.get` returns None for both."""
     parent, _, field = path.rpartition(".")
     if not parent:
-        return path in target.call("config.list")
-    fields = target.call("config.get", path=parent)["value"]
+        return path in target.call("config.list", namespace=namespace)
+    fields = target.call("config.get", path=parent, namespace=namespace)["value"]
     return isinstance(fields, dict) and field in fields
 
 

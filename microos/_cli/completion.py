@@ -69,12 +69,18 @@ def _names(operation: str, field: str = "") -> Complete:
 
 members = _names("members", "name")
 services = _names("services", "service")
-documents = _names("config.list")
+namespaces = _names("config.namespaces")
 buckets = _names("kv.list")
 groups = _names("event.groups", "name")
 databases = _names("db", "database")
 accounts = _names("account.list", "name")
 metrics = _names("metrics", "name")
+
+
+@_completer
+def documents(client: ControlClient, typed: dict[str, Any]) -> Iterable[str]:
+    names: list[str] = client.call("config.list", namespace=typed.get("namespace") or "default")
+    return names
 
 
 @_completer

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import inspect
 import json
+import os
 import re
 import shlex
 import sys
@@ -183,6 +184,8 @@ def _check_and_confirm(
     operation: AdminOperation, target: CommandTarget, arguments: dict[str, Any]
 ) -> None:
     """Validate the arguments, and confirm a destructive operation. This consumes `--yes`."""
+    if operation.scope == "microos:config:write":
+        _require_clear_namespace()
     if operation.check:
         try:
             operation.check(defaults(operation.name) | arguments)
@@ -192,6 +195,16 @@ def _check_and_confirm(
         is_confirmed = arguments.pop("yes")
         if not is_confirmed and operation.confirm_if(arguments):
             confirm(operation.confirm.format(node=target.only_node(), **arguments))
+
+
+def _require_clear_namespace() -> None:
+    """Keep a command in a staging shell from changing the default namespace by accident."""
+    selected = os.environ.get("MICROOS_CONFIG__NAMESPACE", "default")
+    if selected != "default" and click.get_current_context().params["namespace"] is None:
+        raise click.UsageError(
+            f"MICROOS_CONFIG__NAMESPACE is {selected!r}, but it doesn't apply to commands; pass "
+            f"--namespace {selected} or --namespace default"
+        )
 
 
 class _CommandParameter:

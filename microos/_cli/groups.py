@@ -23,7 +23,7 @@ SECTIONS = {
     "account": {"Read": "list", "Write": "create update disable enable delete recover"},
     "cluster": {"Machine": "list token revoke", "Key": "rotate secret"},
     "config": {
-        "Read": "list get watch sources",
+        "Read": "list get watch sources namespaces",
         "Write": "set delete",
         "History": "history diff rollback",
     },

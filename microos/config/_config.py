@@ -36,7 +36,7 @@ from microos.config._edits import encode_value
 from microos.config._layers import (
     ConfigSource,
 )
-from microos.config._paths import DEFAULT, document_name, parse_path
+from microos.config._paths import BUILT_IN, DEFAULT, document_name, over_default, parse_path
 from microos.config._resolver import ConfigResolver
 from microos.config._secrets import (
     SecretsMode,
@@ -67,7 +67,10 @@ class ConfigItem(msgspec.Struct, frozen=True):
     value: Any
     """The value at the requested path, or None if there is none."""
     version: int
-    """The number of times that the document has changed, or 0 if it has never existed."""
+    """The number of times that the document has changed, or 0 if it has never existed.
+
+    Like `revision`, it describes the document in the namespace that a write would go to.
+    """
     revision: int
     """The Raft log position of the document's latest change, or 0 if it doesn't exist."""
     is_stale: bool = False
@@ -114,6 +117,10 @@ class Config(Handle):
     synchronous methods do no I/O. Writes go through the Raft log; if a write is cancelled, it may
     or may not take effect.
 
+    If the setting `config.namespace` selects a namespace such as `staging`, reads merge it over the
+    default namespace, while writes, versions and the history belong to `staging` alone. A
+    `namespace` argument addresses exactly that namespace, whatever the setting.
+
     Methods that take a path raise `LimitError` if the path is malformed or too long, and
     `UnauthorizedError` if the access policy denies the operation.
 
@@ -134,44 +141,49 @@ class Config(Handle):
         self._state_machine = self._cluster.state_machine
         self._values = values
 
+    def _target(self, namespace: str | None) -> str:
+        """Return the namespace that takes the writes, given a `namespace` argument."""
+        return self._resolver.namespaces(namespace)[-1]
+
     # Reads.
 
     @any_thread
-    def get(self, path: str, *, namespace: str = DEFAULT) -> Any:
+    def get(self, path: str, *, namespace: str | None = None) -> Any:
         """Return the value at `path` from the local replica, or None if there is none.
 
         Args:
             path: A document name, optionally followed by dot-separated field names.
-            namespace: The document's namespace. Defaults to `"default"`.
+            namespace: The only namespace to use. By default, `config.namespace` applies.
 
         Raises:
             RejectedError: If the value contains a secret that this process can't decrypt.
         """
-        return self._cluster.value_at(
-            path, namespace, self._resolver.documents_of(path, namespace), "decrypted"
-        )
+        namespaces = self._resolver.namespaces(namespace)
+        documents = self._resolver.documents_of(path, namespaces)
+        return self._cluster.value_at(path, namespaces, documents, "decrypted")
 
     @any_thread
     def read(
-        self, path: str, *, namespace: str = DEFAULT, secrets: SecretsMode = "decrypted"
+        self, path: str, *, namespace: str | None = None, secrets: SecretsMode = "decrypted"
     ) -> ConfigItem:
         """Return the value at `path` from the local replica, with its version and revision.
 
         Args:
             path: A document name, optionally followed by dot-separated field names.
-            namespace: The document's namespace. Defaults to `"default"`.
+            namespace: The only namespace to use. By default, `config.namespace` applies.
             secrets: How to return secrets: as plaintext (`"decrypted"`, the default), as the string
                 `(secret)` (`"masked"`), or as they are stored (`"encrypted"`).
 
         Raises:
             RejectedError: If the value contains a secret that this process can't decrypt.
         """
-        documents = self._resolver.documents_of(path, namespace)
+        namespaces = self._resolver.namespaces(namespace)
+        documents = self._resolver.documents_of(path, namespaces)
         name = document_name(path)
-        stored = self._state_machine.get(namespace, name)
+        stored = self._state_machine.get(namespaces[-1], name)
         return ConfigItem(
-            value=self._cluster.value_at(path, namespace, documents, secrets),
-            version=self._state_machine.version_of(namespace, name),
+            value=self._cluster.value_at(path, namespaces, documents, secrets),
+            version=self._state_machine.version_of(namespaces[-1], name),
             revision=0 if stored is None else stored.revision,
             is_stale=self._kernel.log.is_stale,
         )
@@ -180,7 +192,7 @@ class Config(Handle):
         self,
         path: str,
         *,
-        namespace: str = DEFAULT,
+        namespace: str | None = None,
         secrets: SecretsMode = "decrypted",
         timeout: float = TIMEOUT,
     ) -> ConfigItem:
@@ -188,7 +200,7 @@ class Config(Handle):
 
         Args:
             path: A document name, optionally followed by dot-separated field names.
-            namespace: The document's namespace. Defaults to `"default"`.
+            namespace: The only namespace to use. By default, `config.namespace` applies.
             secrets: How to return secrets, as for `read`. Defaults to `"decrypted"`.
             timeout: Seconds to wait for a quorum. Defaults to 5.
 
@@ -211,18 +223,31 @@ class Config(Handle):
             await self._kernel.log.barrier(timeout=deadline - self._clock.now())
         return self.read(path, namespace=namespace, secrets=secrets)
 
-    def paths(self, *, namespace: str = DEFAULT) -> tuple[str, ...]:
+    def paths(self, *, namespace: str | None = None) -> tuple[str, ...]:
         """Return the sorted names of all documents that this process is allowed to read.
 
         Args:
-            namespace: The namespace to list. Defaults to `"default"`.
+            namespace: The namespace to list. By default, `config.namespace` applies.
         """
-        names = self._resolver.names(namespace)
-        return tuple(name for name in names if self._cluster.may_read(namespace, name))
+        namespaces = self._resolver.namespaces(namespace)
+        return tuple(
+            name
+            for name in self._resolver.names(namespaces)
+            if all(self._cluster.may_read(each, name) for each in namespaces)
+        )
+
+    def namespaces(self) -> tuple[str, ...]:
+        """Return `"default"`, then the sorted namespaces with a document that you may read.
+
+        The namespace of the built-in documents, `microos`, is omitted.
+        """
+        documents = self._state_machine.documents()
+        found = {item.namespace for item in documents if self._cluster.may_read(*item.key)}
+        return (DEFAULT, *sorted(found - {DEFAULT, BUILT_IN}))
 
     @any_thread
     def watch(
-        self, path: str, *, namespace: str = DEFAULT, secrets: SecretsMode = "decrypted"
+        self, path: str, *, namespace: str | None = None, secrets: SecretsMode = "decrypted"
     ) -> Watch[ConfigItem]:
         """Return an async iterator that yields the item at `path` now and after each change.
 
@@ -231,32 +256,33 @@ class Config(Handle):
 
         Args:
             path: A document name, optionally followed by dot-separated field names.
-            namespace: The document's namespace. Defaults to `"default"`.
+            namespace: The only namespace to use. By default, `config.namespace` applies.
             secrets: How to return secrets, as for `read`. Defaults to `"decrypted"`.
         """
+        namespaces = self._resolver.namespaces(namespace)
         return self._resolver.watch(
-            path, namespace, lambda: self.read(path, namespace=namespace, secrets=secrets)
+            path, namespaces, lambda: self.read(path, namespace=namespace, secrets=secrets)
         )
 
     @any_thread
-    def value(self, path: str, type: type[T], *, namespace: str = DEFAULT) -> ConfigValue[T]:
+    def value(self, path: str, type: type[T], *, namespace: str | None = None) -> ConfigValue[T]:
         """Return a typed handle that validates the value at `path`.
 
         Args:
             path: A document name, optionally followed by dot-separated field names.
             type: The expected type, such as `int`, a dataclass or a pydantic model.
-            namespace: The document's namespace. Defaults to `"default"`.
+            namespace: The only namespace to use. By default, `config.namespace` applies.
 
         Raises:
             TypeError: If the type is not supported.
         """
         parse_path(path)
         storage_codec_of(type, f"config {path!r}")
-        return self._values.declare(path, type, namespace)
+        return self._values.declare(path, type, self._resolver.namespaces(namespace))
 
     @in_caller
     async def check(
-        self, name: str, value: Any, *, timeout: float = CHECK_TIMEOUT
+        self, name: str, value: Any, *, namespace: str | None = None, timeout: float = CHECK_TIMEOUT
     ) -> tuple[ConfigErrorDetail, ...]:
         """Validate a proposed document against every running process, without changing anything.
 
@@ -266,6 +292,7 @@ class Config(Handle):
         Args:
             name: The name of a whole document.
             value: The proposed contents of the document.
+            namespace: Where it would be stored. By default, `config.namespace` applies.
             timeout: Seconds to wait for each node. Nodes that don't respond are skipped. Defaults
                 to 1.
 
@@ -277,12 +304,15 @@ class Config(Handle):
             TypeError: If the value can't be encoded.
         """
         require_seconds("timeout", timeout)
-        return await in_node(self._check(name, encode_value(name, value), timeout))
+        namespace = self._target(namespace)
+        return await in_node(self._check(namespace, name, encode_value(name, value), timeout))
 
-    async def _check(self, name: str, data: bytes, timeout: float) -> tuple[ConfigErrorDetail, ...]:
+    async def _check(
+        self, namespace: str, name: str, data: bytes, timeout: float
+    ) -> tuple[ConfigErrorDetail, ...]:
         # Validation errors can quote the stored values that the document is merged with.
-        self._cluster.require_read(DEFAULT, document_name(name))
-        errors, _ = await self._values.check(name, data, timeout)
+        self._cluster.require_read_all(over_default(namespace), document_name(name))
+        errors, _ = await self._values.check(namespace, name, data, timeout)
         return errors
 
     # Writes to cluster-wide documents.
@@ -296,7 +326,7 @@ class Config(Handle):
         if_version: int | None = None,
         reason: str = "",
         secret: bool = False,
-        namespace: str = DEFAULT,
+        namespace: str | None = None,
         timeout: float = TIMEOUT,
     ) -> int:
         """Set the value at `path` for the whole cluster, and return the document's new version.
@@ -309,7 +339,7 @@ class Config(Handle):
             reason: An optional comment for the history and the audit trail.
             secret: If true, encrypt the value with the cluster secret. The value is decrypted
                 transparently when it is read. Defaults to false.
-            namespace: The document's namespace. Defaults to `"default"`.
+            namespace: The only namespace to use. By default, `config.namespace` applies.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
@@ -328,6 +358,7 @@ class Config(Handle):
             >>> await node.config.set("orders.limit", 500, reason="Black Friday")
             2
         """
+        namespace = self._target(namespace)
         data = encode_value(path, value)
         return await in_node(
             self._cluster.write(
@@ -341,7 +372,7 @@ class Config(Handle):
         *,
         if_version: int | None = None,
         reason: str = "",
-        namespace: str = DEFAULT,
+        namespace: str | None = None,
         timeout: float = TIMEOUT,
     ) -> int:
         """Delete the document or field at `path`, and return the document's new version.
@@ -354,9 +385,10 @@ class Config(Handle):
             if_version: Only delete if the document is at this version. By default, the delete is
                 unconditional.
             reason: An optional comment for the history and the audit trail.
-            namespace: The document's namespace. Defaults to `"default"`.
+            namespace: The only namespace to use. By default, `config.namespace` applies.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
         """
+        namespace = self._target(namespace)
         return await self._cluster.write(
             path, None, namespace, timeout, if_version=if_version, reason=reason
         )
@@ -364,7 +396,7 @@ class Config(Handle):
     # History.
 
     def history(
-        self, path: str, *, namespace: str = DEFAULT, secrets: SecretsMode = "masked"
+        self, path: str, *, namespace: str | None = None, secrets: SecretsMode = "masked"
     ) -> tuple[ConfigVersion, ...]:
         """Return the last 20 versions of a document, newest first, each with its value at `path`.
 
@@ -372,11 +404,13 @@ class Config(Handle):
 
         Args:
             path: A document name, optionally followed by dot-separated field names.
-            namespace: The document's namespace. Defaults to `"default"`.
+            namespace: The only namespace to use. By default, `config.namespace` applies.
             secrets: How to return secrets, as for `read`. Defaults to `"masked"`.
         """
         name = parse_path(path)[0]
+        namespace = self._target(namespace)
         self._cluster.require_read(namespace, name)
+        self._resolver.reject_unknown_prefix(path, (namespace,))
         versions = []
         for item in reversed(self._state_machine.history(namespace, name)):
             documents = [item.document] if item.document else []
@@ -387,7 +421,7 @@ class Config(Handle):
                 author=item.author,
                 reason=item.reason,
                 is_deleted=not item.document,
-                value=self._cluster.value_at(path, namespace, documents, secrets),
+                value=self._cluster.value_at(path, (namespace,), documents, secrets),
             )
             versions.append(version)
         return tuple(versions)
@@ -399,7 +433,7 @@ class Config(Handle):
         *,
         if_version: int | None = None,
         reason: str = "",
-        namespace: str = DEFAULT,
+        namespace: str | None = None,
         timeout: float = TIMEOUT,
     ) -> int:
         """Restore the value that `path` had in an earlier version, and return the new version.
@@ -412,12 +446,13 @@ class Config(Handle):
             if_version: Only write if the document is currently at this version. By default, the
                 write is unconditional.
             reason: A comment for the history. Defaults to "rollback to version N".
-            namespace: The document's namespace. Defaults to `"default"`.
+            namespace: The only namespace to use. By default, `config.namespace` applies.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
             RejectedError: If `version` is not in the history.
         """
+        namespace = self._target(namespace)
         self._cluster.require_write(namespace, parse_path(path)[0])
         require_seconds("timeout", timeout)
         deadline = self._clock.now() + timeout
@@ -438,7 +473,7 @@ class Config(Handle):
         limit: int = 100,
         offset: int = 0,
         reverse: bool = False,
-        namespace: str = DEFAULT,
+        namespace: str | None = None,
     ) -> tuple[AuditRecord, ...]:
         """Return the audit records of the documents that this process may read, newest first.
 
@@ -453,8 +488,10 @@ class Config(Handle):
             limit: The maximum number of records to return. Defaults to 100.
             offset: The number of matching records to skip. Defaults to 0.
             reverse: If true, return the oldest records first.
-            namespace: The documents' namespace. Defaults to `"default"`.
+            namespace: The documents' namespace. By default, `config.namespace` applies.
         """
+        namespace = self._target(namespace)
+        self._resolver.reject_unknown_prefix(name, (namespace,))
 
         def matches(record: AuditRecord) -> bool:
             if record.namespace != namespace:
@@ -465,7 +502,7 @@ class Config(Handle):
             if author != "" and author not in author_names:
                 return False
             is_in_period = since <= record.time <= until
-            return is_in_period and self._cluster.may_read(namespace, record.target)
+            return is_in_period and self._cluster.may_read(record.namespace, record.target)
 
         trail = self._state_machine.audit
         if reverse:
@@ -501,19 +538,22 @@ class Config(Handle):
         """
         self._resolver.clear_override(path)
 
-    def sources(self, path: str = "") -> tuple[ConfigSource, ...]:
+    def sources(self, path: str = "", *, namespace: str | None = None) -> tuple[ConfigSource, ...]:
         """Return this node's configuration sources, from lowest to highest precedence.
 
         Args:
             path: If given, also report each source's value at this path, with secrets masked.
+            namespace: Report the sources as if `config.namespace` selected this namespace.
         """
+        namespaces = over_default(self._target(namespace))
         if not path:
-            return tuple(source for source, _ in self._resolver.layers(""))
+            return tuple(source for source, _ in self._resolver.layers("", namespaces))
         name = parse_path(path)[0]
-        self._cluster.require_read(DEFAULT, name)
+        self._cluster.require_read_all(namespaces, name)
+        self._resolver.reject_unknown_prefix(path, namespaces)
         return tuple(
             msgspec.structs.replace(
-                source, value=self._cluster.value_at(path, DEFAULT, documents, "masked")
+                source, value=self._cluster.value_at(path, namespaces, documents, "masked")
             )
-            for source, documents in self._resolver.layers(name)
+            for source, documents in self._resolver.layers(name, namespaces)
         )

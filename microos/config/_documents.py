@@ -30,7 +30,7 @@ from microos.config._layers import (
     merge,
 )
 from microos.config._messages import ConfigCommand, DeleteDocument, PatchDocument, PutDocument
-from microos.config._paths import document_name, parse_path
+from microos.config._paths import Namespaces, document_name, parse_path, reject_namespace_prefix
 from microos.config._secrets import (
     SecretReader,
     SecretsMode,
@@ -89,6 +89,11 @@ class ClusterDocuments:
         if self._access.guards_data:
             self._access.require("config.read", document_resource(namespace, name))
 
+    def require_read_all(self, namespaces: Namespaces, name: str) -> None:
+        """Require access to each layer. Skipping a denied one could give staging live values."""
+        for namespace in namespaces:
+            self.require_read(namespace, name)
+
     def require_write(self, namespace: str, name: str) -> None:
         """Raise `UnauthorizedError` unless the caller may change a document."""
         require_write(self._access, namespace, name)
@@ -100,10 +105,10 @@ class ClusterDocuments:
         )
 
     def value_at(
-        self, path: str, namespace: str, documents: list[bytes], secrets: SecretsMode
+        self, path: str, namespaces: Namespaces, documents: list[bytes], secrets: SecretsMode
     ) -> Any:
         """Merge documents, given lowest layer first, and return the value at `path`."""
-        plain = self.plain_at(path, namespace, documents, secrets)
+        plain = self.plain_at(path, namespaces, documents, secrets)
         # Most documents have no tagged values, which a substring search proves cheaply. A secret
         # could hide one.
         if not any(MARKER in document or may_contain_secrets(document) for document in documents):
@@ -113,7 +118,7 @@ class ClusterDocuments:
     def plain_at(
         self,
         path: str,
-        namespace: str,
+        namespaces: Namespaces,
         documents: list[bytes],
         secrets: SecretsMode,
         proposed: Mapping[bytes, bytes] = {},
@@ -134,7 +139,7 @@ class ClusterDocuments:
 
         if has_secrets:
             # `resolve` follows the path too, and decrypts or masks the secrets that it finds.
-            return resolve(value, path, self._secret_reader(secrets, namespace, proposed))
+            return resolve(value, path, self._secret_reader(secrets, namespaces, proposed))
 
         # The path's first segment names the document.
         for field in path.split(".")[1:]:
@@ -142,15 +147,15 @@ class ClusterDocuments:
         return value
 
     def _secret_reader(
-        self, secrets: SecretsMode, namespace: str, proposed: Mapping[bytes, bytes]
+        self, secrets: SecretsMode, namespaces: Namespaces, proposed: Mapping[bytes, bytes]
     ) -> SecretReader:
         keyring = self._kernel.keyring
         if not self._kernel.local.is_untrusted:
-            return secret_reader(secrets, keyring, namespace)
+            return secret_reader(secrets, keyring, namespaces)
         # An untrusted client has no keys, so it looks up the plaintexts that members have sent it.
         stored = self.state_machine.plaintexts
         plaintexts = {**stored, **proposed} if proposed else stored
-        return secret_reader(secrets, keyring, namespace, plaintexts)
+        return secret_reader(secrets, keyring, namespaces, plaintexts)
 
     async def write(
         self,
@@ -206,6 +211,9 @@ class ClusterDocuments:
             deadline: When an untrusted client stops waiting for a member to encrypt it.
         """
         name, *fields = parse_path(path)
+        # 0.4.0 accepted a colon in a name, so such a document can still be deleted.
+        if data is not None or self.state_machine.get(namespace, name) is None:
+            reject_namespace_prefix(path)
         if data is not None:
             self.require_secrets_intact(path, data, namespace, is_secret=secret)
             if secret:
@@ -257,6 +265,7 @@ class ClusterDocuments:
             RejectedError: If the version is not in the history.
         """
         name, *fields = parse_path(path)
+        reject_namespace_prefix(path)
         versions = {item.version: item for item in self.state_machine.history(namespace, name)}
         item = versions.get(Version(version))
         if item is None:
@@ -268,10 +277,10 @@ class ClusterDocuments:
             return None  # This version is a delete.
         if not fields:
             return item.document
-        value = self.plain_at(path, namespace, [item.document], "encrypted")
+        value = self.plain_at(path, (namespace,), [item.document], "encrypted")
         # A null field must be restored as null, and only its parent tells it from a missing one.
         parent_path, _, field = path.rpartition(".")
-        parent = self.plain_at(parent_path, namespace, [item.document], "encrypted")
+        parent = self.plain_at(parent_path, (namespace,), [item.document], "encrypted")
         exists = value is not None or (isinstance(parent, dict) and field in parent)
         return encode_in_order(value) if exists else None
 
@@ -299,7 +308,7 @@ class ClusterDocuments:
             return  # There is no secret to overwrite.
 
         def stored_at(location: str) -> Any:
-            return self.plain_at(location, namespace, [item.document], "encrypted")
+            return self.plain_at(location, (namespace,), [item.document], "encrypted")
 
         parent_path, _, _ = path.rpartition(".")
         if fields and is_encrypted(stored_at(parent_path)):
@@ -360,6 +369,7 @@ class ClusterDocuments:
             data = command.value
         else:
             return  # A delete stores no value.
+        reject_namespace_prefix(path)
         decode_plain(data)  # This raises if the value is malformed.
         # The client makes this check too, but with write-only access, it can't see the secrets that
         # it would overwrite.

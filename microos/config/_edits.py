@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Any
 
+from microos._base.security.audit import AuditRecord
 from microos._base.values import UNTYPED
 from microos._kernel.kernel import Kernel
-from microos.config._paths import DEFAULT, parse_path
+from microos.config._paths import parse_path
 from microos.config._resolver import ConfigResolver
 from microos.config._value import ConfigErrorDetail, DeclaredValues
 
@@ -24,18 +26,36 @@ class ConfigEdits:
         self._state_machine = resolver.cluster.state_machine
         self._values = values
 
-    def stored_history(self, path: str) -> dict[int, Any]:
+    def stored_history(self, path: str, namespace: str) -> dict[int, Any]:
         """Return the stored representation of `path` in each retained version, oldest first."""
         name = parse_path(path)[0]
-        self._cluster.require_read(DEFAULT, name)
+        self._cluster.require_read(namespace, name)
         values: dict[int, Any] = {}
-        for item in self._state_machine.history(DEFAULT, name):
+        for item in self._state_machine.history(namespace, name):
             documents = [item.document] if item.document else []
-            values[item.version] = self._cluster.plain_at(path, DEFAULT, documents, "encrypted")
+            values[item.version] = self._cluster.plain_at(
+                path, (namespace,), documents, "encrypted"
+            )
         return values
 
+    def audit(self, since: float, limit: int) -> list[AuditRecord]:
+        """Like `Config.audit`, but for all namespaces, including those that are empty by now."""
+        records = (
+            record
+            for record in reversed(self._state_machine.audit)
+            if record.time >= since and self._cluster.may_read(record.namespace, record.target)
+        )
+        return list(islice(records, limit))
+
     async def check_write(
-        self, path: str, value: Any, *, if_version: int | None, secret: bool, timeout: float
+        self,
+        path: str,
+        value: Any,
+        *,
+        namespace: str,
+        if_version: int | None,
+        secret: bool,
+        timeout: float,
     ) -> tuple[tuple[ConfigErrorDetail, ...], tuple[str, ...]]:
         """Return the validation errors that a write would cause, and the nodes that didn't respond.
 
@@ -43,18 +63,20 @@ class ConfigEdits:
         the write would fail against the local replica, this method raises what `Config.set` would.
         """
         data = encode_value(path, value)
-        self._cluster.require_write(DEFAULT, parse_path(path)[0])
+        self._cluster.require_write(namespace, parse_path(path)[0])
         deadline = self._clock.now() + timeout
         command = await self._cluster.build_command(
-            path, data, DEFAULT, if_version, reason="", secret=secret, deadline=deadline
+            path, data, namespace, if_version, reason="", secret=secret, deadline=deadline
         )
         # Read both before the next checkpoint, so that they differ only by this write.
-        current = self._state_machine.get(DEFAULT, command.name)
+        current = self._state_machine.get(namespace, command.name)
         proposed = self._state_machine.preview(command)
         assert proposed is not None  # Only a delete results in no document.
 
         # Half of the time is left for validating the current document as well.
-        errors, unresponsive = await self._values.check(command.name, proposed, timeout / 2)
+        errors, unresponsive = await self._values.check(
+            namespace, command.name, proposed, timeout / 2
+        )
         if not errors:
             return (), unresponsive
 
@@ -62,7 +84,7 @@ class ConfigEdits:
             baseline = encode_value(path, {})  # A new document is compared with an empty one.
         else:
             baseline = current.document
-        old_errors, _ = await self._values.check(command.name, baseline, timeout / 2)
+        old_errors, _ = await self._values.check(namespace, command.name, baseline, timeout / 2)
 
         # The write is to blame for new errors, and for old ones in the field that it sets.
         caused = [error for error in errors if error not in old_errors or _overlaps(error, path)]

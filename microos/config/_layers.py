@@ -2,6 +2,9 @@
 
     file  <  url  <  cluster  <  environment  <  override          later wins
 
+If `config.namespace` selects a namespace, the cluster contributes two layers: the default namespace
+and, above it, the selected one.
+
 Maps are merged field by field, and any other value replaces the value from the lower layer. Null is
 treated like any other value, whereas in JSON Merge Patch (RFC 7396) it would remove the field and
 thereby restore the default. Like the state machine, each layer stores its documents in encoded
@@ -39,7 +42,7 @@ class ConfigSource(msgspec.Struct, frozen=True):
     layer: ConfigLayer
     """The kind of source."""
     name: str
-    """The file's path or the URL. It is empty for the other layers."""
+    """The file's path, the URL, or a namespace other than the default one. Otherwise empty."""
     state: Literal["ok", "loading", "failed", "stale"]
     """The source's health.
 
@@ -140,6 +143,16 @@ def apply_changes(stored: Any, before: Any, after: Any) -> Any:
             result[key] = apply_changes(result.get(key), before.get(key), value)
             mark_as_set(result, key)
     return result
+
+
+def removes_field_of(lower: Any, before: Any, after: Any) -> bool:
+    """Return whether a change removes a field that merging over `lower` would bring back."""
+    if not (is_map(lower) and is_map(before) and is_map(after)):
+        return False
+    shared = (key for key in lower if key in before and key != UNSET)
+    return any(
+        key not in after or removes_field_of(lower[key], before[key], after[key]) for key in shared
+    )
 
 
 def _is_reordered(before: dict[str, Any], after: dict[str, Any]) -> bool:

@@ -7,7 +7,29 @@ from microos._base.arguments import require_str
 from microos.errors import LimitError
 
 DEFAULT = "default"
-"""The namespace for application config, and the only one that has local layers."""
+"""The namespace that `config.namespace` overlays, and the only one that has local layers."""
+
+BUILT_IN = "microos"
+"""The namespace of microos's own documents."""
+
+Namespaces = tuple[str, ...]
+"""The namespaces that a read merges, lowest first. Writes and versions belong to the last one."""
+
+
+def over_default(namespace: str) -> Namespaces:
+    """Return the namespaces that a process reads if its settings select `namespace`."""
+    return (namespace,) if namespace in (DEFAULT, BUILT_IN) else (DEFAULT, namespace)
+
+
+def reject_namespace_prefix(path: str) -> None:
+    """Raise `LimitError` for `staging:orders.limit`, which only policy rules spell that way."""
+    if ":" in document_name(path).partition("@")[0]:
+        namespace, _, rest = path.partition(":")
+        raise LimitError(
+            f"invalid config path {path!r}: a document's name can't contain a colon; use "
+            f"`--namespace {namespace} {rest}` in a command, or the path {rest!r} with "
+            f"namespace={namespace!r} in Python and over HTTP"
+        )
 
 
 def document_name(path: str) -> str:

@@ -29,7 +29,14 @@ from microos.config._layers import (
     nest_by_path,
 )
 from microos.config._messages import DocumentChanged, StoredDocument
-from microos.config._paths import DEFAULT, parse_path
+from microos.config._paths import (
+    DEFAULT,
+    Namespaces,
+    document_name,
+    over_default,
+    parse_path,
+    reject_namespace_prefix,
+)
 from microos.config._typed import parse_assignments
 from microos.errors import LimitError
 from microos.raft.composite import StateMachineRestored
@@ -61,6 +68,7 @@ class ConfigResolver:
 
         For example, `("", "@billing")` selects `orders` and then `orders@billing`.
         """
+        self._selected = over_default(kernel.settings.config.namespace)
         self.cluster = ClusterDocuments(kernel, node_name, self._on_event)
         self._state_machine = self.cluster.state_machine
 
@@ -84,6 +92,19 @@ class ConfigResolver:
         if settings.values:
             self._above.append(self.environment())
 
+    def namespaces(self, namespace: str | None) -> Namespaces:
+        """Return what a `namespace` argument means: that one alone, or else those of the node."""
+        return self._selected if namespace is None else (namespace,)
+
+    def reject_unknown_prefix(self, path: str, namespaces: Namespaces) -> None:
+        """Reject `staging:orders`, unless 0.4.0 or a local source has a document of that name."""
+        name = document_name(path)
+        for namespace in namespaces:
+            if any(self._state_machine.version_of(namespace, name + s) for s in self._suffixes):
+                return
+        if not _documents_named([*self._below, *self._above], name):
+            reject_namespace_prefix(path)
+
     def environment(self, path: str = "", codec: Codec[Any] = UNTYPED) -> LocalSource:
         """Return the environment layer, parsing the values at `path` as their declared type."""
         assignments = self._kernel.settings.config.values or ()
@@ -93,7 +114,7 @@ class ConfigResolver:
         return source
 
     def documents_of(
-        self, path: str, namespace: str, environment: LocalSource | None = None
+        self, path: str, namespaces: Namespaces, environment: LocalSource | None = None
     ) -> list[bytes]:
         """Return the encoded document from each layer that defines it, lowest layer first.
 
@@ -102,9 +123,11 @@ class ConfigResolver:
         """
         name = parse_path(path)[0]
         if self._access.guards_data:
-            self.cluster.require_read(namespace, name)
-        documents = self._in_cluster(namespace, name)
-        if namespace == DEFAULT and (self._below or self._above):
+            self.cluster.require_read_all(namespaces, name)
+        if ":" in name:
+            self.reject_unknown_prefix(path, namespaces)
+        documents = self._in_cluster(namespaces, name)
+        if (self._below or self._above) and DEFAULT in namespaces:
             return [
                 *_documents_named(self._below, name),
                 *documents,
@@ -113,49 +136,60 @@ class ConfigResolver:
         return documents
 
     def documents_with(
-        self, name: str, document: bytes, environment: LocalSource
+        self,
+        key: tuple[str, str],
+        document: bytes,
+        namespaces: Namespaces,
+        environment: LocalSource,
     ) -> list[bytes] | None:
-        """Like `documents_of`, but substitute `document` for the cluster's document called `name`.
+        """Like `documents_of`, but substitute `document` for the cluster's document at `key`.
 
         Return None if that document doesn't apply to this node.
         """
-        base, _, _ = name.partition("@")
-        own_suffix = name.removeprefix(base)
-        if own_suffix not in self._suffixes:
+        base, _, _ = key[1].partition("@")
+        keys = [(namespace, base + suffix) for namespace in namespaces for suffix in self._suffixes]
+        if key not in keys:
             return None
-        documents = _documents_named(self._below, base)
-        for suffix in self._suffixes:
-            if suffix == own_suffix:
+        documents = []
+        for each in keys:
+            if each == key:
                 documents.append(document)
-            elif item := self._state_machine.get(DEFAULT, base + suffix):
+            elif item := self._state_machine.get(*each):
                 documents.append(item.document)
-        return documents + self._in_above(base, environment)
+        if DEFAULT not in namespaces:
+            return documents
+        return _documents_named(self._below, base) + documents + self._in_above(base, environment)
 
-    def names(self, namespace: str) -> list[str]:
+    def names(self, namespaces: Namespaces) -> list[str]:
         """Return the sorted names of the documents in all layers."""
-        names = set(self._state_machine.names(namespace))
-        if namespace == DEFAULT:
+        names = {name for each in namespaces for name in self._state_machine.names(each)}
+        if DEFAULT in namespaces:
             for source in (*self._below, *self._above):
                 names.update(source.documents)
         return sorted(names)
 
-    def layers(self, name: str) -> list[tuple[ConfigSource, list[bytes]]]:
+    def layers(self, name: str, namespaces: Namespaces) -> list[tuple[ConfigSource, list[bytes]]]:
         """Return the status of each layer with its documents for `name`, lowest layer first."""
         now = self._clock.now()
         problem = ""
         if self._kernel.log.is_stale:
             problem = self._kernel.readiness.reason() or "this node is catching up with the cluster"
-        cluster = ConfigSource(
-            layer="cluster",
-            name="",
-            state="stale" if problem else "ok",
-            documents=len(self._state_machine.names(DEFAULT)),
-            age=None if problem else 0.0,
-            error=problem,
-        )
+        cluster = []
+        for namespace in namespaces:
+            status = ConfigSource(
+                layer="cluster",
+                name="" if namespace == DEFAULT else namespace,
+                state="stale" if problem else "ok",
+                documents=len(self._state_machine.names(namespace)),
+                age=None if problem else 0.0,
+                error=problem,
+            )
+            cluster.append((status, self._in_cluster((namespace,), name)))
+        if DEFAULT not in namespaces:
+            return cluster
         below = [(source.describe(now), _documents_named([source], name)) for source in self._below]
         above = [(source.describe(now), _documents_named([source], name)) for source in self._above]
-        return [*below, (cluster, self._in_cluster(DEFAULT, name)), *above]
+        return [*below, *cluster, *above]
 
     def _in_above(self, name: str, environment: LocalSource | None) -> list[bytes]:
         sources = self._above
@@ -163,19 +197,21 @@ class ConfigResolver:
             sources = [environment if each.layer == "environment" else each for each in sources]
         return _documents_named(sources, name)
 
-    def _in_cluster(self, namespace: str, name: str) -> list[bytes]:
-        """Return the cluster's document, followed by the scoped documents that apply here."""
+    def _in_cluster(self, namespaces: Namespaces, name: str) -> list[bytes]:
+        """Return each namespace's document, followed by its scoped documents that apply here."""
         documents = []
-        for suffix in self._suffixes:
-            item = self._state_machine.get(namespace, name + suffix)
-            if item is not None:
-                documents.append(item.document)
+        for namespace in namespaces:
+            for suffix in self._suffixes:
+                item = self._state_machine.get(namespace, name + suffix)
+                if item is not None:
+                    documents.append(item.document)
         return documents
 
     # Overrides.
 
     def override(self, path: str, data: bytes) -> None:
         """Override the value at `path` with the encoded value `data`."""
+        self.reject_unknown_prefix(path, self._selected)
         if path not in self._overrides and len(self._overrides) >= limits.CONFIG_OVERRIDES:
             raise LimitError(
                 f"config {path!r} cannot be overridden: the limit of {limits.CONFIG_OVERRIDES} "
@@ -261,17 +297,17 @@ class ConfigResolver:
     def watch(
         self,
         path: str,
-        namespace: str,
+        namespaces: Namespaces,
         current: Callable[[], Any],
         convert: Callable[[Any], T] | None = None,
     ) -> Watch[T]:
         """Return a watch that calls `current` after each change to the document at `path`."""
-        return self._watches.watch(f"{namespace}/{parse_path(path)[0]}", current, convert)
+        return self._watches.watch(f"{namespaces}/{parse_path(path)[0]}", current, convert)
 
     def _notify(self, names: Iterable[str]) -> None:
         """Notify the watchers of the documents that changed in a local layer."""
         for name in names:
-            self._watches.notify(f"{DEFAULT}/{name}")
+            self._wake(DEFAULT, name)
 
     def _on_event(self, event: object) -> None:
         match event:
@@ -290,10 +326,16 @@ class ConfigResolver:
 
     def _notify_document(self, namespace: str, name: str) -> None:
         """Notify the watchers of a document in the cluster's layer."""
-        self._watches.notify(f"{namespace}/{name}")
+        self._wake(namespace, name)
         base, at, _ = name.partition("@")
         if at:
-            self._watches.notify(f"{namespace}/{base}")
+            self._wake(namespace, base)
+
+    def _wake(self, namespace: str, name: str) -> None:
+        """Wake the watches on a namespace alone, and those that merge it with another."""
+        for namespaces in ((namespace,), self._selected):
+            if namespace in namespaces:
+                self._watches.notify(f"{namespaces}/{name}")
 
     def _queues(self) -> tuple[QueueStatistics, ...]:
         waiting = self._watches.waiting

@@ -92,10 +92,10 @@ def decrypt_secrets(
 def secret_reader(
     secrets: SecretsMode,
     keyring: Keyring | None,
-    namespace: str,
+    namespaces: Sequence[str],
     plaintexts: Mapping[bytes, bytes] | None = None,
 ) -> SecretReader:
-    """Return the function that `resolve` applies to each secret in a namespace.
+    """Return the function that `resolve` applies to each secret from one of `namespaces`.
 
     Args:
         plaintexts: On an untrusted client, the result of `decrypt_secrets` on a member.
@@ -106,7 +106,7 @@ def secret_reader(
         return lambda secret, location: secret
     if plaintexts is not None:
         return partial(_look_up_secret, plaintexts)
-    return partial(_decrypt_secret, keyring, namespace)
+    return partial(_decrypt_secret, keyring, namespaces)
 
 
 def _look_up_secret(plaintexts: Mapping[bytes, bytes], secret: Any, location: Sequence[str]) -> Any:
@@ -120,7 +120,7 @@ def _look_up_secret(plaintexts: Mapping[bytes, bytes], secret: Any, location: Se
 
 
 def _decrypt_secret(
-    keyring: Keyring | None, namespace: str, secret: Any, location: Sequence[str]
+    keyring: Keyring | None, namespaces: Sequence[str], secret: Any, location: Sequence[str]
 ) -> Any:
     """Return a secret's decoded plaintext, or raise a `RejectedError` that names the remedy."""
     path = ".".join(location)
@@ -131,8 +131,11 @@ def _decrypt_secret(
         )
 
     try:
-        data = _encoded_plaintext(secret, keyring, _context(namespace, location))
+        data = _encoded_plaintext(secret, keyring, _context(namespaces[-1], location))
     except DecryptionError as error:
+        # A merged document doesn't say where a secret came from. The caller may read all layers.
+        if len(namespaces) > 1:
+            return _decrypt_secret(keyring, namespaces[:-1], secret, location)
         # "forged" means that we have the key, but the ciphertext is not authentic for this path.
         if error.reason == "forged":
             raise RejectedError(

@@ -36,8 +36,15 @@ from microos.config._access import document_resource
 from microos.config._documents import TIMEOUT
 from microos.config._layers import (
     apply_changes,
+    removes_field_of,
 )
-from microos.config._paths import DEFAULT, document_name
+from microos.config._paths import (
+    BUILT_IN,
+    Namespaces,
+    document_name,
+    over_default,
+    reject_namespace_prefix,
+)
 from microos.config._resolver import ConfigResolver
 from microos.config._secrets import (
     decrypt_secrets,
@@ -75,6 +82,10 @@ class _ValueSnapshot(msgspec.Struct, frozen=True):
     """
     version: int
     """The document's version."""
+    own: bytes
+    """The part of `data` that is stored in the namespace that takes the write."""
+    inherited: bytes
+    """The value in the namespace below that one, or an encoded None."""
 
 
 class _ValueUpdateTarget(msgspec.Struct, frozen=True):
@@ -83,29 +94,36 @@ class _ValueUpdateTarget(msgspec.Struct, frozen=True):
     _kernel: Kernel
     _resolver: ConfigResolver
     _path: str
-    _namespace: str
+    _namespaces: Namespaces
 
     async def read(self, deadline: float) -> _ValueSnapshot:
         cluster = self._resolver.cluster
         path = self._path
-        namespace = self._namespace
+        namespaces = self._namespaces
         await self._kernel.log.barrier(timeout=self._time_left(deadline))
-        # Read only the cluster layer, so that node-local values don't leak into the write.
-        document = cluster.state_machine.get(namespace, document_name(path))
-        documents = [] if document is None else [document.document]
-        data = encode_in_order(cluster.plain_at(path, namespace, documents, "encrypted"))
+        data = self._stored_in(namespaces)
         if may_contain_secrets(data):
             raise RejectedError(
                 f"config {path!r} contains a secret, which `update` would store as plaintext; "
                 "use `set` with secret=True"
             )
         return _ValueSnapshot(
-            data, cluster.state_machine.version_of(namespace, document_name(path))
+            data,
+            cluster.state_machine.version_of(namespaces[-1], document_name(path)),
+            own=self._stored_in(namespaces[-1:]),
+            inherited=self._stored_in(namespaces[:-1]),
         )
+
+    def _stored_in(self, namespaces: Namespaces) -> bytes:
+        """Read only the cluster's layers, so that node-local values don't leak into the write."""
+        cluster = self._resolver.cluster
+        items = (cluster.state_machine.get(each, document_name(self._path)) for each in namespaces)
+        documents = [item.document for item in items if item is not None]
+        return encode_in_order(cluster.plain_at(self._path, namespaces, documents, "encrypted"))
 
     async def write(self, before: _ValueSnapshot, after: _ValueSnapshot, deadline: float) -> None:
         await self._resolver.cluster.commit(
-            self._path, after.data, self._namespace, self._time_left(deadline), before.version
+            self._path, after.own, self._namespaces[-1], self._time_left(deadline), before.version
         )
 
     async def confirm(self, before: _ValueSnapshot, deadline: float) -> None:
@@ -136,7 +154,9 @@ class ConfigValue(Handle, Generic[T]):
         Limits(per_minute=200)
     """
 
-    def __init__(self, values: DeclaredValues, path: str, of: type[T], namespace: str) -> None:
+    def __init__(
+        self, values: DeclaredValues, path: str, of: type[T], namespaces: Namespaces
+    ) -> None:
         self._kernel = values._kernel
         self._resolver = resolver = values._resolver
         self._cluster = resolver.cluster
@@ -145,7 +165,9 @@ class ConfigValue(Handle, Generic[T]):
         self._of = of
         self._codec: Codec[T] = storage_codec_of(of, f"config {path!r}")
         self._environment = resolver.environment(path, self._codec)
-        self._namespace = namespace
+        self._namespaces = namespaces
+        self._namespace = namespaces[-1]
+        """The namespace that takes the writes."""
         self._last_valid: bytes | None = None
         """The last valid value in encoded form, or None if no valid value has been read yet."""
         self._last_error = ""
@@ -165,8 +187,8 @@ class ConfigValue(Handle, Generic[T]):
         return self._valid_value(self._plain())
 
     def _plain(self) -> Any:
-        documents = self._resolver.documents_of(self._path, self._namespace, self._environment)
-        return self._cluster.plain_at(self._path, self._namespace, documents, "decrypted")
+        documents = self._resolver.documents_of(self._path, self._namespaces, self._environment)
+        return self._cluster.plain_at(self._path, self._namespaces, documents, "decrypted")
 
     def _valid_value(self, plain: Any) -> T:
         """Convert plain data to the declared type, falling back to the last valid value."""
@@ -232,7 +254,8 @@ class ConfigValue(Handle, Generic[T]):
 
         Concurrent updates on one node are batched into a single write. If `change` raises, the
         value is left unchanged and the exception propagates. Only the fields that `change` modifies
-        are written, so fields that this type doesn't declare are preserved.
+        are written, so fields that this type doesn't declare are preserved, and those that
+        `config.namespace` inherits from the default namespace keep following it.
 
         Args:
             change: A function that takes the current value and returns the new value. The function
@@ -243,6 +266,7 @@ class ConfigValue(Handle, Generic[T]):
             UnavailableError: If every attempt conflicted with another writer, or too many updates
                 are queued. Nothing was changed.
             NoQuorumError, UncertainError, OverloadedError: As for `Config.set`.
+            RejectedError: If the value contains a secret, or `change` removes an inherited field.
             UnauthorizedError: Unless the caller may both read and write the document.
             TypeError: If `change` returns a value that is not of the declared type.
         """
@@ -253,13 +277,13 @@ class ConfigValue(Handle, Generic[T]):
         self, change: Callable[[T], T], timeout: float, run: Executor
     ) -> T:
         self._cluster.require_write(self._namespace, document_name(self._path))
-        self._cluster.require_read(self._namespace, document_name(self._path))
+        self._cluster.require_read_all(self._namespaces, document_name(self._path))
         return await update_unchecked(self, change, timeout, run)
 
     @any_thread
     def watch(self) -> Watch[T]:
         """Return an async iterator that yields the value now and after each change."""
-        return self._resolver.watch(self._path, self._namespace, self._plain, self._valid_value)
+        return self._resolver.watch(self._path, self._namespaces, self._plain, self._valid_value)
 
     def _typed(self, plain: Any) -> T:
         try:
@@ -302,9 +326,9 @@ CHECK_ENDPOINT = "microos.config.faults"
 CHECK_TIMEOUT_MAX = 30.0
 """The most seconds that a member waits for each node on behalf of an untrusted client."""
 
-_Check = tuple[str, bytes, list[tuple[bytes, bytes]]]
-"""A document's name and contents and, for an untrusted client, the plaintexts of its secrets."""
-_Proposal = tuple[str, bytes, float]
+_Check = tuple[str, str, bytes, list[tuple[bytes, bytes]]]
+"""A document's namespace, name and contents and, for an untrusted client, its plaintexts."""
+_Proposal = tuple[str, str, bytes, float]
 """The arguments of `DeclaredValues.check`."""
 _Verdict = tuple[tuple[ConfigErrorDetail, ...], tuple[str, ...]]
 """The validation errors, and the names of the nodes that didn't respond."""
@@ -333,49 +357,51 @@ class DeclaredValues:
         kernel.telemetry.add_queues(self._updates.queues)
         # Each handle caches its last valid value, so repeated declarations must return the same
         # handle.
-        self._cached: Callable[[str, Any, str], ConfigValue[Any]] = lru_cache(limits.CONFIG_VALUES)(
-            self._create
-        )
+        self._cached: Callable[[str, Any, Namespaces], ConfigValue[Any]] = lru_cache(
+            limits.CONFIG_VALUES
+        )(self._create)
         self._declared: deque[ConfigValue[Any]] = deque(maxlen=limits.CONFIG_VALUES)
         kernel.calls.serve(CHECK_ENDPOINT, self._serve_validation)
         self._proposals = self._create_proposals()
 
-    def declare(self, path: str, of: type[T], namespace: str) -> ConfigValue[T]:
+    def declare(self, path: str, of: type[T], namespaces: Namespaces) -> ConfigValue[T]:
         """Return the handle for a path and type."""
         try:
-            return self._cached(path, of, namespace)
+            return self._cached(path, of, namespaces)
         except TypeError:  # The annotations of a type may be unhashable.
-            return ConfigValue(self, path, of, namespace)
+            return ConfigValue(self, path, of, namespaces)
 
-    def _create(self, path: str, of: Any, namespace: str) -> ConfigValue[Any]:
-        value = ConfigValue[Any](self, path, of, namespace)
-        if namespace == DEFAULT:
+    def _create(self, path: str, of: Any, namespaces: Namespaces) -> ConfigValue[Any]:
+        value = ConfigValue[Any](self, path, of, namespaces)
+        if BUILT_IN not in namespaces:
             self._declared.append(value)
         return value
 
-    async def check(self, name: str, data: bytes, timeout: float) -> _Verdict:
+    async def check(self, namespace: str, name: str, data: bytes, timeout: float) -> _Verdict:
         """Ask every node to validate an encoded document. See `Config.check`."""
         kernel = self._kernel
-        self._resolver.cluster.require_secrets_intact(name, data, DEFAULT, is_secret=False)
+        reject_namespace_prefix(name)
+        self._resolver.cluster.require_secrets_intact(name, data, namespace, is_secret=False)
         if not kernel.local.is_untrusted:
-            return await self._ask_all((name, data, timeout))
+            return await self._ask_all((namespace, name, data, timeout))
         timeout = min(timeout, CHECK_TIMEOUT_MAX)
         deadline = kernel.runtime.clock.now() + timeout + TIMEOUT
-        return await self._proposals.query((name, data, timeout), deadline)
+        return await self._proposals.query((namespace, name, data, timeout), deadline)
 
     def _create_proposals(self) -> MemberQuery[_Proposal, _Verdict]:
         """Create the endpoint at which a member runs `check` for an untrusted client."""
 
         def authorize(proposal: _Proposal) -> None:
-            name, data, _ = proposal
-            self._kernel.access.require("config.read", document_resource(DEFAULT, name))
+            namespace, name, data, _ = proposal
+            for each in over_default(namespace):
+                self._kernel.access.require("config.read", document_resource(each, name))
             decode_plain(data)
 
         timeout = Annotated[float, msgspec.Meta(ge=0, le=CHECK_TIMEOUT_MAX)]
         return MemberQuery(
             self._kernel,
             "microos.config.check",
-            Decoder[_Proposal](tuple[str, bytes, timeout]),
+            Decoder[_Proposal](tuple[str, str, bytes, timeout]),
             Decoder[_Verdict](_Verdict),
             self._ask_all,
             wait=CHECK_TIMEOUT_MAX,
@@ -383,43 +409,45 @@ class DeclaredValues:
         )
 
     async def _ask_all(self, proposal: _Proposal) -> _Verdict:
-        name, data, timeout = proposal
+        namespace, name, data, timeout = proposal
         errors: list[ConfigErrorDetail] = []
 
         async def ask(member: GossipMember, deadline: float) -> None:
-            errors.extend(await self._ask(member.node_id, name, data, deadline))
+            errors.extend(await self._ask(member.node_id, namespace, name, data, deadline))
 
         _, missing = await scatter_gather(self._kernel, ask, timeout)
         return tuple(dict.fromkeys(errors)), missing
 
     async def _ask(
-        self, node_id: NodeId, name: str, data: bytes, deadline: float
+        self, node_id: NodeId, namespace: str, name: str, data: bytes, deadline: float
     ) -> list[ConfigErrorDetail]:
         """Have one node validate a document, unless it is a client that may not read it."""
         kernel = self._kernel
         plaintexts: dict[bytes, bytes] = {}
         if is_untrusted(node_id):
             with on_behalf_of(await kernel.gateway.identify(node_id, deadline)):
-                if not kernel.access.may_see("config.read", document_resource(DEFAULT, name)):
+                if not kernel.access.may_see("config.read", document_resource(namespace, name)):
                     return []
-            plaintexts = decrypt_secrets(kernel.keyring, DEFAULT, name, data)
-        body = encode((name, data, list(plaintexts.items())))
+            plaintexts = decrypt_secrets(kernel.keyring, namespace, name, data)
+        body = encode((namespace, name, data, list(plaintexts.items())))
         reply = await kernel.calls.attempt(node_id, CHECK_ENDPOINT, body, deadline)
         return _decode_errors(reply.body)
 
     async def _serve_validation(self, call: IncomingCall) -> bytes:
         """Return the errors that a proposed document would cause in this process's handles."""
-        name, document, plaintexts = _decode_check(call.body)
+        namespace, name, document, plaintexts = _decode_check(call.body)
         base_name, _, _ = name.partition("@")
         errors: list[ConfigErrorDetail] = []
         for declared in tuple(self._declared):  # A copy, because other threads may add handles.
             if document_name(declared._path) != base_name:
                 continue
-            documents = self._resolver.documents_with(name, document, declared._environment)
+            documents = self._resolver.documents_with(
+                (namespace, name), document, declared._namespaces, declared._environment
+            )
             if documents is None:
-                continue  # The document is scoped to other nodes.
+                continue  # The document is scoped to other nodes, or in another namespace.
             plain = self._resolver.cluster.plain_at(
-                declared._path, DEFAULT, documents, "decrypted", dict(plaintexts)
+                declared._path, declared._namespaces, documents, "decrypted", dict(plaintexts)
             )
             error = await self._executor(partial(declared._validation_error, plain))
             if error is not None:
@@ -440,10 +468,19 @@ async def update_unchecked(
         old = msgspec.msgpack.decode(handle._encoded(value))
         results.append(change(value))
         new = msgspec.msgpack.decode(handle._encoded(results[-1]))
-        return _ValueSnapshot(encode_in_order(apply_changes(stored, old, new)), before.version)
+        if removes_field_of(msgspec.msgpack.decode(before.inherited), old, new):
+            raise RejectedError(
+                f"config {handle._path!r} cannot be updated in the namespace "
+                f"{handle._namespace!r}, because the change removes a field that the default "
+                "namespace sets; give the field another value, or delete it there"
+            )
+        data = own = encode_in_order(apply_changes(stored, old, new))
+        if before.own != before.data:
+            own = encode_in_order(apply_changes(msgspec.msgpack.decode(before.own), old, new))
+        return msgspec.structs.replace(before, data=data, own=own)
 
-    target = _ValueUpdateTarget(handle._kernel, handle._resolver, handle._path, handle._namespace)
-    key = (handle._namespace, handle._path)
+    target = _ValueUpdateTarget(handle._kernel, handle._resolver, handle._path, handle._namespaces)
+    key = (handle._namespaces, handle._path)
     scheduler = handle._kernel.calls.scheduler
     await handle._updates.update(scheduler, key, target, apply_change, timeout, run=run)
     return results[-1]

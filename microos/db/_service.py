@@ -376,9 +376,11 @@ class ServedDatabase:
         values = [self._config.get(path) for path in paths]
         if None in values:
             path = paths[values.index(None)]
+            namespace = self._kernel.settings.config.namespace
+            option = "" if namespace == "default" else f" --namespace {namespace}"
             raise UnavailableError(
                 f"database {self.name!r}: the URL references the config value {path!r}, which is "
-                f"not set; pipe it into `microos config set {path} - --text --secret`",
+                f"not set; pipe it into `microos config set{option} {path} - --text --secret`",
                 reason="storage",
             )
         url = self._url_template

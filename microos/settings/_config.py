@@ -9,6 +9,13 @@ from microos.settings._types import Seconds, Url
 
 _Assignment = Annotated[str, Meta(pattern=r"^[^.=]+(\.[^.=]+)*=")]
 _Assignments = Annotated[tuple[_Assignment, ...] | None, SECRET]
+_Namespace = Annotated[
+    str,
+    Meta(
+        pattern=r"^(?!microos$)[A-Za-z0-9_-]{1,128}\Z",
+        description="of 1 to 128 letters, digits, hyphens and underscores, other than microos",
+    ),
+]
 
 
 class ConfigSettings(Section, frozen=True, kw_only=True):
@@ -18,6 +25,11 @@ class ConfigSettings(Section, frozen=True, kw_only=True):
         >>> settings = microos.Settings.lan(config={"files": ["defaults.toml"]})
         >>> settings.config.files
         ('defaults.toml',)
+    """
+
+    namespace: _Namespace = "default"
+    """The config namespace of this process's environment, such as `staging`. Its values overlay
+    those of the default namespace field by field, and the process's config writes go to it.
     """
 
     files: tuple[str, ...] = ()

@@ -359,7 +359,7 @@ RESOURCES = [
             lambda node: node.config.delete("other"),
         ],
         {
-            **dict.fromkeys(("config.list", "config.documents"), {}),
+            **dict.fromkeys(("config.list", "config.documents", "config.namespaces"), {}),
             **dict.fromkeys(
                 ("config.get", "config.watch", "config.document", "config.sources"),
                 {"path": SECRET},

@@ -133,7 +133,7 @@ def test_only_clients_that_may_read_a_document_see_and_veto_proposals() -> None:
 
         async def errors(value: Any) -> Any:
             found, missing = await cluster[0]._features.config_edits.check_write(
-                "shop.limit", value, if_version=None, secret=True, timeout=2.0
+                "shop.limit", value, namespace="default", if_version=None, secret=True, timeout=2.0
             )
             return [error.path for error in found], missing
 

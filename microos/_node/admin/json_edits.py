@@ -43,7 +43,9 @@ class EditedValue(NamedTuple):
     """The version that the write must replace, if the value may carry over stored secrets."""
 
 
-async def apply_edits(node: Node, path: str, edited: Any, base_version: int | None) -> EditedValue:
+async def apply_edits(
+    node: Node, path: str, edited: Any, base_version: int | None, namespace: str
+) -> EditedValue:
     """Merge the JSON that a user submitted into the stored value that it was derived from.
 
     Args:
@@ -53,7 +55,7 @@ async def apply_edits(node: Node, path: str, edited: Any, base_version: int | No
     if base_version is None and not isinstance(edited, dict | list):
         return EditedValue(edited)  # A scalar simply replaces the stored value.
     try:
-        versions = features_of(node).config_edits.stored_history(path)
+        versions = features_of(node).config_edits.stored_history(path, namespace)
     except UnauthorizedError:
         return EditedValue(edited)  # A caller who can't read the value can only replace it.
 

@@ -97,7 +97,8 @@ class RunnerUser:
         application = self._pool.application
         code = release_of(application.code)
         options = [(each.endpoint.name, each.endpoint.options) for each in self._functions]
-        settings = (own.setup, own.secrets, self._kernel.settings.task)
+        namespace = self._kernel.settings.config.namespace
+        settings = (own.setup, own.secrets, self._kernel.settings.task, namespace)
         # A reload may bring new variables, but a process manager sets some for each worker.
         environment = sorted(self._environment.items()) if own.is_supervised else None
         identity = (own.task_group, code, application.services, options, settings, environment)

@@ -31,6 +31,36 @@ async def test_a_typed_value_follows_changes_from_other_nodes(app: App) -> None:
         assert await anext(states) == Limits()
 
 
+async def test_a_namespace_overlays_the_default_one_and_takes_the_writes(app: App) -> None:
+    live = (await app.open()).config
+    staging = (await app.open(config={"namespace": "staging"})).config
+    limits = staging.value("limits", Limits)
+
+    async with limits.watch() as states:
+        await anext(states)
+        await live.set("limits", {"per_minute": 5, "burst": 2})
+        assert await anext(states) == Limits(per_minute=5, burst=2)
+        assert (staging.read("limits").version, staging.paths()) == (0, ("limits",))
+        await limits.update(lambda old: old.model_copy(update={"burst": old.burst + 1}))
+        assert await anext(states) == Limits(per_minute=5, burst=3)
+        await live.set("limits.per_minute", 6)
+        assert await anext(states) == Limits(per_minute=6, burst=3)
+        assert staging.get("limits", namespace="staging") == {"burst": 3}
+        layers = [(each.name, each.value) for each in staging.sources("limits.burst")]
+        assert layers == [("", 2), ("staging", 3)]
+        await staging.delete("limits.burst", if_version=staging.read("limits").version)
+        assert await anext(states) == Limits(per_minute=6, burst=2)
+
+    assert await live.check("limits", {"burst": "x"}, namespace="staging", timeout=30)
+    assert not await live.check("limits", {"burst": "x"}, namespace="other")
+    with pytest.raises(RejectedError, match="removes a field that the default namespace sets"):
+        await staging.value("limits", dict[str, int]).update(lambda old: {})
+    await staging.set("limits.burst", 9)
+    await staging.rollback("limits", 1)
+    assert (await live.read_latest("limits")).value == {"per_minute": 6, "burst": 2}
+    assert live.namespaces() == ("default", "staging")
+
+
 async def test_a_new_node_has_the_config_when_it_opens(app: App) -> None:
     await (await app.open()).config.set("limits", 5)
 

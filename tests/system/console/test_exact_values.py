@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+import re
 from collections.abc import Iterator
 from contextlib import ExitStack
 from datetime import date
@@ -105,6 +106,31 @@ def test_the_editor_changes_only_what_was_edited(console: tuple[Any, Page]) -> N
     page.locator(".hist li", has_text="Version 2").get_by_role("button", name="Roll back").click()
     assert save(7) == document(password="hunter2")
     assert "hunter" not in page.content()
+
+
+def test_the_editor_stays_in_the_chosen_namespace(console: tuple[Any, Page]) -> None:
+    node, page = console
+    node.config.set("fees", {"flat": 5})
+    show(page, "config/fees")
+    editor = page.get_by_label("Value of fees")
+    editor.fill('{"flat": 6}')  # This draft must not follow us.
+    node.config.set("fees", {"flat": 1}, namespace="staging")
+    node.config.value("fees.flat", int, namespace="staging")
+
+    page.get_by_label("Namespace").select_option("staging")
+    expect(editor).to_have_value(re.compile('"flat": 1'))
+    page.get_by_role("link", name="fees").click()
+    expect(page.locator("h1")).to_contain_text("fees")
+    editor.fill('{"flat": "free"}')
+    expect(page.locator("main .error")).to_contain_text("Expected `int`")
+    editor.fill('{"flat": 2}')
+    page.get_by_role("button", name="Review").click()
+    page.get_by_label("Reason").fill("a trial")
+    page.get_by_role("button", name="Save version 2").click()
+
+    expect(page.locator(".hist li")).to_have_count(2)
+    assert node.config.get("fees.flat", namespace="staging") == 2
+    assert node.config.get("fees.flat") == 5
 
 
 def test_values_are_shown_and_sent_exactly(console: tuple[Any, Page], tmp_path: Path) -> None:

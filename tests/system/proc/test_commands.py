@@ -257,6 +257,7 @@ publish order.packed 1
 config set limits {"per_minute":5}
 config get limits.per_minute
 config list
+config namespaces
 config watch limits --count 1
 config history limits
 config rollback limits 1

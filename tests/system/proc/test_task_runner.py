@@ -49,6 +49,10 @@ def work(name: str, waits: bool) -> str:
     logging.getLogger("jobs").info("finished %s", name)
     return f"{{flask.current_app.name}} {{RELEASE}}"
 
+@service.task
+def fees() -> dict[str, int]:
+    return microos.blocking.current_node().config.read_latest("fees", timeout=60).value
+
 @service.task(executor="thread")
 def in_thread() -> str:
     return flask.current_app.name
@@ -159,7 +163,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 @pytest.mark.guarantee("background-tasks", "Isolation")
 def test_a_task_outlives_its_workers_and_the_agent_but_not_the_server(site: Site) -> None:
-    site.start("--workers", "2", data_dir=str(site.path / "data"))
+    site.start("--workers", "2", data_dir=str(site.path / "data"), config__namespace="staging")
     old_runner, _ = site.begin("old")
     eventually(lambda: site.ask("len(node.discovery.instances('shop'))") == 2, "both have loaded")
     assert site.ask(f"node.tasks.enqueue(jobs.in_thread).result(timeout={TIMEOUT})") == "site"
@@ -183,6 +187,15 @@ def test_a_task_outlives_its_workers_and_the_agent_but_not_the_server(site: Site
     (site.path / "loud").touch()
     site.reload()
     eventually(lambda: site.ask(RUN_TASK) == "site second!", "the tasks have the new configuration")
+
+    # The workers and the runner's children have the server's config namespace.
+    site.ask(f"node.config.set('fees', dict(a=1, b=1), namespace='default', timeout={TIMEOUT})")
+    site.ask(f"node.config.set('fees.b', 2, namespace='staging', timeout={TIMEOUT})")
+    for read in (
+        "config.read_latest('fees', timeout={}).value",
+        "tasks.enqueue(jobs.fees).result(timeout={})",
+    ):
+        assert site.ask(f"node.{read.format(TIMEOUT)}") == {"a": 1, "b": 2}
 
     pids = site.begin("last")
     site.server.terminate()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from math import inf
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -26,6 +26,7 @@ from microos._node.admin.output import (
 from microos._node.admin.parameters import HIDDEN, CliSyntax, Json, Version
 from microos._node.admin.registry import GROUPS, AdminCaller, Arguments, operation
 from microos._node.internals import features_of
+from microos.config._paths import BUILT_IN, DEFAULT
 from microos.errors import MicroosError, RejectedError
 
 if TYPE_CHECKING:
@@ -33,7 +34,8 @@ if TYPE_CHECKING:
 
 GROUPS["config"] = """Read, change and watch the cluster-wide configuration.
 
-    PATH is the dotted path of a document or a field, such as orders.limits.per_minute.
+    PATH is the dotted path of a document or a field, such as orders.limits.per_minute. Commands
+    address the default namespace unless you pass --namespace, whatever the node's own settings.
     """
 
 
@@ -45,6 +47,11 @@ def _parse_path(text: str) -> str:
 
 Name = Annotated[str, Meta(max_length=limits.CONFIG_PATH_LENGTH), CliSyntax(metavar="NAME")]
 Path = Annotated[Name, CliSyntax(parse=_parse_path, complete="documents")]
+Namespace = Annotated[
+    str,
+    Meta(min_length=1, max_length=limits.NAME_LENGTH),
+    CliSyntax(metavar="NAME", complete="namespaces"),
+]
 Reason = Annotated[str, Meta(max_length=limits.CONFIG_REASON_LENGTH)]
 HistoryVersion = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
 
@@ -84,19 +91,55 @@ class ConfigWritten(Struct, omit_defaults=True):
     """The nodes that didn't respond in time, and so haven't validated the value."""
 
 
+def admin_if_built_in(scope: str) -> Callable[[Arguments], str]:
+    """Return the `scope_for` of an operation that reveals or changes values.
+
+    The built-in documents have their own commands and scopes, and one holds the routing secret.
+    """
+    return lambda given: ADMIN if given.get("namespace") == BUILT_IN else scope
+
+
+@operation(
+    "config.namespaces",
+    scope="microos:config:read",
+    http="GET /config-namespaces",
+    resource="config.list",
+    local=True,
+    show=lambda names, _: names,
+)
+async def namespaces(node: Node) -> list[str]:
+    """List the config namespaces.
+
+    A namespace exists as long as it has a document. The setting config.namespace selects one, whose
+    values then overlay those of the default namespace in that process.
+    """
+    return list(node.config.namespaces())
+
+
 @operation("config.list", scope="microos:config:read", show=lambda names, _: names)
-async def list_documents(node: Node) -> list[str]:
-    """List the config documents."""
-    return list(node.config.paths())
+async def list_documents(node: Node, *, namespace: Namespace = DEFAULT) -> list[str]:
+    """List the config documents.
+
+    Args:
+        namespace: The namespace to list, such as staging.
+    """
+    return list(node.config.paths(namespace=namespace))
 
 
 # Secrets are never sent in plaintext, because the OS user that runs a node can connect to it
 # without the cluster secret. Instead, the CLI decrypts secret values locally.
-@operation("config.get", scope="microos:config:read", binary=True, show=value_only)
+@operation(
+    "config.get",
+    scope="microos:config:read",
+    scope_for=admin_if_built_in("microos:config:read"),
+    binary=True,
+    show=value_only,
+)
 async def get(
     node: Node,
     path: Path,
     *,
+    namespace: Namespace = DEFAULT,
     latest: bool = False,
     sealed: Annotated[bool, HIDDEN] = False,
     timeout: float,
@@ -108,6 +151,7 @@ async def get(
     is 1 if PATH doesn't exist.
 
     Args:
+        namespace: The namespace to read, without the values that it inherits.
         latest: Perform a linearizable read, which requires a quorum.
 
     Example:
@@ -115,17 +159,26 @@ async def get(
     """
     secrets: Literal["encrypted", "masked"] = "encrypted" if sealed else "masked"
     if latest:
-        item = await node.config.read_latest(path, secrets=secrets, timeout=timeout)
+        item = await node.config.read_latest(
+            path, namespace=namespace, secrets=secrets, timeout=timeout
+        )
     else:
-        item = node.config.read(path, secrets=secrets)
+        item = node.config.read(path, namespace=namespace, secrets=secrets)
     return project(ConfigState, item, path=path)
 
 
-@operation("config.watch", scope="microos:config:read", binary=True, show=value_only)
+@operation(
+    "config.watch",
+    scope="microos:config:read",
+    scope_for=admin_if_built_in("microos:config:read"),
+    binary=True,
+    show=value_only,
+)
 async def watch(
     node: Node,
     path: Path,
     *,
+    namespace: Namespace = DEFAULT,
     count: Annotated[int, Meta(ge=1), CliSyntax(metavar="NUMBER")] | None = None,
 ) -> AsyncIterator[ConfigState]:
     """Print a config value each time it changes.
@@ -134,13 +187,14 @@ async def watch(
     changes quickly, intermediate values may be skipped, but the latest one is always printed.
 
     Args:
+        namespace: The namespace to read, without the values that it inherits.
         count: Exit after printing this many values.
 
     Example:
         microos config watch orders.limits --json
     """
     remaining = count or inf
-    async with node.config.watch(path, secrets="masked") as items:
+    async with node.config.watch(path, namespace=namespace, secrets="masked") as items:
         async for item in items:
             yield project(ConfigState, item, path=path)
             remaining -= 1
@@ -148,13 +202,19 @@ async def watch(
                 return
 
 
-def _show_written(written: Any, _: Arguments) -> Output:
+def _in_namespace(arguments: Arguments) -> str:
+    namespace = arguments.get("namespace", DEFAULT)
+    return "" if namespace == DEFAULT else f" in the namespace {namespace}"
+
+
+def _show_written(written: Any, arguments: Arguments) -> Output:
     """Show a `ConfigWritten`, and warn about whatever may keep the value from taking effect."""
     path = written["path"]
+    where = _in_namespace(arguments)
     if written.get("dry_run"):
-        yield f"{path} would be set (dry run)"
+        yield f"{path} would be set{where} (dry run)"
     else:
-        yield f"{path} is at version {written['version']}"
+        yield f"{path} is at version {written['version']}{where}"
 
     if layer := written.get("overridden_by"):
         yield StderrNotice(
@@ -174,13 +234,18 @@ def _show_written(written: Any, _: Arguments) -> Output:
 
 
 @operation(
-    "config.set", scope="microos:config:write", http="PUT /config/{path}", show=_show_written
+    "config.set",
+    scope="microos:config:write",
+    scope_for=admin_if_built_in("microos:config:write"),
+    http="PUT /config/{path}",
+    show=_show_written,
 )
 async def set_value(
     node: Node,
     path: Path,
     value: Json,
     *,
+    namespace: Namespace = DEFAULT,
     if_version: Version | None = None,
     reason: Reason = "",
     secret: bool = False,
@@ -200,6 +265,7 @@ async def set_value(
     nodes are skipped with a warning.
 
     Args:
+        namespace: The document's namespace, such as staging.
         if_version: Write only if the document is at this version; 0 means that it must not exist.
         reason: A description of the change, which is recorded in the history.
         secret: Encrypt the value with the cluster secret.
@@ -213,6 +279,7 @@ async def set_value(
         microos config set orders '{"limits": {"per_minute": 100}}'
         microos config set orders.limits.per_minute 200 --dry-run
         microos config set orders.limits.per_minute 200 --if-version 1
+        microos config set --namespace staging orders.limits.per_minute 5
         microos config set greeting hello --text
         microos config set orders - < orders.json
         echo "$PASSWORD" | microos config set db.password - --text --secret
@@ -223,7 +290,7 @@ async def set_value(
     deadline = caller.clock.now() + caller.timeout
     if caller.sends_json and not secret:
         # JSON has lost the types and the secrets of the stored value, so apply only the edits.
-        edited = await apply_edits(node, path, value, base_version)
+        edited = await apply_edits(node, path, value, base_version, namespace)
         value = edited.value
         if if_version is None:
             if_version = edited.required_version
@@ -232,7 +299,12 @@ async def set_value(
     # half of the time, so that an unresponsive node leaves some for the write.
     check_timeout = min(2 * CHECK_TIMEOUT, caller.timeout / 2)
     errors, missing = await features_of(node).config_edits.check_write(
-        path, value, if_version=if_version, secret=secret, timeout=check_timeout
+        path,
+        value,
+        namespace=namespace,
+        if_version=if_version,
+        secret=secret,
+        timeout=check_timeout,
     )
     if errors and not force:
         problems = "; ".join(f"{each.path}: {each.message}" for each in errors)
@@ -243,30 +315,38 @@ async def set_value(
         )
 
     if dry_run:
-        written = _describe_dry_run(node, path)
+        written = _describe_dry_run(node, path, namespace)
     else:
         timeout = max(0.0, deadline - caller.clock.now())
         version = await node.config.set(
-            path, value, if_version=if_version, reason=reason, secret=secret, timeout=timeout
+            path,
+            value,
+            namespace=namespace,
+            if_version=if_version,
+            reason=reason,
+            secret=secret,
+            timeout=timeout,
         )
-        written = ConfigWritten(path, version, overridden_by=_overriding_layer(node, path))
+        written = ConfigWritten(
+            path, version, overridden_by=_overriding_layer(node, path, namespace)
+        )
     return msgspec.structs.replace(written, errors=errors, missing=missing)
 
 
-def _describe_dry_run(node: Node, path: str) -> ConfigWritten:
+def _describe_dry_run(node: Node, path: str, namespace: str) -> ConfigWritten:
     """Return the result of a dry run, which has the version that the write would replace."""
     try:
-        current = node.config.read(path, secrets="masked")
+        current = node.config.read(path, namespace=namespace, secrets="masked")
     except MicroosError:  # The account may have write-only access to this value.
         return ConfigWritten(path, _UNKNOWN_VERSION, dry_run=True)
-    layer = _overriding_layer(node, path)
+    layer = _overriding_layer(node, path, namespace)
     return ConfigWritten(path, current.version, overridden_by=layer, dry_run=True)
 
 
-def _overriding_layer(node: Node, path: str) -> str:
+def _overriding_layer(node: Node, path: str, namespace: str) -> str:
     """Return the layer that hides the cluster's value on this node, or "" if we know of none."""
     try:
-        path_sources = node.config.sources(path)
+        path_sources = node.config.sources(path, namespace=namespace)
     except MicroosError:  # The account may have write-only access to this value.
         return ""
     for source in reversed(path_sources):  # Later layers take precedence.
@@ -278,14 +358,16 @@ def _overriding_layer(node: Node, path: str) -> str:
 @operation(
     "config.delete",
     scope="microos:config:write",
+    scope_for=admin_if_built_in("microos:config:write"),
     http="DELETE /config/{path}",
-    confirm="config {path} will be deleted on all nodes",
-    show="{path} deleted",
+    confirm="config {path} will be deleted from the namespace {namespace} on all nodes",
+    show=lambda written, given: [f"{written['path']} deleted{_in_namespace(given)}"],
 )
 async def delete(
     node: Node,
     path: Path,
     *,
+    namespace: Namespace = DEFAULT,
     if_version: Version | None = None,
     reason: Reason = "",
     timeout: float,
@@ -295,10 +377,13 @@ async def delete(
     Deleting a PATH that doesn't exist isn't an error.
 
     Args:
+        namespace: The document's namespace, such as staging.
         if_version: Delete only if the document is at this version; 0 means that it must not exist.
         reason: A description of the change, which is recorded in the history.
     """
-    version = await node.config.delete(path, if_version=if_version, reason=reason, timeout=timeout)
+    version = await node.config.delete(
+        path, namespace=namespace, if_version=if_version, reason=reason, timeout=timeout
+    )
     return ConfigWritten(path, version)
 
 
@@ -313,7 +398,7 @@ async def delete(
     ),
 )
 async def history(
-    node: Node, name: Path, *, namespace: Name = "default"
+    node: Node, name: Path, *, namespace: Namespace = DEFAULT
 ) -> list[ConfigVersionSummary]:
     """List the recent versions of a document, newest first.
 
@@ -330,23 +415,32 @@ async def history(
 @operation(
     "config.diff",
     scope="microos:config:read",
+    scope_for=admin_if_built_in("microos:config:read"),
     resource="config.history",
     show=lambda lines, _: lines,
 )
 async def diff(
-    node: Node, path: Path, first: HistoryVersion, second: HistoryVersion | None = None
+    node: Node,
+    path: Path,
+    first: HistoryVersion,
+    second: HistoryVersion | None = None,
+    *,
+    namespace: Namespace = DEFAULT,
 ) -> list[str]:
     """Compare two versions of a config value.
 
     The command prints a unified diff of PATH between versions FIRST and SECOND. SECOND defaults to
     the latest version. Secrets aren't compared.
 
+    Args:
+        namespace: The document's namespace, such as staging.
+
     Example:
         microos config diff orders 3 5
     """
     from difflib import unified_diff
 
-    values = {each.version: each.value for each in node.config.history(path)}
+    values = {each.version: each.value for each in node.config.history(path, namespace=namespace)}
     if second is None:
         second = max(values, default=first)  # The latest version, if there is any.
     for version in (first, second):
@@ -378,12 +472,8 @@ def _json_lines(value: Any) -> list[str]:
 @operation(
     "config.rollback",
     scope="microos:config:write",
+    scope_for=admin_if_built_in("microos:config:write"),
     http="POST /config/{path}/rollback",
-    # Built-in config documents are normally managed by dedicated commands with their own scopes, so
-    # rolling one back requires the admin scope.
-    scope_for=lambda given: (
-        ADMIN if given.get("namespace") == "microos" else "microos:config:write"
-    ),
     show=_show_written,
 )
 async def rollback(
@@ -393,7 +483,7 @@ async def rollback(
     *,
     if_version: Version | None = None,
     reason: Reason = "",
-    namespace: Name = "default",
+    namespace: Namespace = DEFAULT,
     timeout: float,
 ) -> ConfigWritten:
     """Restore a config value from an earlier version.
@@ -422,13 +512,25 @@ def _unset_path(sources: Any, arguments: Arguments) -> str:
     return f"config {arguments['path']!r} not found in any source" if is_unset else ""
 
 
-@operation("config.sources", scope="microos:config:read", not_found=_unset_path, show=_show_sources)
+@operation(
+    "config.sources",
+    scope="microos:config:read",
+    scope_for=admin_if_built_in("microos:config:read"),
+    not_found=_unset_path,
+    show=_show_sources,
+)
 async def sources(
-    node: Node, path: Annotated[Name, CliSyntax(complete="documents")] = ""
+    node: Node,
+    path: Annotated[Name, CliSyntax(complete="documents")] = "",
+    *,
+    namespace: Namespace = DEFAULT,
 ) -> list[microos.config.ConfigSource]:
     """List the sources of the node's configuration.
 
     With PATH, show the value that each source provides for that path. Later sources override
     earlier ones.
+
+    Args:
+        namespace: Show this namespace on top of the default one, as its processes see it.
     """
-    return list(node.config.sources(path))
+    return list(node.config.sources(path, namespace=namespace))

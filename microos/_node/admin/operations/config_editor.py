@@ -8,10 +8,11 @@ from msgspec import UNSET, Struct, UnsetType
 
 import microos.config
 from microos._node.admin.cluster_view import milliseconds
-from microos._node.admin.operations.config import Path
+from microos._node.admin.operations.config import Namespace, Path, admin_if_built_in
 from microos._node.admin.output import project
 from microos._node.admin.parameters import Json, Version
 from microos._node.admin.registry import http_operation
+from microos.config._paths import DEFAULT, reject_namespace_prefix
 from microos.errors import RejectedError
 
 if TYPE_CHECKING:
@@ -57,13 +58,18 @@ class DocumentValidation(Struct):
     includes=("config.history",),
     local=True,
 )
-async def list_documents(node: Node) -> list[DocumentSummary]:
+async def list_documents(node: Node, *, namespace: Namespace = DEFAULT) -> list[DocumentSummary]:
     """List the config documents, with the current version and latest change of each."""
     # The audit log lists the newest change first, so reverse it to let that one win.
-    last_changes = {change.target: change for change in reversed(node.config.audit(limit=1000))}
+    last_changes = {
+        change.target: change
+        for change in reversed(node.config.audit(limit=1000, namespace=namespace))
+    }
     summaries = []
-    for name in node.config.paths():
-        summary = DocumentSummary(name, node.config.read(name, secrets="masked").version)
+    for name in node.config.paths(namespace=namespace):
+        summary = DocumentSummary(
+            name, node.config.read(name, namespace=namespace, secrets="masked").version
+        )
         if change := last_changes.get(name):
             summary.time = milliseconds(change.time)
             summary.author = f"{change.actor}@{change.node}".lstrip("@")
@@ -75,17 +81,21 @@ async def list_documents(node: Node) -> list[DocumentSummary]:
     "config.document",
     "GET /config/{path}",
     scope="microos:config:read",
+    scope_for=admin_if_built_in("microos:config:read"),
     resource="config.get",
     includes=("config.history",),
     local=True,
 )
-async def read_document(node: Node, path: Path) -> DocumentHistory | None:
+async def read_document(
+    node: Node, path: Path, *, namespace: Namespace = DEFAULT
+) -> DocumentHistory | None:
     """Return the document that contains a path, with its retained versions. Secrets are masked."""
     name = path.partition(".")[0]
-    if name not in node.config.paths():
+    if name not in node.config.paths(namespace=namespace):
+        reject_namespace_prefix(path)
         return None
-    effective = node.config.read(name, secrets="masked")
-    versions = node.config.history(name)
+    effective = node.config.read(name, namespace=namespace, secrets="masked")
+    versions = node.config.history(name, namespace=namespace)
     history = [project(DocumentRevision, each, time=milliseconds(each.time)) for each in versions]
     value = history[0].value if history else None
     is_same = effective.value == value or repr(effective.value) == repr(value)  # NaN != NaN.
@@ -97,16 +107,22 @@ async def read_document(node: Node, path: Path) -> DocumentHistory | None:
     "config.validate",
     "POST /config/{path}/validate",
     scope="microos:config:read",
+    scope_for=admin_if_built_in("microos:config:read"),
     resource="config.get",
 )
 async def validate(
-    node: Node, path: Path, value: Json, base_version: Version | None = None
+    node: Node,
+    path: Path,
+    value: Json,
+    base_version: Version | None = None,
+    *,
+    namespace: Namespace = DEFAULT,
 ) -> DocumentValidation:
     """Validate a value against the types that running applications declare, without saving it."""
     from microos._node.admin.json_edits import apply_edits
 
     try:
-        value, _ = await apply_edits(node, path, value, base_version)
-        return DocumentValidation(list(await node.config.check(path, value)))
+        value, _ = await apply_edits(node, path, value, base_version, namespace)
+        return DocumentValidation(list(await node.config.check(path, value, namespace=namespace)))
     except (RejectedError, TypeError) as error:
         return DocumentValidation([microos.config.ConfigErrorDetail(path, str(error))])

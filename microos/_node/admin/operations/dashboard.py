@@ -314,6 +314,9 @@ def _notice_of(event: Event[Any], kind: str) -> EventNotice:
     """Fill in the templates for this kind of event from the event's fields."""
     message_template, link_template = EVENT_MESSAGES[kind]
     fields = event.value
+    if kind == "config.changed" and fields.get("namespace", "default") != "default":
+        message_template += " in the namespace {namespace}"
+        link_template += "?namespace={namespace}"
     url_encoded_fields = {name: quote(str(value), safe="") for name, value in fields.items()}
     reports_bad_health = "health" in fields and fields["health"] != "passing"
     is_warning = kind in WARNING_EVENTS or reports_bad_health
@@ -360,7 +363,9 @@ def annotations_of(cluster: ClusterView) -> list[ChartAnnotation]:
         "config.history", "microos:config:read"
     ):
         return []
-    changes = cluster.node.config.audit(since=cluster.now / 1000 - cluster.period, limit=5)
+    changes = cluster.node.config.audit(
+        since=cluster.now / 1000 - cluster.period, limit=5, namespace="default"
+    )
     return [ChartAnnotation(milliseconds(each.time), f"config {each.target}") for each in changes]
 
 
@@ -432,7 +437,7 @@ async def follow_changes(node: Node, *, caller: AdminCaller) -> AsyncIterator[li
 
 
 _TASK_PATHS = ("tasks", "task-counts", "schedules")
-_REPLICATED_PATHS = ("config", "streams", "events", "access")
+_REPLICATED_PATHS = ("config", "config-namespaces", "streams", "events", "access")
 _TRAFFIC_PATHS = (
     "cluster",
     "findings",

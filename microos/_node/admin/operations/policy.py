@@ -22,6 +22,7 @@ from microos._node.admin.operations.accounts import AccountSummary, list_account
 from microos._node.admin.output import Output, TextTable, missing_notice, project, table, time_cell
 from microos._node.admin.parameters import AuditLimit, CliSyntax, UnixTime
 from microos._node.admin.registry import DECLARED, GROUPS, Arguments, http_operation, operation
+from microos._node.internals import features_of
 from microos.errors import ConflictError
 
 if TYPE_CHECKING:
@@ -277,7 +278,7 @@ async def denials(node: Node, *, timeout: float) -> microos.monitor.ClusterDenia
 @operation(
     "audit",
     scope=ADMIN_READ,
-    show=table("time actor node action target details", time=time_cell("time")),
+    show=table("time actor node action namespace target details", time=time_cell("time")),
 )
 async def audit(
     node: Node, *, since: UnixTime = 0.0, limit: AuditLimit = 100
@@ -296,8 +297,7 @@ async def audit(
         microos audit --since 24h
     """
     records = [each for each in node.auth.audit(limit=limit) if each.time >= since]
-    for namespace in ("default", "microos"):
-        records += node.config.audit(since=since, limit=limit, namespace=namespace)
+    records += features_of(node).config_edits.audit(since, limit)
     return sorted(records, key=lambda record: record.revision, reverse=True)[:limit]
 
 

@@ -97,11 +97,11 @@ export function EmptyState({ title, example, action, children }) {
 }
 
 // The list on the left of a page. `badge` renders what follows the name of an item.
-export function PickList({ label, page, items, selected, badge, children }) {
+export function PickList({ label, page, items, selected, badge, query = "", children }) {
   const renderItem = (item) => html`
     <li key=${item.name}>
       <a
-        href="#/${page}/${encodeURIComponent(item.name)}"
+        href="#/${page}/${encodeURIComponent(item.name)}${query}"
         aria-current=${item.name === selected ? "true" : undefined}
       >
         <span class="truncate">${item.name}</span>

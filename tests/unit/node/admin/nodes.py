@@ -102,24 +102,35 @@ class FakeConfig:
         self.quorum = True
         self._watches = WatchRegistry()
 
-    def read(self, path: str, *, secrets: SecretsMode = "decrypted") -> ConfigItem:
+    def read(
+        self, path: str, *, namespace: str = "", secrets: SecretsMode = "decrypted"
+    ) -> ConfigItem:
         return self.states.get(path, ConfigItem(None, 0, 0))
 
-    async def read_latest(self, path: str, *, secrets: SecretsMode, timeout: float) -> ConfigItem:
+    async def read_latest(
+        self, path: str, *, namespace: str, secrets: SecretsMode, timeout: float
+    ) -> ConfigItem:
         await self._ask(timeout)
         return self.read(path)
 
     async def check_write(
-        self, path: str, value: Any, *, if_version: int | None, secret: bool, timeout: float
+        self,
+        path: str,
+        value: Any,
+        *,
+        namespace: str,
+        if_version: int | None,
+        secret: bool,
+        timeout: float,
     ) -> tuple[tuple[ConfigErrorDetail, ...], tuple[str, ...]]:
         """Reject a limit that isn't a number."""
         is_invalid = path == "limit" and isinstance(value, str)
         return (ConfigErrorDetail(path, "expected a number"),) if is_invalid else (), ()
 
-    def paths(self) -> tuple[str, ...]:
+    def paths(self, *, namespace: str) -> tuple[str, ...]:
         return tuple(sorted(self.states))
 
-    def sources(self, path: str) -> tuple[ConfigSource, ...]:
+    def sources(self, path: str, *, namespace: str) -> tuple[ConfigSource, ...]:
         """The environment sets `zone`."""
         value = "b" if path == "zone" else None
         return (ConfigSource("environment", "", "ok", 1, 0.0, "", value),)
@@ -132,6 +143,7 @@ class FakeConfig:
         if_version: int | None,
         reason: str = "",
         secret: bool = False,
+        namespace: str = "",
         timeout: float,
     ) -> int:
         await self._ask(timeout)
@@ -143,11 +155,11 @@ class FakeConfig:
         return version + 1
 
     async def delete(
-        self, path: str, *, if_version: int | None, reason: str, timeout: float
+        self, path: str, *, namespace: str, if_version: int | None, reason: str, timeout: float
     ) -> int:
         return await self.set(path, None, if_version=if_version, timeout=timeout)
 
-    def watch(self, path: str, *, secrets: SecretsMode) -> Watch[ConfigItem]:
+    def watch(self, path: str, *, namespace: str, secrets: SecretsMode) -> Watch[ConfigItem]:
         return self._watches.watch("", lambda: self.read(path))
 
     async def _ask(self, timeout: float) -> None:

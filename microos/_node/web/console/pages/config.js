@@ -1,18 +1,24 @@
 // Config: the documents, and for one document the editor, review and history.
 import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import * as api from "../api.js";
-import { useRoute, useScope } from "../context.js";
+import { navigate, useRoute, useScope } from "../context.js";
 import { Diff } from "../diff.js";
 import { formatAge, formatJson, formatTime } from "../format.js";
 import { html } from "../html.js";
 import { exact, merge, parse } from "../json.js";
 import { useApi } from "../live.js";
 import { Page } from "../page.js";
-import { Dialog, EmptyState, ErrorMessage, PickList, SearchInput } from "../widgets.js";
+import { Dialog, EmptyState, ErrorMessage, PickList, SearchInput, Select } from "../widgets.js";
 
 const MASK = '"(secret)"';
 
 const pathOf = (name) => `/config/${encodeURIComponent(name)}`;
+
+const useNamespace = () => useRoute().query.get("namespace") || "default";
+
+// The query that selects a namespace, both in the console's links and in the API.
+const queryOf = (namespace) =>
+  namespace === "default" ? "" : `?namespace=${encodeURIComponent(namespace)}`;
 
 const valueOf = (version) => exact(version, "value");
 
@@ -27,6 +33,7 @@ function parseDraft(text) {
 // Validates a draft against the types that running services declare. `errors` is null until the
 // result for the current draft has arrived.
 function useValidation(name, version, draft) {
+  const namespace = useNamespace();
   const [result, setResult] = useState(null);
   const { value, syntaxError } = draft == null ? {} : parseDraft(draft);
   useEffect(() => {
@@ -34,7 +41,7 @@ function useValidation(name, version, draft) {
     let active = true;
     const validate = async () => {
       const errors = await api
-        .send("POST", `${pathOf(name)}/validate`, { value, base_version: version })
+        .send("POST", `${pathOf(name)}/validate`, { value, namespace, base_version: version })
         .then(
           ({ data }) => data.errors,
           ({ message }) => [{ path: name, message }],
@@ -46,7 +53,7 @@ function useValidation(name, version, draft) {
       active = false;
       clearTimeout(timer);
     };
-  }, [name, version, draft]);
+  }, [name, namespace, version, draft]);
   const isCurrent = result && result.draft === draft && result.version === version;
   return { value, syntaxError, errors: isCurrent ? result.errors : null };
 }
@@ -112,6 +119,7 @@ function Editor({ name, text, changed, validation, onInput, onDiscard, onReview 
 }
 
 function Review({ name, doc, text, source, reason, error, outdated, onReason, onBack, onSave }) {
+  const namespace = useNamespace();
   const input = useRef();
   useLayoutEffect(() => input.current.focus(), []);
   return html`
@@ -119,7 +127,7 @@ function Review({ name, doc, text, source, reason, error, outdated, onReason, on
       <p>
         All services that use${" "}
         <b>${name}</b>
-        ${" "}apply this change immediately.
+        ${" "}from the namespace ${namespace} apply this change immediately.
       </p>
       <${Diff} before=${formatJson(valueOf(doc))} after=${formatJson(parse(text))} />
       ${
@@ -227,6 +235,7 @@ function DiffDialog({ entry, previous, onRollBack, onClose }) {
 }
 
 function DocumentEditor({ name, doc, onSaved }) {
+  const namespace = useNamespace();
   const [draft, setDraft] = useState(null);
   const [base, setBase] = useState(doc); // The version that the draft is going to replace.
   // The version that supplies the types and secrets of unedited fields. It differs in a rollback.
@@ -261,7 +270,7 @@ function DocumentEditor({ name, doc, onSaved }) {
     setSaveError(null);
     try {
       const body = { value: parse(text), if_version: base.version, base_version: source, reason };
-      const { data } = await api.send("PUT", pathOf(name), body);
+      const { data } = await api.send("PUT", pathOf(name), { ...body, namespace });
       setSavedVersion(data.version);
       setReason("");
       discard();
@@ -292,6 +301,13 @@ function DocumentEditor({ name, doc, onSaved }) {
         </summary>
         <pre class="code wrap">${formatJson(exact(doc, "effective"))}</pre>
       </details>
+    `;
+  const overlay =
+    !["default", "microos"].includes(namespace) &&
+    html`
+      <div class="note">
+        Processes that select ${namespace} inherit all other fields from the default namespace.
+      </div>
     `;
   const saved =
     savedVersion &&
@@ -343,7 +359,7 @@ function DocumentEditor({ name, doc, onSaved }) {
           ${" "}${byline}
         </span>
       </div>
-      ${overrides} ${saved} ${(changed || reviewing) && outdated && conflict}
+      ${overlay} ${overrides} ${saved} ${(changed || reviewing) && outdated && conflict}
       ${reviewing ? review : editor}
     </div>
     <${History} entries=${doc.history} onShowDiff=${setDiffIndex} onRollBack=${rollBack} />
@@ -352,7 +368,7 @@ function DocumentEditor({ name, doc, onSaved }) {
 }
 
 function DocumentPane({ name, onSaved }) {
-  const { data, error, retry } = useApi(pathOf(name));
+  const { data, error, retry } = useApi(pathOf(name) + queryOf(useNamespace()));
   const reload = () => {
     retry();
     onSaved();
@@ -382,9 +398,11 @@ function renderRecentChange({ time }) {
 }
 
 function Documents({ documents, selected, onSaved }) {
+  const namespace = useNamespace();
   const [filter, setFilter] = useState("");
   if (!documents.length) {
-    const example = `microos config set orders.limits '{"per_minute": 600}'`;
+    const option = namespace === "default" ? "" : " --namespace NAME";
+    const example = `microos config set${option} orders.limits '{"per_minute": 600}'`;
     return html`
       <${EmptyState} title="No config documents yet" example=${example}>
         You can create one from code or from the command line.
@@ -397,6 +415,7 @@ function Documents({ documents, selected, onSaved }) {
       <${PickList}
         label="Documents"
         page="config"
+        query=${queryOf(namespace)}
         selected=${name}
         items=${documents.filter((doc) => doc.name.includes(filter))}
         badge=${renderRecentChange}
@@ -414,8 +433,21 @@ function Documents({ documents, selected, onSaved }) {
   `;
 }
 
-export default function Config() {
-  const reply = useApi("/config");
+function NamespaceSelect({ namespace }) {
+  const { data = ["default"] } = useApi("/config-namespaces");
+  const options = [...new Set([...data, namespace])].map((name) => [name, `Namespace: ${name}`]);
+  return html`
+    <${Select}
+      aria-label="Namespace"
+      options=${options}
+      value=${namespace}
+      onChange=${(name) => navigate(`#/config${queryOf(name)}`)}
+    />
+  `;
+}
+
+function NamespacePage({ namespace }) {
+  const reply = useApi(`/config${queryOf(namespace)}`);
   const [, selected] = useRoute().parts;
   const renderData = (documents) => html`
     <${Documents} documents=${documents} selected=${selected} onSaved=${reply.retry} />
@@ -423,11 +455,22 @@ export default function Config() {
   return html`
     <${Page}
       title=${selected ?? "Config"}
-      parent=${selected && ["Config", "#/config"]}
+      parent=${selected && ["Config", `#/config${queryOf(namespace)}`]}
+      tools=${html`
+        <${NamespaceSelect} namespace=${namespace} />
+      `}
       reply=${reply}
       flush
     >
       ${renderData}
     <//>
+  `;
+}
+
+// The key keeps one namespace's documents and drafts from being saved to another.
+export default function Config() {
+  const namespace = useNamespace();
+  return html`
+    <${NamespacePage} key=${namespace} namespace=${namespace} />
   `;
 }
