@@ -150,8 +150,8 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
 
     def _store(self, item: StoredDocument) -> None:
         key = item.key
-        self._forget(key)
         if not item.document:
+            self._forget(key)
             self._deleted[key] = item
             if len(self._deleted) > limits.DOCUMENTS_MAX:
                 forgotten = next(iter(self._deleted))
@@ -160,8 +160,11 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
                 while forgotten in self._earlier_revisions:
                     self._drop_earlier(self._earlier_revisions[forgotten][0])
             return
+        # Replace it in one step, or a reader in another thread could fall back to a lower layer.
+        replaced = self._documents.get(key, _NEVER_WRITTEN)
         self._documents[key] = item
-        self._bytes += len(item.document)
+        self._deleted.pop(key, None)
+        self._bytes += len(item.document) - len(replaced.document)
 
     def _add_to_history(self, item: StoredDocument) -> None:
         """Add a version to the history, and evict the oldest ones that exceed the limits."""

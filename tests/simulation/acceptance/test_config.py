@@ -8,7 +8,9 @@ import pytest
 import trio
 
 from microos.config import ConfigItem
-from microos.errors import NoQuorumError
+from microos.errors import NoQuorumError, UnauthorizedError
+from microos.settings import ConfigSettings
+from tests.support.scenarios import admission, untrusted_clients
 from tests.support.scenarios.config import follow
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -257,3 +259,38 @@ def test_reads_without_a_majority_are_marked_as_stale() -> None:
         assert not cluster[0].config.read("orders").is_stale
 
     run_cluster(scenario, seed=8)
+
+
+def test_a_namespace_merges_secrets_and_never_falls_back_because_of_a_denial() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        staging = ConfigSettings(namespace="staging")
+        await admission.form_cluster(cluster)
+        await admission.join(cluster, 1, config=staging)
+        await untrusted_clients.join_client(cluster, 3, "thumbnails", config=staging)
+        live, member, client = (cluster[number].config for number in (0, 1, 3))
+        policy = cluster[0].auth.policy
+        await live.set("bank.user", "shop", secret=True)
+        await live.set("bank.key", "live", secret=True)
+        await cluster[0].auth.accounts.create("admin", scopes=["microos:admin"])
+        await policy.allow("config.read/*", scope="")
+        await policy.allow("config.write/staging:*", scope="")
+        await policy.set_mode("enforce")
+
+        await client.set("bank.key", "test", secret=True)
+        for config in (member, client):
+            assert (await config.read_latest("bank")).value == {"user": "shop", "key": "test"}
+        assert (await live.read_latest("bank.key")).value == "live"
+        client.value("bank.user", str)
+        assert [error.path for error in await client.check("bank", {"user": 1})] == ["bank.user"]
+
+        async with client.watch("bank.key") as keys:
+            await anext(keys)
+            await policy.deny("config.read/staging:bank", scope="")
+            with pytest.raises(UnauthorizedError, match="staging:bank"):
+                await anext(keys)
+        for config in (member, client):
+            with pytest.raises(UnauthorizedError, match="staging:bank"):
+                await config.read_latest("bank.key")
+            assert config.namespaces() == ("default",)
+
+    untrusted_clients.run(scenario)

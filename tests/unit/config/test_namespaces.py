@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import inspect
 import json
+import sys
 from pathlib import Path
+from typing import Any
 
 import click
 import pytest
@@ -12,7 +14,7 @@ import trio
 
 from microos import LimitError, Settings, blocking
 from microos._base.codec import encode
-from microos._cli import completion
+from microos._cli import completion, target
 from microos._node.admin.operations import operations
 from microos.config import Config
 from microos.config._messages import PutDocument
@@ -59,8 +61,8 @@ def test_commands_ignore_the_namespace_of_the_node(
     )
 
     def run(command: str, *, code: int = 0, **variables: str) -> str:
-        target = ("--node", str(tmp_path), "--timeout", str(TIMEOUT))
-        ended = terminal.microos(*target, *command.split(), MICROOS_SECRET=SECRET, **variables)
+        where = ("--node", str(tmp_path), "--timeout", str(TIMEOUT))
+        ended = terminal.microos(*where, *command.split(), MICROOS_SECRET=SECRET, **variables)
         assert ended.returncode == code, ended.stderr
         return (ended.stderr if code else ended.stdout).strip()
 
@@ -91,6 +93,7 @@ def test_commands_ignore_the_namespace_of_the_node(
 
         monkeypatch.setattr(completion, "TIMEOUT", TIMEOUT)
         context = click.Context(click.Command("get"))
+        context.meta[target.SECRET] = None
         context.params = {"node": str(tmp_path), "namespace": "staging"}
         assert completion.documents(context, click.Argument(["path"]), "") == ["key20"]
 
@@ -117,3 +120,25 @@ def test_a_name_with_a_colon_can_only_be_read_and_deleted_if_it_is_stored() -> N
             assert config.paths() == ()
 
     trio.run(main)
+
+
+def test_a_document_never_vanishes_while_it_is_replaced() -> None:
+    """Another thread may read at any moment, and would get the default namespace's value."""
+    seen = set()
+
+    async def main() -> None:
+        async with trio.open_nursery() as nursery:
+            config = OneNode(nursery).config
+            await config.set("fee", 1, namespace="staging")
+
+            def read(*_: Any) -> None:
+                seen.add(config.get("fee", namespace="staging"))
+
+            sys.setprofile(read)
+            try:
+                await config.set("fee", 2, namespace="staging")
+            finally:
+                sys.setprofile(None)
+
+    trio.run(main)
+    assert seen == {1, 2}

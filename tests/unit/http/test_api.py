@@ -228,6 +228,7 @@ def test_responses_match_the_documented_schema(
             assert (
                 get("/config", is_local=True)[0].items() >= {"name": "shop", "version": 1}.items()
             )
+            assert get("/config-namespaces", is_local=True) == ["default"]
             found = get("/config/shop", is_local=True)
             assert (found["value"], found["history"][0]["reason"]) == ({"open": True}, "spring")
 
