@@ -653,6 +653,7 @@ class Matrix:
         for value in ("", SECRET):
             await node.config.set(SECRET, value)
         await node.config.set("password", SECRET, secret=True)
+        await node.config.set("other", 1, namespace=SECRET)
         await node.auth.accounts.create(SECRET)
         for name, marks in (("ann", []), ("no-data", ["no-data"]), ("no-admin", ["no-admin"])):
             scopes = [*PLATFORM_SCOPES, "data", *marks]

@@ -1083,9 +1083,8 @@ CANARIES = (
         name="writes-an-override-to-the-cluster",
         breaks="An update of a config value starts from the node's local override.",
         module="microos.config._value",
-        text="        documents = [] if document is None else [document.document]\n        data",
-        replacement="        documents = self._resolver.documents_of(path, namespace)\n"
-        "        data",
+        text="[item.document for item in items if item is not None]",
+        replacement="self._resolver.documents_of(self._path, namespaces)",
         scenario="features",
         violates=("safety config.layers", "safety exactly_once"),
         seeds=first(0, 10),

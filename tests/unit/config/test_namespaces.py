@@ -60,7 +60,7 @@ def test_commands_ignore_the_namespace_of_the_node(
         bind="127.0.0.1:0", data_dir=tmp_path, secret=SECRET, config={"namespace": "own"}
     )
 
-    def run(command: str, *, code: int = 0, **variables: str) -> str:
+    def run(command: str, *, code: int = 0, **variables: Any) -> str:
         where = ("--node", str(tmp_path), "--timeout", str(TIMEOUT))
         ended = terminal.microos(*where, *command.split(), MICROOS_SECRET=SECRET, **variables)
         assert ended.returncode == code, ended.stderr
