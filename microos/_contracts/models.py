@@ -32,7 +32,7 @@ try:
     import datamodel_code_generator as library
     from pydantic import BaseModel
 
-    from microos._base.values.pydantic_schemas import is_pydantic_pattern
+    from microos._base.values.pydantic_support import is_pydantic_pattern
 except ImportError as error:
     raise ImportError(missing_extra("generating a client", "codegen")) from error
 

@@ -244,7 +244,7 @@ def _is_pattern(pattern: str) -> bool:
     with suppress(re.error, OverflowError):
         return bool(re.compile(pattern))
     try:
-        from microos._base.values.pydantic_schemas import is_pydantic_pattern
+        from microos._base.values.pydantic_support import is_pydantic_pattern
     except ImportError:
         return True  # We can't tell, and nothing will compile it without pydantic.
     return is_pydantic_pattern(pattern)

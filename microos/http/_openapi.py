@@ -1,7 +1,7 @@
 """Generates the OpenAPI document of the HTTP API from the declarations of the admin operations.
 
 The document also describes the running services: each service endpoint has its own path,
-`/calls/SERVICE.ENDPOINT`, with the types of its parameters and its result.
+`/calls/SERVICE.ENDPOINT`, with the types of its parameters, its result and its declared errors.
 
 Source: OpenAPI 3.1.1, whose schemas are JSON Schema 2020-12.
 """
@@ -245,9 +245,8 @@ def _call(name: str, endpoint: Schema, meta: Schema, schemas: Schema) -> Schema:
         meta: The schema of a response's `meta` field.
         schemas: The document's named schemas.
     """
-    # Endpoints may define different types of the same name, so each gets a prefix, in which the
-    # characters that OpenAPI forbids in a component's name are escaped.
-    prefix = re.sub(r"[^\w.-]", lambda match: f"-{ord(match[0]):x}", name, flags=re.ASCII)
+    # Endpoints may define different types of the same name, so each gets a prefix.
+    prefix = _component_name(name)
     for type_name, definition in endpoint.get("$defs", {}).items():
         schemas[f"{prefix}.{type_name}"] = _rewrite_refs(definition, prefix)
 
@@ -262,8 +261,31 @@ def _call(name: str, endpoint: Schema, meta: Schema, schemas: Schema) -> Schema:
         "summary": f"Call {name}.",
         "parameters": [],
         "requestBody": {"required": True, "content": {JSON: {"schema": body}}},
-        "responses": {"200": success} | ERROR_RESPONSES,
+        "responses": {"200": success} | _call_failures(endpoint, prefix, schemas),
     }
+
+
+def _call_failures(endpoint: Schema, prefix: str, schemas: Schema) -> Schema:
+    """Describe the failures of a call, and add the errors that it declares to `schemas`."""
+    if "raises" not in endpoint:
+        return ERROR_RESPONSES
+    declared = {
+        f"{prefix}.errors.{_component_name(name)}": _narrow(
+            schemas["RequestFailure"],
+            type={"const": name},
+            fields=_rewrite_refs(endpoint["errors"][name]["fields"], prefix),
+        )
+        for name in endpoint["raises"]
+    }
+    schemas.update(declared)
+    choices = [{"$ref": REF.format(name=name)} for name in [*declared, "RequestFailure"]]
+    failure = _response("The call failed.", JSON, _object(error={"anyOf": choices}))
+    return dict.fromkeys(ERROR_RESPONSES, failure)
+
+
+def _component_name(name: str) -> str:
+    """Escape the characters that OpenAPI forbids in a component's name."""
+    return re.sub(r"[^\w.-]", lambda match: f"-{ord(match[0]):x}", name, flags=re.ASCII)
 
 
 def _call_body(arguments: Schema, schemas: Schema) -> Schema:

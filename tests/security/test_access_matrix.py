@@ -859,6 +859,7 @@ class Matrix:
             "microos.health",
             "microos.statistics",
             "microos.describe",
+            "microos.contract",
         }
         for number in (MEMBER, CLIENT):
             node = await self.become(number, allowed)

@@ -13,9 +13,11 @@ from typing import Annotated, Any
 import jsonschema
 import pydantic
 import pytest
+from starlette.testclient import TestClient
 
 import microos
 import microos.blocking
+import microos.http
 from microos._cli.commands import run
 from microos._contracts.describe import describe
 from microos._contracts.document import format_contract
@@ -54,6 +56,21 @@ def test_what_http_clients_get_matches_the_schema() -> None:
             rendered = zoo.service._endpoints[f"get_{name}"].result(value, is_json=True)
 
             jsonschema.Draft202012Validator(schema).validate(json.loads(rendered))
+
+
+def test_the_openapi_document_describes_the_declared_errors() -> None:
+    with nodes(1, zoo.service, accounts={}) as (node,):
+        secret = node.auth.accounts.create("admin", scopes=["microos:admin"])
+        headers = {"Authorization": f"Bearer {node.auth.issue('admin', secret).access_token}"}
+        http = TestClient(microos.http.api(node), headers=headers)
+        arguments = {"line": {"item": "hay"}, "day": "2030-01-01"}
+
+        failure = http.post("/api/v1/calls/zoo.add", json={"arguments": arguments}).json()["error"]
+        document = http.get("/api/v1/openapi.json").json()
+
+    assert failure["fields"]["until"] == "2030-01-01"
+    schema = document | {"$ref": "#/components/schemas/zoo.add.errors.ZooClosed"}
+    jsonschema.Draft202012Validator(schema).validate(failure)
 
 
 @pytest.mark.proc

@@ -206,7 +206,7 @@ for name, (hint, expected) in VALUES.items():
 
 
 class ZooError(microos.ConflictError):
-    """Any refusal."""
+    """Any of our errors."""
 
 
 class Closed(ZooError, name="ZooClosed"):
