@@ -359,7 +359,7 @@ RESOURCES = [
             lambda node: node.config.delete("other"),
         ],
         {
-            **dict.fromkeys(("config.list", "config.documents"), {}),
+            **dict.fromkeys(("config.list", "config.documents", "config.namespaces"), {}),
             **dict.fromkeys(
                 ("config.get", "config.watch", "config.document", "config.sources"),
                 {"path": SECRET},
@@ -653,6 +653,7 @@ class Matrix:
         for value in ("", SECRET):
             await node.config.set(SECRET, value)
         await node.config.set("password", SECRET, secret=True)
+        await node.config.set("other", 1, namespace=SECRET)
         await node.auth.accounts.create(SECRET)
         for name, marks in (("ann", []), ("no-data", ["no-data"]), ("no-admin", ["no-admin"])):
             scopes = [*PLATFORM_SCOPES, "data", *marks]
@@ -858,6 +859,7 @@ class Matrix:
             "microos.health",
             "microos.statistics",
             "microos.describe",
+            "microos.contract",
         }
         for number in (MEMBER, CLIENT):
             node = await self.become(number, allowed)
