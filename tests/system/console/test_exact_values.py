@@ -33,12 +33,18 @@ BIG = 1234567890123456789
 ledger = microos.Service("ledger")
 
 
+class FrozenAccount(microos.RejectedError):
+    account: int
+
+
 @ledger.rpc(idempotent=True)
 def echo(account: int, extra: Any = 1.0) -> list[Any]:
     """Return the <b>arguments</b>.
 
     Nothing is booked.
     """
+    if account < 0:
+        raise FrozenAccount("it is frozen", account=account)
     return [account, extra]
 
 
@@ -161,6 +167,10 @@ def test_values_are_shown_and_sent_exactly(console: tuple[Any, Page], tmp_path: 
     dialog.get_by_label("account").fill(str(BIG))
     dialog.get_by_role("button", name="Call", exact=True).click()  # It needs no confirmation.
     expect(dialog.locator("pre")).to_have_text(f"[ {BIG}, 1.0 ]")
+    dialog.get_by_label("account").fill(str(-BIG))
+    dialog.get_by_role("button", name="Call", exact=True).click()
+    expect(dialog.get_by_role("alert")).to_contain_text("FrozenAccount: it is frozen")
+    expect(dialog.locator("pre")).to_contain_text(f'"account": {-BIG}')
     dialog.get_by_role("button", name="Close").click()
 
 
