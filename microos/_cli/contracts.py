@@ -58,10 +58,7 @@ def schema(target: CommandTarget, source: str, version: str | None, output: str 
         target.run("schema", endpoint=source)
         return
     contract = load_contract(target, source, version)
-    if target.as_json and output is None:
-        print_json(contract)
-    else:
-        _write(format_contract(contract) + "\n", output)
+    _write(target, output, format_contract(contract) + "\n", contract)
 
 
 @custom("generate")
@@ -86,7 +83,8 @@ def generate(target: CommandTarget, source: str, version: str | None, output: st
         from microos._contracts.generator import generate_client
     except ImportError as error:
         raise SettingsError([str(error)]) from None
-    _write(generate_client(load_contract(target, source, version)), output)
+    client = generate_client(load_contract(target, source, version))
+    _write(target, output, client, {"source": client})
 
 
 def load_contract(
@@ -158,11 +156,13 @@ def _only_running_contract(
     raise SettingsError([f"the instances of {service} have different contracts; {remedy}"])
 
 
-def _write(text: str, output: str | None) -> None:
-    if output is None:
+def _write(target: CommandTarget, output: str | None, text: str, as_json: object) -> None:
+    if output is not None:
+        try:
+            Path(output).write_text(text, encoding="utf-8")
+        except OSError as error:
+            raise MicroosError(f"cannot write {output}: {error.strerror}") from None
+    elif target.as_json:
+        print_json(as_json)
+    else:
         click.echo(text, nl=False)
-        return
-    try:
-        Path(output).write_text(text, encoding="utf-8")
-    except OSError as error:
-        raise MicroosError(f"cannot write {output}: {error.strerror}") from None

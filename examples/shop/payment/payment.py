@@ -34,12 +34,9 @@ async def charge(order_id: str, cents: int) -> Receipt:
     """Charge for an order. Repeating the call returns the first receipt."""
     node = microos.current_node()
     limit = node.config.value("payment", PaymentConfig).current.limit_cents
-
-    def charged(earlier: Receipt | None) -> Receipt:
-        if earlier is None and cents > limit:
-            raise CardDeclined(f"cannot charge more than {limit} cents", limit_cents=limit)
-        return earlier or Receipt(order_id, cents)
-
-    receipt = await node.kv.bucket("receipts", Receipt, durable=True).update(order_id, charged)
+    receipts = node.kv.bucket("receipts", Receipt, durable=True)
+    if cents > limit and await receipts.get(order_id) is None:
+        raise CardDeclined(f"cannot charge more than {limit} cents", limit_cents=limit)
+    receipt = await receipts.update(order_id, lambda first: first, initial=Receipt(order_id, cents))
     await node.events.topic("payment.charged").publish(receipt, id=order_id)
     return receipt

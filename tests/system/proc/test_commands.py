@@ -243,6 +243,8 @@ status
 services
 services orders --history
 schema orders.place
+schema orders
+generate orders
 health orders
 top
 metrics

@@ -62,7 +62,9 @@ def test_the_openapi_document_describes_the_declared_errors() -> None:
     with nodes(1, zoo.service, accounts={}) as (node,):
         secret = node.auth.accounts.create("admin", scopes=["microos:admin"])
         headers = {"Authorization": f"Bearer {node.auth.issue('admin', secret).access_token}"}
-        http = TestClient(microos.http.api(node), headers=headers)
+        http = TestClient(
+            microos.http.create_app(), "http://127.0.0.1", client=("127.0.0.1", 1), headers=headers
+        )
         arguments = {"line": {"item": "hay"}, "day": "2030-01-01"}
 
         failure = http.post("/api/v1/calls/zoo.add", json={"arguments": arguments}).json()["error"]
@@ -79,7 +81,7 @@ def test_moving_or_releasing_the_code_changes_no_byte(tmp_path: Path) -> None:
     code = Path(zoo.__file__).read_text().replace('"zoo")\n', '"zoo", version="9")\n', 1)
     code = code.replace("VALUES.items()", "reversed(VALUES.items())")
     (tmp_path / "moved.py").write_text(f"{code}\nprint('imported')")
-    command = [Path(sys.executable).with_name("microos"), "schema", "moved:service"]
+    command = [str(Path(sys.executable).with_name("microos")), "schema", "moved:service"]
 
     for seed in "12":
         variables = os.environ | {"PYTHONHASHSEED": seed, "PYTHONPATH": str(ROOT)}
