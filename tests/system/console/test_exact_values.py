@@ -33,7 +33,7 @@ BIG = 1234567890123456789
 ledger = microos.Service("ledger")
 
 
-class FrozenAccount(microos.RejectedError):
+class FrozenAccount(microos.ConflictError):
     account: int
 
 
