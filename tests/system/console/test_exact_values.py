@@ -67,7 +67,8 @@ def console(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Any, Pag
         secret = node.auth.accounts.create("ann", scopes=["microos:admin"])
         token = node.auth.issue("ann", secret, ttl=3600).access_token
         browser = stack.enter_context(running_browser())
-        yield node, stack.enter_context(opened(browser, f"http://{server.address}/#token={token}"))
+        url = f"http://{server.address}/#token={token}"
+        yield node, stack.enter_context(opened(browser, url, " 409 .*/calls/ledger.echo"))
 
 
 def test_the_editor_changes_only_what_was_edited(console: tuple[Any, Page]) -> None:
