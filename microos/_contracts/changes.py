@@ -1,0 +1,511 @@
+"""Finds the changes between two contracts of a service, and whom they break.
+
+While both versions are in use, every value can travel in two directions:
+
+    arguments    old caller   ─▶ new instance       new caller   ─▶ old instance
+    results      new instance ─▶ old caller         old instance ─▶ new caller
+
+Deploying the provider is enough to cause the left column, so a mismatch there is breaking. The
+right column also takes a caller that uses the change, so a mismatch there normally gets a note
+about the order of deployment. `docs/reference/contracts.md` lists the rules.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator
+from typing import Any, Literal, NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from microos._contracts.alternatives import SchemaDefinitions
+from microos._contracts.document import (
+    DescribedEndpoint,
+    DescribedFunction,
+    DescribedParameter,
+    DescribedSubscription,
+    DescribedTask,
+    Schema,
+    ServiceContract,
+)
+from microos._contracts.subschema import MismatchKind, SchemaComparison, SchemaMismatch
+from microos.event._topic import matches_any
+from microos.settings import RpcSettings
+
+Verdict = Literal["breaking", "unknown", "compatible"]
+VERDICTS: tuple[Verdict, ...] = ("breaking", "unknown", "compatible")
+
+Parties = tuple[str, ...]
+CALLERS: Parties = ("old callers",)
+INSTANCES: Parties = ("old instances",)
+WAITING: Parties = ("waiting tasks",)
+
+
+class ContractChange(Struct, frozen=True):
+    """One difference between two contracts."""
+
+    subject: str
+    """An endpoint or a task, such as `payment.charge`, or an event, subscription or error."""
+    location: str
+    """A parameter, a field or an option, such as `order.lines[].price`. It may be empty."""
+    change: str
+    verdict: Verdict
+    affects: Parties = ()
+    """Whom the change breaks or, if it is compatible, who lacks it."""
+    note: str = ""
+
+
+class _Flow(NamedTuple):
+    """One direction in which values travel between the two versions."""
+
+    writer: Literal["old", "new"]
+    is_output: bool
+    affects: Parties
+    harmless: frozenset[MismatchKind]
+    """The mismatches that aren't worth reporting."""
+    note: str = ""
+    is_opt_in: bool = False
+    """Whether a mismatch only arises once a caller uses the change."""
+
+
+_OLD_ARGUMENTS = _Flow("old", False, CALLERS, frozenset({"defaulted", "masked"}))
+_NEW_ARGUMENTS = _Flow(
+    "new",
+    False,
+    INSTANCES,
+    frozenset({"defaulted", "default", "masked"}),
+    "old instances reject it, so deploy the provider before callers use it",
+    is_opt_in=True,
+)
+_NEW_RESULTS = _Flow("new", True, CALLERS, frozenset({"ignored"}))
+_OLD_RESULTS = _Flow(
+    "old",
+    True,
+    INSTANCES,
+    frozenset({"ignored", "default", "masked"}),
+    "old instances still send the old form, so deploy the provider before callers expect the new",
+    is_opt_in=True,
+)
+_RENDERED_RESULTS = _NEW_RESULTS._replace(note="this applies to HTTP callers")
+_NEW_VALUES = _NEW_RESULTS._replace(harmless=frozenset({"ignored", "masked"}))
+"""For outputs that HTTP callers don't get."""
+_WAITING_ARGUMENTS = _OLD_ARGUMENTS._replace(affects=CALLERS + WAITING)
+_NEW_TASKS = _NEW_ARGUMENTS._replace(
+    note="old instances leave a task that uses it to new ones, which a rollback would remove"
+)
+_STORED_RESULTS = _Flow(
+    "old",
+    True,
+    INSTANCES + WAITING,
+    _OLD_RESULTS.harmless | {"defaulted"},
+    "new code cannot read the results that old instances have stored",
+)
+_OLD_EVENTS = _OLD_RESULTS._replace(
+    note="old instances and retained events still have the old form, which subscribers must accept"
+)
+
+_CONSEQUENCES: dict[MismatchKind, str] = {
+    "missing": "the receiver requires it",
+    "forbidden": "the receiver forbids unknown fields, and Python sends even a field's default",
+    "ignored": "its value would be dropped silently",
+    "defaulted": "the receiver would silently use its default",
+    "masked": "HTTP callers get asterisks",
+}
+_IGNORED_NOTE = "old instances ignore it, so deploy the provider before callers rely on it"
+_LACKING_NOTE = "old instances lack it, so deploy the provider before callers use it"
+
+_Changes = Iterator[ContractChange]
+
+
+def find_changes(old: ServiceContract, new: ServiceContract) -> list[ContractChange]:
+    """Return the changes from one valid contract to another, with the breaking ones first."""
+    if old.service != new.service:
+        renamed = f"was renamed to {new.service}"
+        affects = CALLERS + WAITING if old.tasks else CALLERS
+        return [ContractChange(old.service, "", renamed, "breaking", affects)]
+    pair = _ContractPair(old, new)
+    return _merge([*pair.functions(), *pair.errors(), *pair.events(), *pair.subscriptions()])
+
+
+def _merge(changes: Iterable[ContractChange]) -> list[ContractChange]:
+    """Combine what several flows say about the same change. The worst verdict counts."""
+    merged: dict[tuple[str, str, str], ContractChange] = {}
+    for change in sorted(changes, key=lambda each: (VERDICTS.index(each.verdict), each.subject)):
+        key = change.subject, change.location, change.change
+        worst = merged.setdefault(key, change)
+        if change.note != _IGNORED_NOTE:  # Ignoring a field doesn't break an instance.
+            merged[key] = replace(worst, affects=tuple(sorted({*worst.affects, *change.affects})))
+    return list(merged.values())
+
+
+class _ContractPair:
+    def __init__(self, old: ServiceContract, new: ServiceContract) -> None:
+        self._old = old
+        self._new = new
+        self._old_definitions = SchemaDefinitions(old.definitions)
+        self._new_definitions = SchemaDefinitions(new.definitions)
+
+    def _comparison(self, flow: _Flow) -> SchemaComparison:
+        writer, reader = self._old_definitions, self._new_definitions
+        if flow.writer == "new":
+            writer, reader = reader, writer
+        tolerated = flow.harmless | {"ignored", "defaulted"} if flow.is_opt_in else flow.harmless
+        return SchemaComparison(writer, reader, tolerated, sends_defaults=flow.is_output)
+
+    def _values(self, subject: str, root: str, old: Schema, new: Schema, *flows: _Flow) -> _Changes:
+        for flow in flows:
+            sent, accepted = (old, new) if flow.writer == "old" else (new, old)
+            for mismatch in self._comparison(flow).mismatches(sent, accepted):
+                if mismatch.kind not in flow.harmless:
+                    yield _judge(subject, root, mismatch, flow)
+
+    # Endpoints and tasks.
+
+    def functions(self) -> _Changes:
+        old_functions = dict(self._old.functions())
+        new_functions = dict(self._new.functions())
+        for name in old_functions | new_functions:
+            subject = f"{self._old.service}.{name}"
+            old, new = old_functions.get(name), new_functions.get(name)
+            senders = CALLERS + WAITING if name in self._old.tasks else CALLERS
+            if old is None:
+                yield ContractChange(subject, "", "was added", "compatible", INSTANCES, _LACKING_NOTE)
+            elif new is None:
+                yield ContractChange(subject, "", "was removed", "breaking", senders)
+            elif _kind(old) != _kind(new):
+                change = f"changed from {_kind(old)} to {_kind(new)}"
+                yield ContractChange(subject, "", change, "breaking", senders + INSTANCES)
+            else:
+                yield from self._parameters(subject, old, new)
+                yield from self._results(subject, old, new)
+                yield from self._raises(subject, old, new)
+                yield from _options(subject, old, new, senders)
+
+    def _parameters(self, subject: str, old: DescribedFunction, new: DescribedFunction) -> _Changes:
+        is_task = isinstance(old, DescribedTask)
+        from_old = _WAITING_ARGUMENTS if is_task else _OLD_ARGUMENTS
+        from_new = _NEW_TASKS if is_task else _NEW_ARGUMENTS
+        before = {each.name: each for each in old.parameters()}
+        after = {each.name: each for each in new.parameters()}
+        yield from _signature(subject, before, after, from_old, from_new)
+
+        for name in filter(after.__contains__, before):
+            schemas = before[name].schema, after[name].schema
+            yield from self._values(subject, name, *schemas, from_old, from_new)
+            if not before[name].is_required and not after[name].is_required:
+                for mismatch in self._comparison(from_old).compare_defaults("", *schemas):
+                    yield _judge(subject, name, mismatch, from_old)
+        if old.takes is not None and new.takes is not None:
+            root = f"{new.takes.get('title', 'stream')}[]"
+            yield from self._values(subject, root, old.takes, new.takes, from_old, from_new)
+
+    def _results(self, subject: str, old: DescribedFunction, new: DescribedFunction) -> _Changes:
+        root = "result" if old.yields is None else "result[]"
+        results = old.result, new.result
+        if isinstance(old, DescribedEndpoint) and isinstance(new, DescribedEndpoint):
+            yield from self._values(subject, root, *results, _NEW_RESULTS, _OLD_RESULTS)
+            if old.rendered is not None or new.rendered is not None:
+                rendered = _rendered(old), _rendered(new)
+                yield from self._values(subject, root, *rendered, _RENDERED_RESULTS)
+        else:
+            flows = _NEW_VALUES, _STORED_RESULTS, _OLD_RESULTS
+            yield from self._values(subject, root, *results, *flows)
+
+    # Errors.
+
+    def _raises(self, subject: str, old: DescribedFunction, new: DescribedFunction) -> _Changes:
+        # An `except` clause also matches the subclasses that have replaced an error.
+        for name in sorted(set(old.raises) - _lineage(self._new, new.raises)):
+            note = "an `except` clause for it would silently stop matching"
+            yield ContractChange(subject, "", f"no longer raises {name}", "breaking", CALLERS, note)
+        for name in sorted(set(new.raises) - set(old.raises)):
+            note = "old callers get it as one of its base classes"
+            yield ContractChange(subject, "", f"now raises {name}", "compatible", (), note)
+
+    def errors(self) -> _Changes:
+        """Compare the errors that both contracts have. Others show up in `raises` or as bases."""
+        for name in filter(self._new.errors.__contains__, self._old.errors):
+            subject = f"error {name}"
+            old, new = self._old.errors[name], self._new.errors[name]
+            before, after = _lineage(self._old, [name]), _lineage(self._new, [name])
+            for base in sorted(before - after):
+                change = f"no longer derives from {base}"
+                yield ContractChange(subject, "", change, "breaking", CALLERS)
+            for base in sorted(after - before):
+                change = f"now derives from {base}"
+                if base in self._new.errors:
+                    yield ContractChange(subject, "", change, "compatible")
+                else:
+                    note = "the built-in class determines retries and the HTTP status"
+                    yield ContractChange(subject, "", change, "breaking", CALLERS, note)
+            if old.reason != new.reason:
+                change = f"changed from {old.reason!r} to {new.reason!r}"
+                yield ContractChange(subject, "reason", change, "breaking", CALLERS)
+            yield from self._values(subject, "", old.fields, new.fields, _NEW_RESULTS, _OLD_RESULTS)
+
+    # Events.
+
+    def events(self) -> _Changes:
+        for topic in self._old.events | self._new.events:
+            subject = f"event {topic}"
+            old, new = self._old.events.get(topic), self._new.events.get(topic)
+            if new is None:
+                yield ContractChange(subject, "", "was removed", "breaking", CALLERS)
+                continue
+            if old is None:
+                yield ContractChange(subject, "", "was added", "compatible")
+            else:
+                values = old.value, new.value
+                yield from self._values(subject, "value", *values, _NEW_VALUES, _OLD_EVENTS)
+            yield from self._own_subscribers(subject, topic)
+
+    def _own_subscribers(self, subject: str, topic: str) -> _Changes:
+        """Check that the old instances can read what the new ones publish."""
+        harmless = _NEW_VALUES.harmless | {"defaulted", "default"}
+        flow = _NEW_VALUES._replace(affects=INSTANCES, harmless=harmless)
+        unchanged = _ContractPair(self._old, self._old)
+        for subscription in self._old.subscriptions.values():
+            if not matches_any(subscription.topics, topic):
+                continue
+            reader = subject, "value", subscription.value
+            existing: set[ContractChange] = set()  # What didn't fit before is not a change.
+            if topic in self._old.events:
+                existing.update(unchanged._values(*reader, self._old.events[topic].value, flow))
+            for change in self._values(*reader, self._new.events[topic].value, flow):
+                if change not in existing:
+                    yield change
+
+    def subscriptions(self) -> _Changes:
+        added = {
+            name: each
+            for name, each in self._new.subscriptions.items()
+            if name not in self._old.subscriptions
+        }
+        for name, old in self._old.subscriptions.items():
+            subject = f"subscription {self._old.service}.{name}"
+            flow = _WAITING_ARGUMENTS if old.durable else _OLD_ARGUMENTS
+            new = self._new.subscriptions.get(name) or _take_renamed(old, added)
+            if new is None:
+                yield ContractChange(subject, "", "was removed", "breaking", flow.affects)
+                continue
+            yield from _delivery(subject, old, new, flow.affects)
+            yield from self._values(subject, "value", old.value, new.value, flow, _NEW_ARGUMENTS)
+        for name in added:
+            subject = f"subscription {self._old.service}.{name}"
+            yield ContractChange(subject, "", "was added", "compatible")
+
+
+def _judge(subject: str, root: str, mismatch: SchemaMismatch, flow: _Flow) -> ContractChange:
+    verdict: Verdict
+    # A caller can't avoid sending a field of its model, so it never gets to opt in.
+    is_unavoidable = mismatch.kind == "forbidden" and not mismatch.path.endswith("*")
+    if flow.is_opt_in and not is_unavoidable:
+        verdict = "compatible"
+        is_ignored = mismatch.kind == "ignored" and flow is _NEW_ARGUMENTS
+        note = _IGNORED_NOTE if is_ignored else flow.note
+    elif mismatch.kind == "unknown":
+        verdict = "unknown"
+        note = "this cannot be judged automatically, so check it yourself"
+    else:
+        verdict = "breaking"
+        note = _CONSEQUENCES.get(mismatch.kind, "")
+        if flow.note and not flow.is_opt_in:
+            note = flow.note
+    location = (root + mismatch.path).removeprefix(".")
+    change = _in_words(mismatch, is_writer_old=flow.writer == "old")
+    return ContractChange(subject, location, change, verdict, flow.affects, note)
+
+
+def _in_words(mismatch: SchemaMismatch, *, is_writer_old: bool) -> str:
+    """Say what happened from the old version to the new, in the same words for both directions."""
+    match mismatch.kind:
+        case "missing" | "defaulted":
+            return "was added" if is_writer_old else "was removed"
+        case "forbidden" | "ignored":
+            return "was removed" if is_writer_old else "was added"
+        case "omitted":
+            return "is now required" if is_writer_old else "is now optional"
+        case "masked":
+            return "is now a secret"
+
+    before, after = mismatch.sent, mismatch.accepted
+    if not is_writer_old:
+        before, after = after, before
+    if before == after:
+        return "has changed"
+    if before and after:
+        return f"changed from {before} to {after}"
+    return f"can no longer be {before}" if before else f"can now be {after}"
+
+
+def _kind(function: DescribedFunction) -> str:
+    if isinstance(function, DescribedTask):
+        return "a task"
+    streams = {"takes": function.takes, "returns": function.yields}
+    verbs = " and ".join(verb for verb, items in streams.items() if items is not None)
+    return f"an endpoint that {verbs} a stream" if verbs else "a plain endpoint"
+
+
+def _rendered(endpoint: DescribedEndpoint) -> Schema:
+    return endpoint.result if endpoint.rendered is None else endpoint.rendered
+
+
+def _signature(
+    subject: str,
+    old: dict[str, DescribedParameter],
+    new: dict[str, DescribedParameter],
+    from_old: _Flow,
+    from_new: _Flow,
+) -> _Changes:
+    """Compare the names and the order of parameters, since a caller may go by either one."""
+
+    def breaking(name: str, change: str, note: str = "", also: Parties = ()) -> ContractChange:
+        return ContractChange(subject, name, change, "breaking", from_old.affects + also, note)
+
+    def additive(name: str, change: str) -> ContractChange:
+        return ContractChange(subject, name, change, "compatible", INSTANCES, from_new.note)
+
+    old_positions, new_positions = _positions(old), _positions(new)
+    renamed = {
+        before: after
+        for before, after in zip(old_positions, new_positions, strict=False)
+        if before not in new and after not in old
+    }
+    by_position = "stubs without a signature and JSON arrays pass it by position"
+    for name, parameter in old.items():
+        if name in renamed:
+            by_name = "keyword arguments and HTTP callers pass it by name"
+            yield breaking(name, f"was renamed to {renamed[name]}", by_name, INSTANCES)
+            continue
+        if name not in new:
+            yield breaking(name, "was removed", also=INSTANCES if parameter.is_required else ())
+            continue
+
+        before, after = old_positions.get(name), new_positions.get(name)
+        if before and not after:
+            yield breaking(name, "is now keyword-only", by_position)
+        elif after and not before:
+            yield additive(name, "can now be passed by position")
+        elif before != after:
+            yield breaking(name, f"moved from position {before} to {after}", by_position, INSTANCES)
+
+        if new[name].is_required and not parameter.is_required:
+            yield breaking(name, "is now required")
+        elif parameter.is_required and not new[name].is_required:
+            yield additive(name, "is now optional")
+
+    for name in sorted(new.keys() - {*old, *renamed.values()}):
+        if new[name].is_required:
+            yield breaking(name, "was added without a default", also=INSTANCES)
+        else:
+            yield additive(name, "was added")
+
+
+def _positions(parameters: dict[str, DescribedParameter]) -> dict[str, int]:
+    positional = [name for name, each in parameters.items() if not each.is_keyword_only]
+    return {name: position for position, name in enumerate(positional, 1)}
+
+
+_OPTIONS = (
+    *("timeout", "idempotent", "scope", "public", "rate", "burst", "shared", "wait", "rate_key"),
+    *("attempts", "at_most_once", "global_concurrency", "cron"),
+)
+
+
+def _options(
+    subject: str, old: DescribedFunction, new: DescribedFunction, senders: Parties
+) -> _Changes:
+    for option in _OPTIONS:
+        before, after = getattr(old, option, None), getattr(new, option, None)
+        if before == after:
+            continue
+        location = f"option {option}"
+        change = f"changed from {before!r} to {after!r}"
+        if harm := _harm_of_option(option, old, new):
+            yield ContractChange(subject, location, change, "breaking", senders, harm)
+        else:
+            yield ContractChange(subject, location, change, "compatible")
+
+
+def _harm_of_option(option: str, old: Any, new: Any) -> str:
+    """Return why the change of an option is breaking, or an empty string if it isn't."""
+    match option:
+        case "timeout" if _timeout(new) < _timeout(old):
+            return "work that used to finish in time may now be cancelled"
+        case "idempotent" if old.idempotent:
+            return "callers may still repeat the call, or count on its being retried"
+        case "scope" if new.scope is not None:
+            return "callers without that scope are denied"
+        case "public" if old.public:
+            return "unauthenticated callers are denied"
+        case "at_most_once":
+            return "a task may now run twice" if old.at_most_once else "a task is no longer retried"
+    # A task's rate only delays it.
+    if isinstance(new, DescribedEndpoint) and _tightens_limit(option, old, new):
+        return "calls that used to be admitted may now be rejected"
+    return ""
+
+
+def _tightens_limit(option: str, old: DescribedEndpoint, new: DescribedEndpoint) -> bool:
+    if new.rate is None:
+        return False
+    if old.rate is None:
+        return option == "rate"
+    is_tighter = {
+        "rate": new.rate < old.rate,
+        "burst": (new.burst or max(1, new.rate // 10)) < (old.burst or max(1, old.rate // 10)),
+        "shared": new.shared,
+        "wait": old.wait,
+        "rate_key": old.rate_key is not None,
+    }
+    return is_tighter.get(option, False)
+
+
+def _timeout(function: DescribedFunction) -> float:
+    if function.timeout is not None:
+        return float(function.timeout)
+    has_stream = function.takes is not None or function.yields is not None
+    return math.inf if has_stream else RpcSettings().timeout
+
+
+def _lineage(contract: ServiceContract, errors: Iterable[str]) -> set[str]:
+    """Return the names of some errors and of their bases, up to the first built-in ones."""
+    names: set[str] = set()
+    pending = list(errors)
+    while pending:
+        name = pending.pop()
+        if name not in names and name in contract.errors:
+            pending += contract.errors[name].bases
+        names.add(name)
+    return names
+
+
+def _take_renamed(
+    old: DescribedSubscription, added: dict[str, DescribedSubscription]
+) -> DescribedSubscription | None:
+    """Remove and return the handler that takes the place of `old`. Publishers don't see names."""
+    for name, new in added.items():
+        if new.group == old.group and not set(new.topics).isdisjoint(old.topics):
+            return added.pop(name)
+    return None
+
+
+def _delivery(
+    subject: str, old: DescribedSubscription, new: DescribedSubscription, senders: Parties
+) -> _Changes:
+    for topic in sorted(set(old.topics) - set(new.topics)):
+        # Matching treats a wildcard in the topic as one word, which is too little for `**`.
+        if "**" in topic or not matches_any(new.topics, topic):
+            yield ContractChange(subject, "", f"no longer lists {topic}", "breaking", senders)
+    for topic in sorted(set(new.topics) - set(old.topics)):
+        yield ContractChange(subject, "", f"now lists {topic}", "compatible")
+    if old.durable != new.durable:
+        change = f"changed from {old.durable} to {new.durable}"
+        note = "events may be missed" if old.durable else "it no longer gets `node.publish` messages"
+        yield ContractChange(subject, "option durable", change, "breaking", senders, note)
+    if old.group != new.group:
+        change = f"changed from {old.group!r} to {new.group!r}"
+        affects = INSTANCES + WAITING if old.durable else INSTANCES
+        note = "the groups don't know what the other one has handled"
+        yield ContractChange(subject, "option group", change, "breaking", affects, note)
