@@ -20,7 +20,15 @@ RPC handler's `Endpoint`, such as `payments.charge`, is stored as an attribute o
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from inspect import isasyncgenfunction, isgeneratorfunction
 from math import inf
 from numbers import Real
@@ -32,18 +40,22 @@ from microos._base.arguments import require_count, require_seconds, require_str
 from microos._base.security.access import check_scope_name
 from microos._base.signatures import signature_of
 from microos._base.types import Address
+from microos._base.values import Codec
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.protection import RateLimit
 from microos._endpoints.remote import DECLARATION
 from microos.discovery._record import ServiceRecord, Subscription, is_internal
+from microos.errors import MicroosError
 from microos.event._topic import (
     ATTEMPTS,
     DurableSubscription,
     StartPosition,
     check_patterns,
+    check_publishable,
 )
 from microos.monitor._checks import HealthCheck
 from microos.service._current import Resource
+from microos.service._declared_event import DeclaredEvent
 from microos.service._subscriber import SubscriberEndpoint
 from microos.settings import TaskSettings
 from microos.sync._leader_task import LeaderTask
@@ -72,6 +84,9 @@ TASK_INTERRUPTIONS = 5
 
 _NODE_ADDRESS = Address("", 0)
 """Announced in place of a host and a port by a service that is reached through its own node."""
+
+_EVENTS = "__microos_events__"
+"""Gives a handler its service's events, because a task's child process imports only the handler."""
 
 M = TypeVar("M", bound=Callable[..., Coroutine[Any, Any, None] | None])
 """A message handler."""
@@ -164,6 +179,8 @@ class Service:
         """The subscriptions to transient messages, keyed by function name."""
         self._durable_subscriptions: dict[str, DurableSubscription] = {}
         """The durable subscriptions, keyed by function name."""
+        self._events: dict[str, DeclaredEvent] = {}
+        """What the service publishes, by topic."""
         self._schedules: list[tuple[Endpoint, CronSchedule]] = []
         """The tasks that were declared with `cron`, each with its schedule."""
         self._checks: dict[str, HealthCheck] = {}
@@ -239,6 +256,7 @@ class Service:
         internal: bool = ...,
         scope: str | None = ...,
         public: bool = ...,
+        raises: Sequence[type[MicroosError]] = ...,
     ) -> Callable[[H], H]: ...
     def rpc(
         self,
@@ -255,6 +273,7 @@ class Service:
         internal: bool = False,
         scope: str | None = None,
         public: bool = False,
+        raises: Sequence[type[MicroosError]] = (),
     ) -> Any:
         """Declare an RPC endpoint. Use it as `@service.rpc` or `@service.rpc(...)`.
 
@@ -288,6 +307,8 @@ class Service:
                 none is required.
             public: Whether to allow unauthenticated calls, unless an authorization rule denies
                 them. Defaults to False.
+            raises: Your own error classes that belong to the endpoint's contract. Others reach the
+                caller too. Empty by default.
 
         Returns:
             The handler itself, so you can still call it directly; or a decorator, if `handler` is
@@ -324,6 +345,7 @@ class Service:
                 limit=limit,
                 scope=scope,
                 public=public,
+                raises=raises,
             )
             self._add_endpoint(endpoint)
             return decorated
@@ -448,6 +470,31 @@ class Service:
 
         return declare
 
+    def publishes(self, topic: str, type: Any) -> None:
+        """Declare the type of the events or messages that this service publishes to a topic.
+
+        The event becomes part of the service's contract. Whatever a node with this service
+        publishes to the topic is validated as that type, and carries only its fields.
+
+        Args:
+            topic: A dot-separated name, such as `order.placed`, without wildcards.
+            type: The type of the values.
+
+        Raises:
+            TypeError: If the type isn't supported.
+            ValueError: If the topic is invalid, or the service has already declared it.
+
+        Example:
+            >>> orders = microos.Service("orders")
+            >>> orders.publishes("order.placed", int)
+            >>> await node.events.topic("order.placed").publish(995, id="o-1")
+            'o-1'
+        """
+        check_publishable(topic)
+        if topic in self._events:
+            raise ValueError(f"service {self.name!r} already declares the event {topic!r}")
+        self._events[topic] = DeclaredEvent(topic, type)
+
     @overload
     def task(self, function: H, /) -> H: ...
     @overload
@@ -467,6 +514,7 @@ class Service:
         max_interruptions: int = ...,
         at_most_once: bool = ...,
         executor: TaskExecutor = ...,
+        raises: Sequence[type[MicroosError]] = ...,
     ) -> Callable[[H], H]: ...
     def task(
         self,
@@ -484,6 +532,7 @@ class Service:
         max_interruptions: int = TASK_INTERRUPTIONS,
         at_most_once: bool = False,
         executor: TaskExecutor = "process",
+        raises: Sequence[type[MicroosError]] = (),
     ) -> Any:
         """Declare a background task. Use it as `@service.task` or `@service.task(...)`.
 
@@ -517,6 +566,7 @@ class Service:
             executor: Where a `def` function runs. With `"process"`, the default, it must be
                 importable. With `"thread"` it can be a closure, but can't be stopped, and a crash
                 takes the worker down. An `async def` function always runs on the event loop.
+            raises: As for `rpc`. Empty by default.
 
         Returns:
             The function itself, so you can still call it directly; or a decorator, if `function` is
@@ -550,7 +600,7 @@ class Service:
         )
 
         def declare(decorated: H) -> H:
-            self._add_endpoint(TaskEndpoint(self.name, decorated, options))
+            self._add_endpoint(TaskEndpoint(self.name, decorated, options, raises))
             return decorated
 
         return declare if function is None else declare(function)
@@ -873,6 +923,7 @@ class Service:
                 f"{declared.name}; define a separate wrapper function"
             )
         setattr(handler, DECLARATION, endpoint)
+        setattr(handler, _EVENTS, self._events)
         self._endpoints[endpoint.function] = endpoint
 
     def __repr__(self) -> str:
@@ -906,6 +957,8 @@ def unannounced_service(
     service = Service(name, version=version)
     service._is_announced = False
     service._endpoints = {task.function: task for task in tasks}
+    for task in service._tasks:
+        service._events |= getattr(task.handler, _EVENTS, {})
     service._resources = list(resources)
     return service
 
@@ -933,6 +986,19 @@ def declared_functions(services: Iterable[Service]) -> list[Callable[..., Any]]:
         functions += [task.function for task in service._leader_tasks.values()]
         functions += [resource._function for resource in service._resources]
     return functions
+
+
+def event_codecs(services: Iterable[Service]) -> dict[str, Codec[Any]]:
+    """Return the codec for each topic that one of a node's services has declared."""
+    codecs: dict[str, Codec[Any]] = {}
+    for service in services:
+        for topic, event in service._events.items():
+            if codecs.setdefault(topic, event.codec).hint != event.codec.hint:
+                raise ValueError(
+                    f"{service.name} and another service of this node declare different types for "
+                    f"the event {topic!r}; declare the same type, or use separate nodes"
+                )
+    return codecs
 
 
 def always_spread_endpoints(services: Iterable[Service]) -> set[str]:
