@@ -20,6 +20,7 @@ from microos._base.version import microos_version
 from microos._cli import (  # noqa: F401
     access,
     backup,
+    breaking,
     completion,
     console,
     contracts,

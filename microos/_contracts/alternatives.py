@@ -10,14 +10,14 @@ UUID may be tagged and bytes aren't text. Those are therefore types of their own
 import json
 from typing import Any
 
-from microos._contracts.document import Schema
+from microos._base.values.schemas import BYTES, REFERENCE_PREFIX, Schema
 
 ANY: Schema = {}
 STRING: Schema = {"type": "string"}
 
 ANNOTATIONS = frozenset(
     {"title", "description", "examples", "example", "deprecated", "readOnly", "writeOnly"}
-    | {"$comment", "default", "discriminator"}
+    | {"$comment", "default", "discriminator", "x-enum-varnames", "x-position"}
 )
 """The keywords that don't restrict a value."""
 
@@ -33,6 +33,8 @@ CONSTRAINTS = {
     "maxItems": "length at most {}",
     "minProperties": "length at least {}",
     "maxProperties": "length at most {}",
+    "x-max-digits": "at most {} digits",
+    "x-decimal-places": "at most {} decimal places",
     "pattern": "matching {}",
     "format": "format {}",
 }
@@ -70,7 +72,7 @@ class SchemaDefinitions:
         self._leaves: dict[tuple[int, str | None], tuple[Schema, list[Schema]]] = {}
 
     def resolve(self, reference: str) -> Schema:
-        return self._definitions.get(reference.removeprefix("#/$defs/"), ANY)
+        return self._definitions.get(reference.removeprefix(REFERENCE_PREFIX), ANY)
 
     def alternatives(self, schema: Schema | bool) -> list[Schema]:
         """Return a schema's alternatives. Every route to a definition yields the same objects."""
@@ -158,6 +160,9 @@ def _of_type(name: str, schema: Schema) -> Schema:
         return _constant(None)
     alternative = schema | {"type": name}
     format = str(schema.get("format"))
+    if name == "string" and schema.get("contentMediaType") == BYTES["contentMediaType"]:
+        alternative["type"] = "binary"
+        del alternative["contentMediaType"]
     if name == "string" and format in _TYPED_FORMATS:
         alternative["type"] = alternative.pop("format")
     elif name == "string" and format.startswith("uuid"):  # `uuid4` also restricts the version.

@@ -19,6 +19,7 @@ from typing import Any, Literal, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from microos._base.values.schemas import Schema
 from microos._contracts.alternatives import SchemaDefinitions
 from microos._contracts.document import (
     DescribedEndpoint,
@@ -26,7 +27,6 @@ from microos._contracts.document import (
     DescribedParameter,
     DescribedSubscription,
     DescribedTask,
-    Schema,
     ServiceContract,
 )
 from microos._contracts.subschema import MismatchKind, SchemaComparison, SchemaMismatch
@@ -69,39 +69,48 @@ class _Flow(NamedTuple):
     """Whether a mismatch only arises once a caller uses the change."""
 
 
-_OLD_ARGUMENTS = _Flow("old", False, CALLERS, frozenset({"defaulted", "masked"}))
+def _without_http(flow: _Flow) -> _Flow:
+    return flow._replace(harmless=flow.harmless | {"masked", "encoding"})
+
+
+# Endpoints.
+_OLD_ARGUMENTS = _Flow(writer="old", is_output=False, affects=CALLERS, harmless=frozenset({"defaulted", "masked"}))
 _NEW_ARGUMENTS = _Flow(
-    "new",
-    False,
-    INSTANCES,
-    frozenset({"defaulted", "default", "masked"}),
-    "old instances reject it, so deploy the provider before callers use it",
+    writer="new",
+    is_output=False,
+    affects=INSTANCES,
+    harmless=frozenset({"defaulted", "default", "masked"}),
+    note="old instances reject it, so deploy the provider before callers use it",
     is_opt_in=True,
 )
-_NEW_RESULTS = _Flow("new", True, CALLERS, frozenset({"ignored"}))
+_NEW_RESULTS = _Flow(writer="new", is_output=True, affects=CALLERS, harmless=frozenset({"ignored"}))
 _OLD_RESULTS = _Flow(
-    "old",
-    True,
-    INSTANCES,
-    frozenset({"ignored", "default", "masked"}),
-    "old instances still send the old form, so deploy the provider before callers expect the new",
+    writer="old",
+    is_output=True,
+    affects=INSTANCES,
+    harmless=frozenset({"ignored", "default", "masked"}),
+    note="old instances still send the old form, so deploy the provider before updating callers",
     is_opt_in=True,
 )
 _RENDERED_RESULTS = _NEW_RESULTS._replace(note="this applies to HTTP callers")
-_NEW_VALUES = _NEW_RESULTS._replace(harmless=frozenset({"ignored", "masked"}))
-"""For outputs that HTTP callers don't get."""
-_WAITING_ARGUMENTS = _OLD_ARGUMENTS._replace(affects=CALLERS + WAITING)
-_NEW_TASKS = _NEW_ARGUMENTS._replace(
+
+# Tasks and events.
+_NEW_VALUES = _without_http(_NEW_RESULTS)
+_OLD_VALUES = _without_http(_OLD_RESULTS)
+_OLD_MESSAGES = _without_http(_OLD_ARGUMENTS)
+_NEW_MESSAGES = _without_http(_NEW_ARGUMENTS)
+_WAITING_ARGUMENTS = _OLD_MESSAGES._replace(affects=CALLERS + WAITING)
+_NEW_TASKS = _NEW_MESSAGES._replace(
     note="old instances leave a task that uses it to new ones, which a rollback would remove"
 )
 _STORED_RESULTS = _Flow(
-    "old",
-    True,
-    INSTANCES + WAITING,
-    _OLD_RESULTS.harmless | {"defaulted"},
-    "new code cannot read the results that old instances have stored",
+    writer="old",
+    is_output=True,
+    affects=INSTANCES + WAITING,
+    harmless=_OLD_VALUES.harmless | {"defaulted"},
+    note="new code cannot read the results that old instances have stored",
 )
-_OLD_EVENTS = _OLD_RESULTS._replace(
+_OLD_EVENTS = _OLD_VALUES._replace(
     note="old instances and retained events still have the old form, which subscribers must accept"
 )
 
@@ -111,6 +120,7 @@ _CONSEQUENCES: dict[MismatchKind, str] = {
     "ignored": "its value would be dropped silently",
     "defaulted": "the receiver would silently use its default",
     "masked": "HTTP callers get asterisks",
+    "encoding": "only HTTP callers notice, because msgspec and pydantic write bytes differently",
 }
 _IGNORED_NOTE = "old instances ignore it, so deploy the provider before callers rely on it"
 _LACKING_NOTE = "old instances lack it, so deploy the provider before callers use it"
@@ -209,7 +219,7 @@ class _ContractPair:
                 rendered = _rendered(old), _rendered(new)
                 yield from self._values(subject, root, *rendered, _RENDERED_RESULTS)
         else:
-            flows = _NEW_VALUES, _STORED_RESULTS, _OLD_RESULTS
+            flows = _NEW_VALUES, _STORED_RESULTS, _OLD_VALUES
             yield from self._values(subject, root, *results, *flows)
 
     # Errors.
@@ -284,13 +294,13 @@ class _ContractPair:
         }
         for name, old in self._old.subscriptions.items():
             subject = f"subscription {self._old.service}.{name}"
-            flow = _WAITING_ARGUMENTS if old.durable else _OLD_ARGUMENTS
+            flow = _WAITING_ARGUMENTS if old.durable else _OLD_MESSAGES
             new = self._new.subscriptions.get(name) or _take_renamed(old, added)
             if new is None:
                 yield ContractChange(subject, "", "was removed", "breaking", flow.affects)
                 continue
             yield from _delivery(subject, old, new, flow.affects)
-            yield from self._values(subject, "value", old.value, new.value, flow, _NEW_ARGUMENTS)
+            yield from self._values(subject, "value", old.value, new.value, flow, _NEW_MESSAGES)
         for name in added:
             subject = f"subscription {self._old.service}.{name}"
             yield ContractChange(subject, "", "was added", "compatible")
@@ -302,7 +312,7 @@ def _judge(subject: str, root: str, mismatch: SchemaMismatch, flow: _Flow) -> Co
     is_unavoidable = mismatch.kind == "forbidden" and not mismatch.path.endswith("*")
     if flow.is_opt_in and not is_unavoidable:
         verdict = "compatible"
-        is_ignored = mismatch.kind == "ignored" and flow is _NEW_ARGUMENTS
+        is_ignored = mismatch.kind == "ignored" and flow is not _NEW_TASKS
         note = _IGNORED_NOTE if is_ignored else flow.note
     elif mismatch.kind == "unknown":
         verdict = "unknown"
@@ -454,7 +464,7 @@ def _tightens_limit(option: str, old: DescribedEndpoint, new: DescribedEndpoint)
         return option == "rate"
     is_tighter = {
         "rate": new.rate < old.rate,
-        "burst": (new.burst or max(1, new.rate // 10)) < (old.burst or max(1, old.rate // 10)),
+        "burst": (new.burst or 1) < (old.burst or 1),
         "shared": new.shared,
         "wait": old.wait,
         "rate_key": old.rate_key is not None,

@@ -18,6 +18,7 @@ so the time is polynomial, and nothing here recurses or runs a contract's regula
 from __future__ import annotations
 
 import math
+import operator
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
@@ -29,7 +30,7 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 
 from microos._contracts.alternatives import ANY, CONSTRAINTS, STRING, SchemaDefinitions, show
-from microos._contracts.document import Schema
+from microos._base.values.schemas import Schema
 
 MismatchKind = Literal[
     "values",  # The reader rejects some of the writer's values.
@@ -40,6 +41,7 @@ MismatchKind = Literal[
     "defaulted",  # The reader has an optional field that the writer lacks.
     "default",  # They disagree on what an omitted field means.
     "masked",  # Only the writer treats the value as a secret.
+    "encoding",  # In JSON, bytes are base64 to one of them and text to the other.
     "unknown",  # They differ in a way that we can't judge.
 ]
 
@@ -51,7 +53,7 @@ _ALTERNATIVES_SHOWN = 8
 _FITS, _TOLERATED, _UNKNOWN, _FAILS = range(4)
 _UNDERSTOOD = frozenset(
     {*CONSTRAINTS, "type", "const", "x-timezone", "items", "prefixItems", "uniqueItems"}
-    | {"properties", "required", "additionalProperties", "propertyNames", "x-keys"}
+    | {"properties", "required", "additionalProperties", "propertyNames", "x-keys", "contentEncoding"}
 )
 
 
@@ -221,6 +223,11 @@ class SchemaComparison:
         yield from self._compare_unknown(sent, accepted, {*sent, *accepted} - _UNDERSTOOD)
         if sent.get("format") == "password" != accepted.get("format"):
             yield SchemaMismatch("masked")
+        encodings = [str(each.get("contentEncoding", "text")) for each in (sent, accepted)]
+        if encodings[0] != encodings[1]:
+            # A string with an encoding is decoded by a validator, so all callers would notice.
+            kind: MismatchKind = "encoding" if sent["type"] == "binary" else "values"
+            yield SchemaMismatch(kind, "", *encodings)
         if any(sent.get(each) != accepted[each] for each in _textual_constraints(accepted)):
             yield self._difference("unknown", [sent], [accepted])
 
@@ -301,8 +308,7 @@ class SchemaComparison:
         if msgspec.NODEFAULT not in defaults:
             if not self._is_same_value(defaults[0], defaults[1], sent):
                 yield SchemaMismatch("default", path, *words)
-        # msgspec describes `default_factory=list` as `[]`, and pydantic not at all.
-        elif any(each not in (msgspec.NODEFAULT, [], {}) for each in defaults):
+        elif defaults[0] is not defaults[1]:
             yield SchemaMismatch("unknown", path, *words)
 
     def _is_same_value(self, ours: Any, theirs: Any, schema: Any) -> bool:
@@ -373,7 +379,7 @@ def _may_fit(sent: Schema, accepted: Schema) -> bool:
         return False  # A set would silently drop duplicates.
     if "x-timezone" in accepted and accepted["x-timezone"] != sent.get("x-timezone"):
         return False
-    return _fits_length(sent, accepted) and _fits_range(sent, accepted)
+    return all(fits(sent, accepted) for fits in (_fits_length, _fits_digits, _fits_range))
 
 
 def _textual_constraints(schema: Schema) -> set[str]:
@@ -390,6 +396,17 @@ def _fits_length(sent: Schema, accepted: Schema) -> bool:
         and sent.get(f"max{unit}", math.inf) <= accepted.get(f"max{unit}", math.inf)
         for unit in ("Length", "Items", "Properties")
     )
+
+
+def _fits_digits(sent: Schema, accepted: Schema) -> bool:
+    return all(map(operator.le, _digits(sent), _digits(accepted)))
+
+
+def _digits(decimal: Schema) -> tuple[float, float, float]:
+    """Return the most digits in all, before the point and after it."""
+    total = decimal.get("x-max-digits", math.inf)
+    places = decimal.get("x-decimal-places")
+    return (total, total, total) if places is None else (total, total - places, places)
 
 
 def _fits_range(sent: Schema, accepted: Schema) -> bool:
