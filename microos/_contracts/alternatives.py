@@ -39,7 +39,7 @@ CONSTRAINTS = {
     "format": "format {}",
 }
 
-_TYPED_FORMATS = {
+TYPED_FORMATS = {
     "date-time": "a datetime",
     "date": "a date",
     "time": "a time",
@@ -48,7 +48,7 @@ _TYPED_FORMATS = {
     "decimal": "a decimal",
     "binary": "bytes",
 }
-_TYPE_NAMES = _TYPED_FORMATS | {
+_TYPE_NAMES = TYPED_FORMATS | {
     "any": "any value",
     "boolean": "a boolean",
     "integer": "an integer",
@@ -163,7 +163,7 @@ def _of_type(name: str, schema: Schema) -> Schema:
     if name == "string" and schema.get("contentMediaType") == BYTES["contentMediaType"]:
         alternative["type"] = "binary"
         del alternative["contentMediaType"]
-    if name == "string" and format in _TYPED_FORMATS:
+    if name == "string" and format in TYPED_FORMATS:
         alternative["type"] = alternative.pop("format")
     elif name == "string" and format.startswith("uuid"):  # `uuid4` also restricts the version.
         alternative["type"] = "uuid"

@@ -101,7 +101,7 @@ _OLD_MESSAGES = _without_http(_OLD_ARGUMENTS)
 _NEW_MESSAGES = _without_http(_NEW_ARGUMENTS)
 _WAITING_ARGUMENTS = _OLD_MESSAGES._replace(affects=CALLERS + WAITING)
 _NEW_TASKS = _NEW_MESSAGES._replace(
-    note="old instances leave a task that uses it to new ones, which a rollback would remove"
+    note="old instances leave a task that uses it to new ones, so it fails after a rollback"
 )
 _STORED_RESULTS = _Flow(
     writer="old",
@@ -115,6 +115,7 @@ _OLD_EVENTS = _OLD_VALUES._replace(
 )
 
 _CONSEQUENCES: dict[MismatchKind, str] = {
+    "ambiguous": "the existing values would arrive as strings",
     "missing": "the receiver requires it",
     "forbidden": "the receiver forbids unknown fields, and Python sends even a field's default",
     "ignored": "its value would be dropped silently",
@@ -123,6 +124,7 @@ _CONSEQUENCES: dict[MismatchKind, str] = {
     "encoding": "only HTTP callers notice, because msgspec and pydantic write bytes differently",
 }
 _IGNORED_NOTE = "old instances ignore it, so deploy the provider before callers rely on it"
+_DECLINED_NOTE = "old instances leave a task that has it to new ones, or else ignore it"
 _LACKING_NOTE = "old instances lack it, so deploy the provider before callers use it"
 
 _Changes = Iterator[ContractChange]
@@ -144,7 +146,7 @@ def _merge(changes: Iterable[ContractChange]) -> list[ContractChange]:
     for change in sorted(changes, key=lambda each: (VERDICTS.index(each.verdict), each.subject)):
         key = change.subject, change.location, change.change
         worst = merged.setdefault(key, change)
-        if change.note != _IGNORED_NOTE:  # Ignoring a field doesn't break an instance.
+        if change.note not in (_IGNORED_NOTE, _DECLINED_NOTE):  # Those instances keep working.
             merged[key] = replace(worst, affects=tuple(sorted({*worst.affects, *change.affects})))
     return list(merged.values())
 
@@ -312,8 +314,9 @@ def _judge(subject: str, root: str, mismatch: SchemaMismatch, flow: _Flow) -> Co
     is_unavoidable = mismatch.kind == "forbidden" and not mismatch.path.endswith("*")
     if flow.is_opt_in and not is_unavoidable:
         verdict = "compatible"
-        is_ignored = mismatch.kind == "ignored" and flow is not _NEW_TASKS
-        note = _IGNORED_NOTE if is_ignored else flow.note
+        note = flow.note
+        if mismatch.kind == "ignored":
+            note = _DECLINED_NOTE if flow is _NEW_TASKS else _IGNORED_NOTE
     elif mismatch.kind == "unknown":
         verdict = "unknown"
         note = "this cannot be judged automatically, so check it yourself"

@@ -29,11 +29,12 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from microos._contracts.alternatives import ANY, CONSTRAINTS, STRING, SchemaDefinitions, show
+from microos._contracts.alternatives import ANY, CONSTRAINTS, STRING, TYPED_FORMATS, SchemaDefinitions, show
 from microos._base.values.schemas import Schema
 
 MismatchKind = Literal[
     "values",  # The reader rejects some of the writer's values.
+    "ambiguous",  # The reader takes a value such as a date for a plain string.
     "missing",  # The reader requires a field that the writer lacks.
     "omitted",  # The reader requires a field that the writer may leave out.
     "forbidden",  # The reader rejects a field of the writer's.
@@ -159,6 +160,7 @@ class SchemaComparison:
         readable = self._reader.alternatives(accepted)
         constants = {repr(each["const"]) for each in readable if "const" in each}
         types = [(each, self._reader.tags(each)) for each in readable if "const" not in each]
+        has_integers = any(each["type"] == "integer" for each in readable)
 
         is_rejected = False
         for alternative in written:
@@ -167,6 +169,8 @@ class SchemaComparison:
             tags = self._writer.tags(alternative)
             choice = self._new_condition(is_choice=True)
             for candidate, its_tags in types:
+                if has_integers and (alternative["type"], candidate["type"]) == ("integer", "number"):
+                    continue  # msgspec only tries the member for integers.
                 has_other_tag = any(its_tags.get(name, tag) != tag for name, tag in tags.items())
                 if not has_other_tag and _may_fit(alternative, candidate):
                     choice.add("", self._pair(alternative, candidate))
@@ -176,6 +180,8 @@ class SchemaComparison:
                 is_rejected = True
         if is_rejected:
             condition.mismatches.append(self._difference("values", written, readable))
+        elif _gains_ambiguity(written, readable):
+            condition.mismatches.append(self._difference("ambiguous", written, readable))
         return condition
 
     def _pair(self, sent: Schema, accepted: Schema) -> _Condition:
@@ -364,6 +370,13 @@ def _collect(root: _Condition) -> list[SchemaMismatch]:
                 seen.add(part)
                 pending.append(((path + step)[:_PATH_LENGTH], part))
     return found
+
+
+def _gains_ambiguity(written: list[Schema], readable: list[Schema]) -> bool:
+    """Return whether a change is like that from `date`, which is sent as text, to `date | str`."""
+    sent = {each["type"] for each in written if "const" not in each}
+    accepted = {each["type"] for each in readable if "const" not in each}
+    return "string" in accepted - sent and not sent.isdisjoint(TYPED_FORMATS)
 
 
 def _may_fit(sent: Schema, accepted: Schema) -> bool:

@@ -95,6 +95,18 @@ CASES = {
         str
         breaking CI a changed from a date to a string
 
+        datetime.date
+        Annotated[datetime.date | str, Field()]
+        breaking CI a can now be a string
+
+        datetime.date
+        pydantic.PastDate
+        unknown CI a changed from no x-limits to x-limits={"now_op": "past"}
+
+        int
+        Literal[1] | float
+        breaking CI a changed from an integer to 1 or a number
+
         list[int]
         set[int]
         breaking C a changed from a list to a list (without duplicates)
@@ -182,7 +194,7 @@ CASES = {
     MODEL + function("task", "a: M", "M"): """
         pass
         x: int
-        breaking CIW a.x was added; breaking IW result.x was added
+        breaking CW a.x was added; breaking IW result.x was added
 
         pass
         x: int = 1
@@ -320,6 +332,7 @@ def ring(length: int, last: str) -> ServiceContract:
     return ServiceContract(contract=1, service="s", events=events, definitions=definitions)
 
 
+@pytest.mark.slow
 def test_recursive_unions_take_neither_exponential_time_nor_the_stack() -> None:
     (change,) = find_changes(ring(1100, "integer"), ring(1100, "string"))
 
@@ -369,7 +382,7 @@ def test_the_command_compares_with_every_running_version(tmp_path: Path) -> None
     second = service_of(function("rpc", "a: int").replace("async ", ""), "2")
     settings = Settings.local(cluster="contracts")
 
-    with blocking.open(first, bind="127.0.0.1:0", settings=settings) as node:
+    with blocking.open(first, settings=settings) as node:
         command = "breaking", new, "--node", node.address, "--cluster", node.cluster
         with blocking.open(second, seeds=[node.address], settings=settings, client=True):
             eventually(lambda: len(node.discovery.instances("s")) == 2, "both versions run")

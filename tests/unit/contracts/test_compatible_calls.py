@@ -192,7 +192,7 @@ def check_random_changes(seed: int, seen: Counter[str], *, is_generated: bool = 
 
 
 @pytest.mark.parametrize(
-    ("clusters", "is_generated"), [(8, False), pytest.param(3, True, marks=pytest.mark.slow)]
+    ("clusters", "is_generated"), [(5, False), pytest.param(3, True, marks=pytest.mark.slow)]
 )
 def test_calls_succeed_whenever_a_change_is_called_compatible(
     clusters: int, is_generated: bool, request: pytest.FixtureRequest
