@@ -17,6 +17,7 @@ from microos._base.values.schemas import (
     in_stable_order,
 )
 
+_TIME_CONSTRAINTS = ("ge", "gt", "le", "lt", "now_op")
 _DECIMAL_CONSTRAINTS = {"max_digits": "x-max-digits", "decimal_places": "x-decimal-places"}
 
 
@@ -63,10 +64,23 @@ class PydanticSchemaWriter(GenerateJsonSchema):
         return super().bytes_schema(schema) | BYTES
 
     def datetime_schema(self, schema: Any) -> Schema:
-        return super().datetime_schema(schema) | _time_zone(schema)
+        return super().datetime_schema(schema) | _time_zone(schema) | self._limits(schema)
 
     def time_schema(self, schema: Any) -> Schema:
-        return super().time_schema(schema) | _time_zone(schema)
+        return super().time_schema(schema) | _time_zone(schema) | self._limits(schema)
+
+    def date_schema(self, schema: Any) -> Schema:
+        return super().date_schema(schema) | self._limits(schema)
+
+    def timedelta_schema(self, schema: Any) -> Schema:
+        return super().timedelta_schema(schema) | self._limits(schema)
+
+    def float_schema(self, schema: Any) -> Schema:
+        return super().float_schema(schema) | self._limits(schema, ("allow_inf_nan",))
+
+    def _limits(self, schema: Any, names: tuple[str, ...] = _TIME_CONSTRAINTS) -> Schema:
+        limits = {name: self.encode_default(schema[name]) for name in names if name in schema}
+        return {"x-limits": limits} if limits else {}
 
     def enum_schema(self, schema: Any) -> Schema:
         described = super().enum_schema(schema)

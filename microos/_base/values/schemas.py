@@ -9,6 +9,7 @@ and enums are always behind a `$ref`. Types that JSON lacks are told apart like 
 | `x-timezone` | whether a time must have a time zone (true) or must not (false) |
 | `x-keys` | the schema of a dict's keys, unless they are plain strings |
 | `x-max-digits`, `x-decimal-places` | the limits of a decimal, which may also have a `minimum` |
+| `x-limits` | pydantic's limits for times and for infinity, which only the provider enforces |
 | `x-enum-varnames` | the names of an enum's members, which aren't sent |
 | `x-undescribed` | why the type has no schema; it then works in calls, but not in a contract |
 

@@ -42,7 +42,7 @@ def function(decorator: str = "rpc", parameters: str = "", returns: str = "None"
 MODEL = "class M(BaseModel):\n    id: int\n    %\n"
 CLOSED = MODEL.replace("BaseModel", "BaseModel, extra='forbid'")
 PUBLISHES = "s.publishes('t.a', M)\n"
-ERRORS = "from microos import *\nclass Base(RejectedError): ...\n"
+ERRORS = "from microos import *\nclass Broad(RejectedError): ...\n"
 
 # Each case is the old text, the new text and the verdict, on one line each.
 CASES = {
@@ -242,24 +242,24 @@ CASES = {
         breaking CW was removed; compatible I was added
     """,
     ERRORS + "class E%\n" + function("rpc(raises=[E])"): """
-        (Base): ...
-        (Base, name='F'): ...
+        (Broad): ...
+        (Broad, name='F'): ...
         breaking C no longer raises E; compatible now raises F
 
-        (Base): ...
+        (Broad): ...
         (RejectedError): ...
-        breaking C no longer derives from Base
+        breaking C no longer derives from Broad
 
         (RejectedError): ...
-        (Base): ...
-        compatible now derives from Base
+        (Broad): ...
+        compatible now derives from Broad
 
-        (Base): reason = 'a'
-        (Base): reason = 'b'
+        (Broad): reason = 'a'
+        (Broad): reason = 'b'
         breaking C reason changed from 'a' to 'b'
 
-        (Base): x: int
-        (Base): y: int
+        (Broad): x: int
+        (Broad): y: int
         breaking C x was removed; compatible I y was added
     """,
     MODEL + PUBLISHES: """

@@ -23,6 +23,7 @@ import microos
 from microos._contracts import subschema
 from microos._contracts.changes import ContractChange, find_changes
 from microos._contracts.describe import describe
+from microos._contracts.generator import generate_client
 from microos.testing import Cluster
 from tests.support.simulator.scenario import run_cluster
 from tests.unit.contracts import versions
@@ -46,8 +47,6 @@ class Provider:
     def stub_for(self, callee: Provider, is_generated: bool) -> Any:
         if not is_generated:
             return microos.remote(f"{callee.service.name}.handle")(self.module.handle)
-        from microos._contracts.generator import generate_client
-
         client = generate_client(replace(self.contract, service=callee.service.name))
         return versions.run_source(client).handle
 
@@ -146,7 +145,8 @@ async def check_calls(
     routes = [(caller.module.handle, stub)]
     if is_old and caller.version.style == "call":
         routes.append((f"{caller.service.name}.handle", f"{callee.service.name}.handle"))
-    gets_raw_json = callee.source.count("Any") > caller.source.count("Any")
+    # `Any` gets a value as it was sent, with no defaults filled in.
+    is_untyped = callee.source.count("Any") > caller.source.count("Any")
     for to_own, to_other in routes * CALLS:
         seed = random.random()
         for each in (caller, callee):
@@ -156,7 +156,7 @@ async def check_calls(
         result = plain(await call(cluster, to_other, caller.version, seed))
 
         # An old instance may ignore a new field, but a new one must lose nothing.
-        if is_old and (to_other is stub or not gets_raw_json):
+        if is_old and not is_untyped:
             meant, received = plain(caller.module.received[-1]), plain(callee.module.received[-1])
             assert is_within(meant, received)
         if is_old and to_other is stub:
