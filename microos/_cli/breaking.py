@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from microos._cli import completion
-from microos._cli.contracts import _is_running, load_contract, running_contracts
+from microos._cli.contracts import is_running, load_contract, running_contracts
 from microos._cli.derived import custom, nonempty, word_type
 from microos._cli.target import CommandTarget, click
 
@@ -43,7 +43,7 @@ def breaking(target: CommandTarget, new: str, against: str | None, version: str 
     from microos._contracts.changes import find_changes
 
     contract = load_contract(target, new)
-    if against is None or _is_running(against):
+    if against is None or is_running(against):
         running = running_contracts(target, against or contract.service, version)
         earlier = [(f"the running {old.service} {each}".rstrip(), old) for each, old in running]
     else:

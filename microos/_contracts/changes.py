@@ -74,7 +74,9 @@ def _without_http(flow: _Flow) -> _Flow:
 
 
 # Endpoints.
-_OLD_ARGUMENTS = _Flow(writer="old", is_output=False, affects=CALLERS, harmless=frozenset({"defaulted", "masked"}))
+_OLD_ARGUMENTS = _Flow(
+    writer="old", is_output=False, affects=CALLERS, harmless=frozenset({"defaulted", "masked"})
+)
 _NEW_ARGUMENTS = _Flow(
     writer="new",
     is_output=False,
@@ -162,7 +164,9 @@ class _ContractPair:
         writer, reader = self._old_definitions, self._new_definitions
         if flow.writer == "new":
             writer, reader = reader, writer
-        tolerated = flow.harmless | {"ignored", "defaulted"} if flow.is_opt_in else flow.harmless
+        tolerated = flow.harmless
+        if flow.is_opt_in:
+            tolerated |= {"ignored", "defaulted"}
         return SchemaComparison(writer, reader, tolerated, sends_defaults=flow.is_output)
 
     def _values(self, subject: str, root: str, old: Schema, new: Schema, *flows: _Flow) -> _Changes:
@@ -182,7 +186,9 @@ class _ContractPair:
             old, new = old_functions.get(name), new_functions.get(name)
             senders = CALLERS + WAITING if name in self._old.tasks else CALLERS
             if old is None:
-                yield ContractChange(subject, "", "was added", "compatible", INSTANCES, _LACKING_NOTE)
+                yield ContractChange(
+                    subject, "", "was added", "compatible", INSTANCES, _LACKING_NOTE
+                )
             elif new is None:
                 yield ContractChange(subject, "", "was removed", "breaking", senders)
             elif _kind(old) != _kind(new):
@@ -274,7 +280,7 @@ class _ContractPair:
 
     def _own_subscribers(self, subject: str, topic: str) -> _Changes:
         """Check that the old instances can read what the new ones publish."""
-        harmless = _NEW_VALUES.harmless | {"defaulted", "default"}
+        harmless: frozenset[MismatchKind] = _NEW_VALUES.harmless | {"defaulted", "default"}
         flow = _NEW_VALUES._replace(affects=INSTANCES, harmless=harmless)
         unchanged = _ContractPair(self._old, self._old)
         for subscription in self._old.subscriptions.values():
@@ -515,7 +521,9 @@ def _delivery(
         yield ContractChange(subject, "", f"now lists {topic}", "compatible")
     if old.durable != new.durable:
         change = f"changed from {old.durable} to {new.durable}"
-        note = "events may be missed" if old.durable else "it no longer gets `node.publish` messages"
+        note = (
+            "events may be missed" if old.durable else "it no longer gets `node.publish` messages"
+        )
         yield ContractChange(subject, "option durable", change, "breaking", senders, note)
     if old.group != new.group:
         change = f"changed from {old.group!r} to {new.group!r}"

@@ -29,8 +29,15 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from microos._contracts.alternatives import ANY, CONSTRAINTS, STRING, TYPED_FORMATS, SchemaDefinitions, show
 from microos._base.values.schemas import Schema
+from microos._contracts.alternatives import (
+    ANY,
+    CONSTRAINTS,
+    STRING,
+    TYPED_FORMATS,
+    SchemaDefinitions,
+    show,
+)
 
 MismatchKind = Literal[
     "values",  # The reader rejects some of the writer's values.
@@ -54,7 +61,14 @@ _ALTERNATIVES_SHOWN = 8
 _FITS, _TOLERATED, _UNKNOWN, _FAILS = range(4)
 _UNDERSTOOD = frozenset(
     {*CONSTRAINTS, "type", "const", "x-timezone", "items", "prefixItems", "uniqueItems"}
-    | {"properties", "required", "additionalProperties", "propertyNames", "x-keys", "contentEncoding"}
+    | {
+        "properties",
+        "required",
+        "additionalProperties",
+        "propertyNames",
+        "x-keys",
+        "contentEncoding",
+    }
 )
 
 
@@ -169,7 +183,10 @@ class SchemaComparison:
             tags = self._writer.tags(alternative)
             choice = self._new_condition(is_choice=True)
             for candidate, its_tags in types:
-                if has_integers and (alternative["type"], candidate["type"]) == ("integer", "number"):
+                if has_integers and (alternative["type"], candidate["type"]) == (
+                    "integer",
+                    "number",
+                ):
                     continue  # msgspec only tries the member for integers.
                 has_other_tag = any(its_tags.get(name, tag) != tag for name, tag in tags.items())
                 if not has_other_tag and _may_fit(alternative, candidate):
@@ -255,7 +272,9 @@ class SchemaComparison:
     def _compare_unknown(self, sent: Schema, accepted: Schema, keywords: set[str]) -> _Findings:
         for keyword in sorted(keywords):
             if not self._is_identical(sent.get(keyword), accepted.get(keyword)):
-                yield SchemaMismatch("unknown", "", _quote(sent, keyword), _quote(accepted, keyword))
+                yield SchemaMismatch(
+                    "unknown", "", _quote(sent, keyword), _quote(accepted, keyword)
+                )
 
     def _compare_items(self, sent: Schema, accepted: Schema) -> _Findings:
         positions = max(len(sent.get("prefixItems", ())), len(accepted.get("prefixItems", ())))
@@ -435,7 +454,9 @@ def _fits_range(sent: Schema, accepted: Schema) -> bool:
 
 def _tightness(schema: Schema, inclusive: str, exclusive: str, sign: int) -> tuple[float, bool]:
     """Return one end of a range and whether it is excluded, such that tighter ends are greater."""
-    ends = [(sign * schema[key], key == exclusive) for key in (inclusive, exclusive) if key in schema]
+    ends = [
+        (sign * schema[key], key == exclusive) for key in (inclusive, exclusive) if key in schema
+    ]
     if not ends:
         return -math.inf, False
     end, is_excluded = max(ends)
@@ -472,7 +493,7 @@ def _compare_other_entries(sent: Schema, accepted: Schema) -> _Findings:
 
 
 def _keys(schema: Schema) -> Any:
-    keys = schema.get("x-keys", schema.get("propertyNames", STRING))
+    keys: Any = schema.get("x-keys", schema.get("propertyNames", STRING))
     is_bare_constraint = isinstance(keys, dict) and keys and keys.keys() <= CONSTRAINTS.keys()
     return STRING | keys if is_bare_constraint else keys
 

@@ -325,7 +325,9 @@ def ring(length: int, last: str) -> ServiceContract:
     definitions: dict[str, Any] = {}
     for number in range(length):
         onward = {"$ref": f"#/$defs/{(number + 1) % length}"}
-        fields = {"a": onward, "b": onward} | ({"c": {"type": last}} if number == length - 1 else {})
+        fields = {"a": onward, "b": onward} | (
+            {"c": {"type": last}} if number == length - 1 else {}
+        )
         members = [{"type": "object", "properties": fields} for _ in range(2)]
         definitions[str(number)] = {"anyOf": members}
     events = {"t": DescribedEvent(value={"$ref": "#/$defs/0"})}

@@ -33,7 +33,7 @@ CALLS = 4
 
 
 class Provider:
-    """One version of a service. Each runs under its own name, so that one node can host them all."""
+    """One version of a service. Each has its own name, so that one node can host them all."""
 
     def __init__(self, name: str, version: versions.Version) -> None:
         self.version = version
@@ -227,6 +227,6 @@ WRONG_RULES = {
 def test_the_calls_expose_a_wrong_rule(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*WRONG_RULES[rule])
 
-    with pytest.raises(AssertionError, match="a compatible change broke a call"):  # noqa: PT012
+    with pytest.raises(AssertionError, match="a compatible change broke a call"):
         for seed in range(100):
             check_random_changes(seed, Counter())
