@@ -96,10 +96,11 @@ class SchemaDefinitions:
             if keywords == {"$ref"}:
                 pending.append((self.resolve(schema["$ref"]), discriminator))
             elif keywords in ({"anyOf"}, {"oneOf"}):
+                (union,) = keywords
                 match schema:
                     case {"discriminator": {"propertyName": str(name)}}:
                         discriminator = name
-                pending += [(each, discriminator) for each in reversed(schema[keywords.pop()])]
+                pending += [(each, discriminator) for each in reversed(schema[union])]
             else:
                 if key not in self._leaves:
                     self._leaves[key] = schema, _split(schema, discriminator)
