@@ -130,8 +130,8 @@ def _read(path: str) -> ServiceContract:
 
 def _describe_code(source: str) -> ServiceContract:
     from microos._cli.importing import TargetImportError, import_target
-    from microos._contracts.describe import describe
     from microos.service import Service
+    from microos.service._contract import describe
 
     try:
         with redirect_stdout(sys.stderr):  # What the module prints must not end up in the contract.

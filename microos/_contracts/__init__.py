@@ -4,6 +4,6 @@
     Service ─▶ describe ─▶ Contract┤
                                    └─▶ changes ◀─ an earlier Contract
 
-A contract collects the schemas that the endpoints already have (`_endpoints/types.py`), and from
+`service/_contract.py` collects the schemas that the endpoints have (`_endpoints/types.py`), from
 which the OpenAPI document is built too.
 """

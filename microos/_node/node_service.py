@@ -51,8 +51,8 @@ def node_service(kernel: Kernel, discovery: Discovery, services: Sequence[Servic
     @service.rpc(idempotent=True, internal=True)
     async def contract(name: str) -> str:
         """Return the contract of one of this node's services, as JSON."""
-        from microos._contracts.describe import describe  # Most nodes are never asked.
         from microos._contracts.document import format_contract
+        from microos.service._contract import describe  # Most nodes are never asked.
 
         kernel.access.require_scope("contracts", "microos:service:read")
         for each in services:

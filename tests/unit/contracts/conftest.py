@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from microos._contracts.describe import describe
 from microos._contracts.document import format_contract
 from microos._contracts.validation import parse_contract
+from microos.service._contract import describe
 
 
 @pytest.fixture(scope="session")

@@ -11,8 +11,8 @@ import pytest
 from microos import blocking
 from microos._contracts import subschema
 from microos._contracts.changes import find_changes
-from microos._contracts.describe import describe
 from microos._contracts.document import DescribedEvent, ServiceContract, format_contract
+from microos.service._contract import describe
 from microos.settings import Settings
 from tests.support.processes import eventually
 from tests.support.terminal import microos

@@ -22,8 +22,8 @@ from msgspec.structs import replace
 import microos
 from microos._contracts import subschema
 from microos._contracts.changes import ContractChange, find_changes
-from microos._contracts.describe import describe
 from microos._contracts.generator import generate_client
+from microos.service._contract import describe
 from microos.testing import Cluster
 from tests.support.simulator.scenario import run_cluster
 from tests.unit.contracts import versions

@@ -19,9 +19,9 @@ import microos
 import microos.blocking
 import microos.http
 from microos._cli.commands import run
-from microos._contracts.describe import describe
 from microos._contracts.document import format_contract
 from microos._contracts.validation import parse_contract
+from microos.service._contract import describe
 from microos.testing import eventually, nodes
 from tests.support.environments import ROOT
 from tests.unit.contracts import zoo

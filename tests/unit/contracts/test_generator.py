@@ -18,10 +18,10 @@ from typing import Any
 import pytest
 
 import microos.testing
-from microos._contracts.describe import describe
 from microos._contracts.document import format_contract
 from microos._contracts.generator import generate_client
 from microos._contracts.validation import parse_contract
+from microos.service._contract import describe
 from tests.support.environments import ROOT, environment_with
 from tests.unit.contracts import zoo
 
