@@ -12,7 +12,7 @@ SECTIONS = {
         "Application": "dev run",
         "Cluster": "overview status members doctor top console ring leave",
         "Service": "services health call route forget",
-        "Contract": "schema generate",
+        "Contract": "schema generate breaking",
         "Data": "config kv db",
         "Messaging": "publish subscribe event task",
         "Coordination": "lock leader locks unlock",

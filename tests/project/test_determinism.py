@@ -106,6 +106,8 @@ EXEMPT = {
     "metrics/_statsd.py": ("*", "a real socket"),
     "metrics/_otlp.py": ("*", "a real collector"),
     "_base/values/": ("*", "converts application values, which include times and UUIDs"),
+    "_contracts/alternatives.py": ("SchemaDefinitions", "caches schemas by identity"),
+    "_contracts/subschema.py": ("*", "compares durations, and caches schemas by identity"),
     "db/_table.py": ("*", "decides which types, such as times and UUIDs, can be indexed"),
     "_kernel/execution/handle.py": ("*", "tells the threads of an application apart"),
     "config/_typed.py": ("*", "converts durations"),
