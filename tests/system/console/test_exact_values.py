@@ -33,12 +33,18 @@ BIG = 1234567890123456789
 ledger = microos.Service("ledger")
 
 
+class FrozenAccount(microos.ConflictError):
+    account: int
+
+
 @ledger.rpc(idempotent=True)
 def echo(account: int, extra: Any = 1.0) -> list[Any]:
     """Return the <b>arguments</b>.
 
     Nothing is booked.
     """
+    if account < 0:
+        raise FrozenAccount("it is frozen", account=account)
     return [account, extra]
 
 
@@ -61,7 +67,8 @@ def console(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Any, Pag
         secret = node.auth.accounts.create("ann", scopes=["microos:admin"])
         token = node.auth.issue("ann", secret, ttl=3600).access_token
         browser = stack.enter_context(running_browser())
-        yield node, stack.enter_context(opened(browser, f"http://{server.address}/#token={token}"))
+        url = f"http://{server.address}/#token={token}"
+        yield node, stack.enter_context(opened(browser, url, " 409 .*/calls/ledger.echo"))
 
 
 def test_the_editor_changes_only_what_was_edited(console: tuple[Any, Page]) -> None:
@@ -161,6 +168,10 @@ def test_values_are_shown_and_sent_exactly(console: tuple[Any, Page], tmp_path: 
     dialog.get_by_label("account").fill(str(BIG))
     dialog.get_by_role("button", name="Call", exact=True).click()  # It needs no confirmation.
     expect(dialog.locator("pre")).to_have_text(f"[ {BIG}, 1.0 ]")
+    dialog.get_by_label("account").fill(str(-BIG))
+    dialog.get_by_role("button", name="Call", exact=True).click()
+    expect(dialog.get_by_role("alert")).to_contain_text("FrozenAccount: it is frozen")
+    expect(dialog.locator("pre")).to_contain_text(f'"account": {-BIG}')
     dialog.get_by_role("button", name="Close").click()
 
 
