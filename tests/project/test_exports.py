@@ -68,6 +68,8 @@ NODE_MODULES = (
 
 
 OPTIONAL = (
+    "microos._contracts.generator",
+    "microos._contracts.models",
     "microos.event._kafka",
     "microos._base.values.pydantic_support",
     *(
