@@ -242,6 +242,8 @@ def source_of(version: Version) -> str:
     def hint(type: Type) -> str:
         if type.kind in SCALARS:
             return type.kind
+        if type.kind == "set" and type.parts[0].kind not in SCALARS.keys() - {"Any"}:
+            raise TypeError("the items of a set must be hashable")
         if type.kind in CONTAINERS:
             return CONTAINERS[type.kind].format(hint(type.parts[0]), type.key)
         if type.kind == "union":
