@@ -260,6 +260,9 @@ class _ContractPair:
             if old.reason != new.reason:
                 change = f"changed from {old.reason!r} to {new.reason!r}"
                 yield ContractChange(subject, "reason", change, "breaking", CALLERS)
+            if old.http_status != new.http_status:  # Each web application uses its own copy.
+                change = f"changed from {old.http_status} to {new.http_status}"
+                yield ContractChange(subject, "http_status", change, "compatible")
             yield from self._values(subject, "", old.fields, new.fields, _NEW_RESULTS, _OLD_RESULTS)
 
     # Events.

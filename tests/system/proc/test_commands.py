@@ -245,6 +245,7 @@ services orders --history
 schema orders.place
 schema orders
 generate orders
+breaking orders
 health orders
 top
 metrics
