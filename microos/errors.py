@@ -33,7 +33,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Sequence
-from typing import Any, Self
+from typing import Any, Self, cast
 
 __all__ = [
     "CircuitOpenError",
@@ -119,16 +119,24 @@ class MicroosError(Exception):
     @property
     def error_name(self) -> str:
         """The stable name of the error's class, even if this process doesn't declare that class."""
-        received = vars(self).get("_received")
-        return str(received.names[0]) if received else _name_of(type(self))
+        return cast(str, vars(self).get("error_name", _stable_name(self)))
+
+    @error_name.setter
+    def error_name(self, value: str) -> None:
+        vars(self)["error_name"] = value  # A subclass may have its own use for these two names.
 
     @property
     def error_fields(self) -> dict[str, Any]:
         """The error's public attributes by name, even if this process doesn't declare its class."""
-        return {name: value for name, value in _state_of(self).items() if _is_public(name)}
+        fields = {name: value for name, value in _state_of(self).items() if _is_public(name)}
+        return cast(dict[str, Any], vars(self).get("error_fields", fields))
+
+    @error_fields.setter
+    def error_fields(self, value: dict[str, Any]) -> None:
+        vars(self)["error_fields"] = value
 
     def __repr__(self) -> str:
-        if self.error_name == _name_of(type(self)):
+        if _stable_name(self) == _name_of(type(self)):
             return super().__repr__()
         return f"<{super().__repr__()} for {self.error_name} {self.error_fields}>"
 
@@ -474,6 +482,11 @@ class SettingsError(MicroosError, ValueError):
 def _name_of(kind: type[MicroosError]) -> str:
     name: str = vars(kind).get("_declared_name", kind.__name__)
     return name
+
+
+def _stable_name(error: MicroosError) -> str:
+    received = vars(error).get("_received")
+    return str(received.names[0]) if received else _name_of(type(error))
 
 
 def _state_of(error: MicroosError) -> dict[str, Any]:

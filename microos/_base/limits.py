@@ -325,7 +325,7 @@ ENDPOINTS_PER_SERVICE = 1024
 RATE_LIMIT_KEYS = 100_000
 """The number of keys that one instance tracks for an endpoint's keyed rate limit."""
 
-SCHEMA_MAX = 64 * KIB
+SCHEMA_MAX = 256 * KIB
 """The maximum size of the JSON Schema that an endpoint publishes to other nodes."""
 
 DESCRIPTION_LENGTH = 1000

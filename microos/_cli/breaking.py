@@ -7,9 +7,10 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from microos._cli import completion
-from microos._cli.contracts import is_running, load_contract, running_contracts
+from microos._cli.contracts import is_service_name, load_contract, running_contracts
 from microos._cli.derived import custom, nonempty, word_type
-from microos._cli.target import CommandTarget, click
+from microos._cli.target import CommandTarget, click, write
+from microos._node.admin.output import StderrNotice
 
 if TYPE_CHECKING:
     from microos._contracts.changes import ContractChange
@@ -43,9 +44,11 @@ def breaking(target: CommandTarget, new: str, against: str | None, version: str 
     from microos._contracts.changes import find_changes
 
     contract = load_contract(target, new)
-    if against is None or is_running(against):
+    if against is None or is_service_name(against):
         running = running_contracts(target, against or contract.service, version)
         earlier = [(f"the running {old.service} {each}".rstrip(), old) for each, old in running]
+        if version is None:
+            _warn_of_lost_versions(target, against or contract.service, set(dict(running)))
     else:
         earlier = [(against, load_contract(target, against, version))]
 
@@ -57,6 +60,20 @@ def breaking(target: CommandTarget, new: str, against: str | None, version: str 
         "\n\n".join(_report(name, found) for name, found in results),
     )
     return 0 if is_compatible else 1
+
+
+def _warn_of_lost_versions(target: CommandTarget, service: str, running: set[str]) -> None:
+    """Name the versions that have recently crashed or hung, because they may come back."""
+    changes = target.call("changes", service=service)
+    lost = {each["before"]["version"] for each in changes if each.get("crashed")}
+    for version in sorted(lost - running):
+        write(
+            [
+                StderrNotice(
+                    f"warning: {service} {version} has stopped responding, so it isn't checked"
+                )
+            ]
+        )
 
 
 def _report(against: str, changes: list[ContractChange]) -> str:

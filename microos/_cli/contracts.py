@@ -52,7 +52,7 @@ def schema(target: CommandTarget, source: str, version: str | None, output: str 
     from microos._contracts.document import format_contract
 
     # A service's name may contain dots too.
-    if is_running(source) and "." in source and not target.call("instances", service=source):
+    if is_service_name(source) and "." in source and not target.call("instances", service=source):
         if version or output:
             raise click.UsageError("--version and --output apply to a service, not to an endpoint")
         target.run("schema", endpoint=source)
@@ -91,7 +91,7 @@ def load_contract(
     target: CommandTarget, source: str, version: str | None = None
 ) -> ServiceContract:
     """Return the contract in a file, that of a service in the code, or that of a running one."""
-    if is_running(source):
+    if is_service_name(source):
         return _only_running_contract(target, source, version)
     if version is not None:
         raise click.UsageError(f"--version applies to a running service, which {source} is not")
@@ -115,7 +115,7 @@ def _is_file(source: str) -> bool:
     return source.endswith(".json") or ("/" in source and ":" not in source)
 
 
-def is_running(source: str) -> bool:
+def is_service_name(source: str) -> bool:
     return not _is_file(source) and ":" not in source
 
 

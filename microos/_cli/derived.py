@@ -184,7 +184,7 @@ def _check_and_confirm(
     operation: AdminOperation, target: CommandTarget, arguments: dict[str, Any]
 ) -> None:
     """Validate the arguments, and confirm a destructive operation. This consumes `--yes`."""
-    if operation.scope == "microos:config:write":
+    if operation.scope.startswith("microos:config:") and "namespace" in operation.parameters:
         _require_clear_namespace()
     if operation.check:
         try:
@@ -198,7 +198,7 @@ def _check_and_confirm(
 
 
 def _require_clear_namespace() -> None:
-    """Keep a command in a staging shell from changing the default namespace by accident."""
+    """Keep a command in a staging shell from using the default namespace by accident."""
     selected = os.environ.get("MICROOS_CONFIG__NAMESPACE", "default")
     if selected != "default" and click.get_current_context().params["namespace"] is None:
         raise click.UsageError(

@@ -5,5 +5,6 @@
                                    └─▶ changes ◀─ an earlier Contract
 
 `service/_contract.py` collects the schemas that the endpoints have (`_endpoints/types.py`), from
-which the OpenAPI document is built too.
+which the OpenAPI document is built too. The result is a `ServiceContract`, whereas a
+`TypedContract` is the codec of one endpoint.
 """

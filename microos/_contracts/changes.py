@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from microos._base.values.schemas import Schema
 from microos._contracts.alternatives import SchemaDefinitions
 from microos._contracts.document import (
+    SCHEMA_KEYS,
     DescribedEndpoint,
     DescribedFunction,
     DescribedParameter,
@@ -97,23 +98,23 @@ _OLD_RESULTS = _Flow(
 _RENDERED_RESULTS = _NEW_RESULTS._replace(note="this applies to HTTP callers")
 
 # Tasks and events.
-_NEW_VALUES = _without_http(_NEW_RESULTS)
-_OLD_VALUES = _without_http(_OLD_RESULTS)
-_OLD_MESSAGES = _without_http(_OLD_ARGUMENTS)
-_NEW_MESSAGES = _without_http(_NEW_ARGUMENTS)
-_WAITING_ARGUMENTS = _OLD_MESSAGES._replace(affects=CALLERS + WAITING)
-_NEW_TASKS = _NEW_MESSAGES._replace(
+_NEW_OUTPUTS = _without_http(_NEW_RESULTS)
+_OLD_OUTPUTS = _without_http(_OLD_RESULTS)
+_OLD_INPUTS = _without_http(_OLD_ARGUMENTS)
+_NEW_INPUTS = _without_http(_NEW_ARGUMENTS)
+_WAITING_ARGUMENTS = _OLD_INPUTS._replace(affects=CALLERS + WAITING)
+_NEW_TASKS = _NEW_INPUTS._replace(
     note="old instances leave a task that uses it to new ones, so it fails after a rollback"
 )
 _STORED_RESULTS = _Flow(
     writer="old",
     is_output=True,
     affects=INSTANCES + WAITING,
-    harmless=_OLD_VALUES.harmless | {"defaulted"},
+    harmless=_OLD_OUTPUTS.harmless | {"defaulted"},
     note="new code cannot read the results that old instances have stored",
 )
-_OLD_EVENTS = _OLD_VALUES._replace(
-    note="old instances and retained events still have the old form, which subscribers must accept"
+_STORED_EVENTS = _STORED_RESULTS._replace(
+    note="an updated subscriber cannot read the events that old instances have published"
 )
 
 _CONSEQUENCES: dict[MismatchKind, str] = {
@@ -227,7 +228,7 @@ class _ContractPair:
                 rendered = _rendered(old), _rendered(new)
                 yield from self._values(subject, root, *rendered, _RENDERED_RESULTS)
         else:
-            flows = _NEW_VALUES, _STORED_RESULTS, _OLD_VALUES
+            flows = _NEW_OUTPUTS, _STORED_RESULTS, _OLD_OUTPUTS
             yield from self._values(subject, root, *results, *flows)
 
     # Errors.
@@ -278,13 +279,14 @@ class _ContractPair:
                 yield ContractChange(subject, "", "was added", "compatible")
             else:
                 values = old.value, new.value
-                yield from self._values(subject, "value", *values, _NEW_VALUES, _OLD_EVENTS)
+                flows = _NEW_OUTPUTS, _STORED_EVENTS, _OLD_OUTPUTS
+                yield from self._values(subject, "value", *values, *flows)
             yield from self._own_subscribers(subject, topic)
 
     def _own_subscribers(self, subject: str, topic: str) -> _Changes:
         """Check that the old instances can read what the new ones publish."""
-        harmless: frozenset[MismatchKind] = _NEW_VALUES.harmless | {"defaulted", "default"}
-        flow = _NEW_VALUES._replace(affects=INSTANCES, harmless=harmless)
+        harmless: frozenset[MismatchKind] = _NEW_OUTPUTS.harmless | {"defaulted", "default"}
+        flow = _NEW_OUTPUTS._replace(affects=INSTANCES, harmless=harmless)
         unchanged = _ContractPair(self._old, self._old)
         for subscription in self._old.subscriptions.values():
             if not matches_any(subscription.topics, topic):
@@ -305,13 +307,13 @@ class _ContractPair:
         }
         for name, old in self._old.subscriptions.items():
             subject = f"subscription {self._old.service}.{name}"
-            flow = _WAITING_ARGUMENTS if old.durable else _OLD_MESSAGES
+            flow = _WAITING_ARGUMENTS if old.durable else _OLD_INPUTS
             new = self._new.subscriptions.get(name) or _take_renamed(old, added)
             if new is None:
                 yield ContractChange(subject, "", "was removed", "breaking", flow.affects)
                 continue
             yield from _delivery(subject, old, new, flow.affects)
-            yield from self._values(subject, "value", old.value, new.value, flow, _NEW_MESSAGES)
+            yield from self._values(subject, "value", old.value, new.value, flow, _NEW_INPUTS)
         for name in added:
             subject = f"subscription {self._old.service}.{name}"
             yield ContractChange(subject, "", "was added", "compatible")
@@ -429,10 +431,11 @@ def _positions(parameters: dict[str, DescribedParameter]) -> dict[str, int]:
     return {name: position for position, name in enumerate(positional, 1)}
 
 
-_OPTIONS = (
-    *("timeout", "idempotent", "scope", "public", "rate", "burst", "shared", "wait", "rate_key"),
-    *("attempts", "at_most_once", "global_concurrency", "cron"),
-)
+_OPTIONS = [
+    name
+    for name in dict.fromkeys(DescribedEndpoint.__struct_fields__ + DescribedTask.__struct_fields__)
+    if name not in (*SCHEMA_KEYS, "description", "raises")
+]
 
 
 def _options(

@@ -12,6 +12,9 @@ from msgspec import Meta, Struct, field
 
 from microos._base.values.schemas import Schema
 
+SCHEMA_KEYS = ("arguments", "keywords", "takes", "returns", "yields", "rendered")
+"""The fields of a function that hold schemas."""
+
 Seconds = Annotated[float, Meta(gt=0)] | Literal["inf"]
 
 

@@ -1,7 +1,7 @@
 """Writes the Python module with which another code base uses a service.
 
-Invariant: text from the contract only enters the source through `source.py`, or as a parameter's
-name, which `validation.py` has checked to be an identifier.
+Invariant: text from the contract only enters the source through `source.py`, or as the name of a
+parameter or an error's field, which `validation.py` has checked to be an identifier.
 
 The stubs set neither `idempotent` nor `timeout`, so they follow the instance that they call.
 """
@@ -97,13 +97,24 @@ class _ClientWriter:
         scope = NameScope(fields)
         this = scope.claim("self")
         message = scope.claim("message")
-        keywords = [f"{field}: {self._models.annotation(fields[field])}" for field in fields]
+        keywords = []
+        for field, schema in fields.items():
+            keyword = f"{field}: {self._models.annotation(schema)}"
+            if default := self._models.default(schema):
+                keyword += f" = {default}"
+                # An older instance doesn't send the field, and `__init__` doesn't run for it.
+                if field not in USED_NAMES:
+                    yield f"    {keyword}"
+            keywords.append(keyword)
         yield f"    def __init__({this}, {message}: str = '', *, {', '.join(keywords)}) -> None:"
         yield f"        microos.MicroosError.__init__({this}, {message})"
         yield from (f"        {this}.{field} = {field}" for field in fields)
 
     def _stub(self, name: str, function: DescribedFunction) -> Iterator[str]:
-        options = [literal(f"{self._contract.service}.{name}")]
+        options = [
+            literal(f"{self._contract.service}.{name}"),
+            f"task={name in self._contract.tasks}",
+        ]
         if function.raises:
             options.append(
                 f"raises=[{', '.join(self._error_names[each] for each in function.raises)}]"
@@ -111,14 +122,11 @@ class _ClientWriter:
         result = self._models.annotation(function.result)
         if function.yields is not None:
             result = f"AsyncIterator[{result}]"
-        description = function.description
-        if name in self._contract.tasks:
-            description += "\n\nThis is a task, so pass it to `node.tasks.enqueue`."
 
         yield f"@microos.remote({', '.join(options)})"
         yield f"async def {self._function_names[name]}({self._parameters(function)}) -> {result}:"
-        if description:
-            yield f"    {literal(description.strip())}"
+        if function.description:
+            yield f"    {literal(function.description)}"
         yield "    raise NotImplementedError"
         if function.yields is not None:
             yield "    yield"

@@ -158,7 +158,7 @@ class GeneratedModels:
                     return self._hole(lambda item: f"set[{item}]", items_outline)
                 return {"type": "array", "items": items_outline}
             case "object":
-                keys = self._outline(schema.get("x-keys", {"type": "string"}))
+                keys = self._key_outline(schema.get("x-keys", {"type": "string"}))
                 entries = self._outline(schema.get("additionalProperties", {}))
                 return self._hole(lambda key, value: f"dict[{key}, {value}]", keys, entries)
             case "date-time" if "x-timezone" in schema:
@@ -170,6 +170,12 @@ class GeneratedModels:
             case "any":
                 return {}
         return {"type": kind} if kind in _PLAIN_CLASSES else {"type": "string", "format": kind}
+
+    def _key_outline(self, schema: Schema) -> Schema:
+        if _kind_of(schema) != "array":
+            return self._outline(schema)
+        hashable = "frozenset[{}]" if schema.get("uniqueItems") else "tuple[{}, ...]"
+        return self._hole(hashable.format, self._outline(schema.get("items", {})))
 
     def _hole(self, fill: Callable[..., str], *parts: Schema) -> Schema:
         """Return an outline whose type will be `fill`'s result, given the types of `parts`."""
@@ -210,19 +216,20 @@ class GeneratedModels:
     def _finish_model(self, model: Schema, written: ast.ClassDef) -> None:
         has_alias = False
         has_unknown_default = False
+        never_none = []
         for key, field in zip(self._field_names(model), _fields_of(written), strict=True):
             schema = model["properties"][key]
             annotation = ast.unparse(field.annotation)
 
-            default = None
-            if _kind_of(schema) == "literal" and len(_values(schema)) == 1:
-                default = literal(_values(schema)[0])  # A union's tag.
-            elif key not in model.get("required", ()):
-                default = self.default(schema)
-                if default is None:
-                    has_unknown_default = True
-                    annotation = annotation.removesuffix(" | None") + " | None"
-                    default = "None"
+            if key in model.get("required", ()):
+                is_tag = _kind_of(schema) == "literal" and len(_values(schema)) == 1
+                default = literal(_values(schema)[0]) if is_tag else None
+            elif (default := self.default(schema)) is None:
+                has_unknown_default = True
+                default = "None"
+                if not self._accepts_none(schema):
+                    never_none.append(key)
+                    annotation += " | None"
 
             options = []
             if ast.unparse(field.target) != key:
@@ -238,7 +245,13 @@ class GeneratedModels:
         if has_alias:  # Type checkers expect the attribute's name in the constructor.
             written.keywords.append(ast.keyword("validate_by_name", ast.Constant(True)))
         if has_unknown_default:
-            written.body += ast.parse(f"{OMITS_UNSET} = True").body
+            written.body += ast.parse(f"{OMITS_UNSET} = {literal(tuple(never_none))}").body
+
+    def _accepts_none(self, schema: Schema) -> bool:
+        if "$ref" in schema:
+            definition = self._definitions[_referred(schema)]
+            return not _is_class(definition) and self._value(definition, None) == "None"
+        return self._value(schema, None) == "None"
 
     def _aliases(self, aliases: Mapping[str, Schema]) -> list[str]:
         """Define each alias after those that it needs, or in quotes if it is recursive."""
@@ -271,6 +284,13 @@ class GeneratedModels:
                 if value in values and name in self._enum_members:
                     return f"{self._names[name]}.{self._enum_members[name][values.index(value)]}"
             case "union":
+                kinds = set(map(_kind_of, _members(schema))) - {"null"}
+                if (
+                    value is not None
+                    and len(kinds) > 1
+                    and not kinds <= {*_PLAIN_CLASSES, "literal"}
+                ):
+                    return None  # In `date | str`, a string could stand for either.
                 sources = [self._value(each, value) for each in _members(schema)]
                 return next(filter(None, sources), None)
             case "literal" if value in _values(schema):
@@ -343,8 +363,10 @@ def _tuple(items: list[Schema]) -> Schema:
 def _enum_outline(schema: Schema) -> Schema:
     values = schema["enum"]
     given_names = schema.get("x-enum-varnames", [])
+    if len(given_names) != len(values):
+        given_names = values
     scope = NameScope([*dir(str), *dir(int), "name", "value", "mro"])
-    names = [scope.claim(str(each)) for each in (given_names + values)[: len(values)]]
+    names = [scope.claim(str(each)) for each in given_names]
     outline: Schema = {"enum": list(range(len(values))), "x-enum-varnames": names}
     if all(type(value) is str for value in values):
         return outline | {"type": "string", "enum": names}

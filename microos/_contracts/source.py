@@ -27,7 +27,18 @@ import microos
 PROVIDER_DEFAULT = "PROVIDER_DEFAULT"
 """Stands for a parameter's default that the contract doesn't give, or that has no literal."""
 
-BUILT_IN_TYPES = ("bool", "bytes", "dict", "float", "int", "list", "set", "str", "tuple")
+BUILT_IN_TYPES = (
+    "bool",
+    "bytes",
+    "dict",
+    "float",
+    "frozenset",
+    "int",
+    "list",
+    "set",
+    "str",
+    "tuple",
+)
 USED_NAMES = frozenset(
     [
         *(each.name for each in ast.walk(ast.parse(IMPORTS)) if isinstance(each, ast.alias)),

@@ -244,7 +244,7 @@ class SchemaComparison:
             return
 
         yield from self._compare_unknown(sent, accepted, {*sent, *accepted} - _UNDERSTOOD)
-        if sent.get("format") == "password" != accepted.get("format"):
+        if sent.get("format") == "password" and accepted.get("format") != "password":
             yield SchemaMismatch("masked")
         encodings = [str(each.get("contentEncoding", "text")) for each in (sent, accepted)]
         if encodings[0] != encodings[1]:

@@ -205,7 +205,7 @@ class _SchemaChecker:
             raise ValueError(f"{place}: the type is nested too deeply")
         if UNDESCRIBED in schema:
             raise ValueError(
-                f"{place}: {schema[UNDESCRIBED]}; use another type, or describe this one with "
+                f"{place}: {schema[UNDESCRIBED]}; change that, or describe the type with "
                 "pydantic's WithJsonSchema"
             )
         for keyword, content in schema.items():

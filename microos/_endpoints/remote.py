@@ -233,6 +233,7 @@ class RemoteDecorator(msgspec.Struct, frozen=True):
     idempotent: bool | None
     timeout: float | None
     raises: Sequence[type[MicroosError]]
+    task: bool | None
 
     def __call__(self, function: F) -> F:
         """Return a stub for the endpoint whose signature `function` describes."""
@@ -245,6 +246,7 @@ class RemoteDecorator(msgspec.Struct, frozen=True):
             timeout=self.timeout,
             raises=self.raises,
         )
+        declaration.stands_for_task = self.task
 
         @wraps(function)
         def call(*arguments: Any, **keywords: Any) -> Any:
@@ -261,6 +263,7 @@ def remote(
     idempotent: bool | None = ...,
     timeout: float | None = ...,
     raises: Sequence[type[MicroosError]] = ...,
+    task: bool | None = ...,
 ) -> Callable[[F], F]: ...
 @overload
 def remote(
@@ -270,6 +273,7 @@ def remote(
     idempotent: bool | None = ...,
     timeout: float | None = ...,
     raises: Sequence[type[MicroosError]] = ...,
+    task: bool | None = ...,
 ) -> RemoteStream[T]: ...
 @overload
 def remote(
@@ -279,6 +283,7 @@ def remote(
     idempotent: bool | None = ...,
     timeout: float | None = ...,
     raises: Sequence[type[MicroosError]] = ...,
+    task: bool | None = ...,
 ) -> Remote[R]: ...
 @overload
 def remote(
@@ -288,6 +293,7 @@ def remote(
     idempotent: bool | None = ...,
     timeout: float | None = ...,
     raises: Sequence[type[MicroosError]] = ...,
+    task: bool | None = ...,
 ) -> Remote[None]: ...
 @overload
 def remote(
@@ -297,6 +303,7 @@ def remote(
     idempotent: bool | None = ...,
     timeout: float | None = ...,
     raises: Sequence[type[MicroosError]] = ...,
+    task: bool | None = ...,
 ) -> Remote[Any]: ...
 def remote(
     name: str,
@@ -306,6 +313,7 @@ def remote(
     idempotent: bool | None = None,
     timeout: float | None = None,
     raises: Sequence[type[MicroosError]] = (),
+    task: bool | None = None,
 ) -> Any:
     """Declare a client stub for an endpoint, so that you can call it without importing its handler.
 
@@ -323,6 +331,8 @@ def remote(
         timeout: The default timeout for calls, in seconds. Defaults to the endpoint's own.
         raises: The classes to raise for the endpoint's errors of the same names. By default, any
             class of that name in this process catches an error.
+        task: True if the stub may only be enqueued, and False if it may only be called. By default,
+            both are allowed.
 
     Returns:
         A `Remote` if you pass `returns`, a `RemoteStream` if you pass `yields`, and otherwise a
@@ -344,7 +354,7 @@ def remote(
         5
     """
     if returns is UNSET and yields is UNSET:
-        return RemoteDecorator(name, idempotent, timeout, raises)
+        return RemoteDecorator(name, idempotent, timeout, raises, task)
     if returns is not UNSET and yields is not UNSET:
         raise TypeError(
             f"{name}: specify either returns=TYPE or, for a streaming endpoint, yields=TYPE"
@@ -358,6 +368,7 @@ def remote(
     contract = TypedContract(
         name, result_type, yields=is_stream, idempotent=idempotent, timeout=timeout, raises=raises
     )
+    contract.stands_for_task = task
     return RemoteStream(contract) if is_stream else Remote(contract)
 
 
@@ -371,6 +382,10 @@ def contract_of(callee: object) -> TypedContract:
     if isinstance(declared, Endpoint) and declared.is_subscriber:
         raise TypeError(f"cannot call {declared.name}: {declared.usage}")
     if isinstance(declared, TypedContract):
+        if declared.stands_for_task:
+            raise TypeError(
+                f"cannot call {declared.name}: it is a task; use node.tasks.enqueue(...)"
+            )
         return declared
     if isinstance(callee, RemoteDecorator):
         raise TypeError(

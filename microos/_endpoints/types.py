@@ -31,8 +31,9 @@ import msgspec
 
 from microos._base import limits
 from microos._base.exceptions import is_microos_module
+from microos._base.signatures import signature_of
 from microos._base.values import UNTYPED, codec_of, hints_of
-from microos._base.values.schemas import SharedDefinitions, in_stable_order
+from microos._base.values.schemas import SharedDefinitions, in_stable_order, is_finite
 from microos.errors import MicroosError
 from microos.router._error_classes import declared_fields, error_name
 
@@ -398,7 +399,7 @@ def _describe_parameters(
 
 
 def _add_default(name: str, parameter: HandlerParameter, parameter_schema: dict[str, Any]) -> None:
-    if parameter.required or parameter.is_stream:
+    if parameter.required or parameter.is_stream or not is_finite(parameter.default):
         return
     if parameter.field and parameter.field.default_factory:
         return  # Its value may differ each time, but equal signatures must have equal schemas.
@@ -428,6 +429,10 @@ def _describe_errors(
             field: codec_of(hint, f"{name}: `{class_name}.{field}`").json_schema(definitions)
             for field, hint in declared_fields(kind).items()
         }
+        defaults = _simple_defaults(kind)
+        for field in properties.keys() & defaults.keys():
+            properties[field]["default"] = defaults[field]
+        required = sorted(properties.keys() - defaults.keys())
         described[class_name] = {
             "description": _description(kind),
             "bases": [
@@ -435,9 +440,19 @@ def _describe_errors(
             ],
             "reason": _class_attribute(kind, "reason", str) or "",
             "http_status": _class_attribute(kind, "http_status", int),
-            "fields": {"type": "object", "properties": properties, "required": sorted(properties)},
+            "fields": {"type": "object", "properties": properties, "required": required},
         }
     return described
+
+
+def _simple_defaults(kind: type[MicroosError]) -> dict[str, Any]:
+    """Return the constants of an error's class and the defaults of its constructor, if scalar."""
+    values = dict(inspect.getmembers_static(kind))
+    values |= {name: each.default for name, each in signature_of(kind.__init__).parameters.items()}
+    simple = (str, int, float, bool, type(None))
+    return {
+        name: value for name, value in values.items() if type(value) in simple and is_finite(value)
+    }
 
 
 def _class_attribute(kind: type, name: str, expected: type) -> Any:

@@ -30,7 +30,14 @@ from microos.config._layers import (
     merge,
 )
 from microos.config._messages import ConfigCommand, DeleteDocument, PatchDocument, PutDocument
-from microos.config._paths import Namespaces, document_name, parse_path, reject_namespace_prefix
+from microos.config._paths import (
+    BUILT_IN,
+    DEFAULT,
+    Namespaces,
+    document_name,
+    parse_path,
+    reject_namespace_prefix,
+)
 from microos.config._secrets import (
     SecretReader,
     SecretsMode,
@@ -302,6 +309,14 @@ class ClusterDocuments:
                 "masked secret; update the non-secret fields individually"
             )
 
+        self._require_secrets_kept(path, data, namespace, is_secret=is_secret)
+        # A process that overlays this namespace may be writing back a secret that it inherited.
+        if namespace not in (DEFAULT, BUILT_IN):
+            self._require_secrets_kept(path, data, DEFAULT, is_secret=is_secret)
+
+    def _require_secrets_kept(
+        self, path: str, data: bytes, namespace: str, *, is_secret: bool
+    ) -> None:
         name, *fields = path.split(".")
         item = self.state_machine.get(namespace, name)
         if item is None or not may_contain_secrets(item.document):

@@ -7,6 +7,7 @@ the overrides, and notifies a document's watchers whenever the document changes 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -38,7 +39,7 @@ from microos.config._paths import (
     reject_namespace_prefix,
 )
 from microos.config._typed import parse_assignments
-from microos.errors import LimitError
+from microos.errors import LimitError, MicroosError
 from microos.raft.composite import StateMachineRestored
 from microos.settings import ConfigSettings
 
@@ -91,6 +92,17 @@ class ConfigResolver:
             self._add_files_and_url(settings)
         if settings.values:
             self._above.append(self.environment())
+        if settings.namespace != DEFAULT:
+            kernel.tasks.on_start(self._warn_of_empty_namespace)
+
+    async def _warn_of_empty_namespace(self) -> None:
+        """A misspelled namespace would otherwise get the default values without a word."""
+        namespace = self._selected[-1]
+        with suppress(MicroosError):  # The node may stop before it is ever ready.
+            await self._kernel.readiness.wait_ready()
+            if not self._state_machine.names(namespace):
+                observe = self._kernel.runtime.observe
+                log_event(observe, "warning", "config.namespace_empty", namespace=namespace)
 
     def namespaces(self, namespace: str | None) -> Namespaces:
         """Return what a `namespace` argument means: that one alone, or else those of the node."""

@@ -216,6 +216,7 @@ class ConfigValue(Handle, Generic[T]):
             "warning",
             "config.value_ignored",
             path=self._path,
+            namespace=self._namespaces[-1],
             reason=reason,
         )
 

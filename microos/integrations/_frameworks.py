@@ -27,7 +27,7 @@ from microos.errors import (
     UnavailableError,
 )
 from microos.router._error_classes import capture, is_application_error
-from microos.rpc.failure import shown_fields
+from microos.rpc.failure import is_declared_error, shown_fields
 from microos.trace._web import _record_handled_exception
 
 logger = logging.getLogger("microos.http")
@@ -58,7 +58,8 @@ def public_response(error: MicroosError, method: str, path: str) -> RawResponse:
     elif kind == "rejected":
         failure.update(type=error.error_name, reason=error.reason, message=str(error))
         capture(error)
-        if fields := shown_fields(error):
+        # An attribute such as `user` may hold anything, and anyone can be the visitor.
+        if is_declared_error(error) and (fields := shown_fields(error)):
             failure["fields"] = fields
     headers = {"Content-Type": "application/json", "Cache-Control": "no-store"}
     if status == 401:

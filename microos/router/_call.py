@@ -213,7 +213,7 @@ class CallDispatcher:
                 now = self._scheduler.now()
 
             if self.has_middleware:
-                _mark(call, is_repeatable=endpoint.is_idempotent(contract.idempotent))
+                _set_repeatable(call, is_repeatable=endpoint.is_idempotent(contract.idempotent))
                 with span.as_current():
                     result = await self._run_middleware(call)
             else:
@@ -334,7 +334,7 @@ class CallDispatcher:
         call.instance = attempt.instance
         if not may_have_run:
             claim = call._contract.idempotent
-            _mark(call, is_repeatable=endpoint.is_idempotent_on(attempt.instance, claim))
+            _set_repeatable(call, is_repeatable=endpoint.is_idempotent_on(attempt.instance, claim))
         return EncodedCall(call, body, endpoint, endpoint.policy.retry, attempt)
 
     async def _retry(self, encoded: EncodedCall, failure: MicroosError) -> Any:
@@ -464,7 +464,9 @@ class CallDispatcher:
                     # Rebuilding the application's exception class runs its code, so it needs the
                     # executor.
                     raises = getattr(call._contract, "raises", ())
-                    to_raise = await self._executor(partial(restore, to_raise, raises))
+                    is_stub = getattr(call._contract, "is_stub", True)
+                    rebuild = partial(restore, to_raise, raises, is_stub=is_stub)
+                    to_raise = await self._executor(rebuild)
                     # A plain `raise` would add `error` to the traceback, as the context.
                     raise to_raise from to_raise.__cause__
                 if to_raise is error:
@@ -566,7 +568,7 @@ def _is_hedge_due(encoded: EncodedCall, newest: RoutedAttempt, now: float) -> bo
     return len(endpoint.candidates) > 1 and now - newest.since >= delay
 
 
-def _mark(call: OutgoingCall, *, is_repeatable: bool) -> None:
+def _set_repeatable(call: OutgoingCall, *, is_repeatable: bool) -> None:
     """Decide whether a call may be repeated. This must not change once it may have run."""
     if is_repeatable:
         call._flags |= REPEATABLE
@@ -595,7 +597,7 @@ def _route_retry(encoded: EncodedCall, failure: MicroosError, now: float) -> Rou
     attempt = endpoint.begin(candidate, now, call.key, call._selector)
     if not call._may_have_run:
         claim = False if encoded.was_refused else call._contract.idempotent
-        _mark(call, is_repeatable=endpoint.is_idempotent_on(attempt.instance, claim))
+        _set_repeatable(call, is_repeatable=endpoint.is_idempotent_on(attempt.instance, claim))
         retry_state.idempotent = call.idempotent
     return attempt
 

@@ -32,7 +32,15 @@ import msgspec
 from microos._base.exceptions import ORIGIN, RAISED_AS, is_microos_module
 from microos._base.values import UNTYPED, Codec, codec_of
 from microos._base.values.secrets import MASK, add_marker, mask, split_marker
-from microos.errors import MicroosError, _add_attributes, _causes, _is_public, _name_of, _state_of
+from microos.errors import (
+    MicroosError,
+    _add_attributes,
+    _causes,
+    _is_public,
+    _name_of,
+    _stable_name,
+    _state_of,
+)
 from microos.rpc.failure import CAPTURED, LOAD, RECEIVED
 from microos.rpc.messages import CLASSES_MAX, ErrorSubclass
 
@@ -41,8 +49,11 @@ logger = logging.getLogger("microos.router")
 LOCAL_ATTRIBUTES = (LOAD, ORIGIN, RAISED_AS, CAPTURED, RECEIVED)
 """Attributes that are only meaningful within this process."""
 
-DECLARED = b"d"
-UNDECLARED = b"u"
+IS_DECLARED = "_is_declared"
+"""The attribute of a class that some `raises` lists."""
+
+WITH_TYPE = b"d"
+WITHOUT_TYPE = b"u"
 """Prefix bytes that indicate whether an attribute was encoded using its type annotation."""
 
 
@@ -67,7 +78,7 @@ def error_name(kind: type[MicroosError]) -> str:
 def declared_errors(
     endpoint: str, raises: Iterable[type[MicroosError]]
 ) -> tuple[type[MicroosError], ...]:
-    """Validate the `raises` option of an endpoint or a stub."""
+    """Validate the `raises` option of an endpoint or a stub, and mark its classes."""
     if not isinstance(raises, list | tuple):
         raise TypeError(f"{endpoint}: raises must be a list of error classes, got {raises!r}")
     classes: dict[str, type[MicroosError]] = {}
@@ -82,6 +93,7 @@ def declared_errors(
                 f"{endpoint}: raises lists two errors named {error_name(kind)!r}, which callers "
                 "cannot tell apart; rename one of them"
             )
+        type.__setattr__(kind, IS_DECLARED, True)
     return tuple(classes.values())
 
 
@@ -160,7 +172,9 @@ def capture(error: MicroosError) -> None:
 def _serialize(error: MicroosError) -> ErrorSubclass:
     kind = type(error)
     names = [error_name(base) for base in kind.__mro__ if _is_application_class(base)]
-    original = vars(error).get(RECEIVED) or ErrorSubclass(names[:CLASSES_MAX], {})
+    original = vars(error).get(RECEIVED) or ErrorSubclass(
+        names[:CLASSES_MAX], {}, path=_path(kind), is_declared=hasattr(kind, IS_DECLARED)
+    )
     fields = dict(original.fields)
     shown = dict(original.shown or {})
     for name, value in _attributes(error).items():
@@ -173,7 +187,7 @@ def _serialize(error: MicroosError) -> ErrorSubclass:
             with suppress(Exception):  # Not every value has a JSON form.
                 plain = MASK if was_masked else _show(_codec(kind, name), value, field)
                 shown[name] = msgspec.json.encode(plain)
-    return ErrorSubclass(original.names, fields, shown)
+    return msgspec.structs.replace(original, fields=fields, shown=shown)
 
 
 def _is_as_received(error: MicroosError, name: str, field: bytes) -> bool:
@@ -208,17 +222,17 @@ def _encode(kind: type[MicroosError], name: str, value: object) -> bytes:
     codec = _codec(kind, name)
     if codec.hint is not Any:
         with suppress(Exception):
-            return DECLARED + codec.encode(value)
+            return WITH_TYPE + codec.encode(value)
     with suppress(Exception):
-        return UNDECLARED + UNTYPED.encode(value)
+        return WITHOUT_TYPE + UNTYPED.encode(value)
     return b""
 
 
 def _show(declared: Codec[Any], value: object, field: bytes) -> Any:
     """Return a field as plain JSON data without its secrets, given what `_encode` made of it."""
-    if declared.declares_secrets and not field.startswith(DECLARED):
+    if declared.declares_secrets and not field.startswith(WITH_TYPE):
         return MASK
-    codec = declared if field.startswith(DECLARED) else UNTYPED
+    codec = declared if field.startswith(WITH_TYPE) else UNTYPED
     secrets = codec.secrets_in(value)
     if not all(isinstance(secret, str) for secret in secrets):
         return MASK  # It would have another form in JSON, where we couldn't find it.
@@ -229,24 +243,32 @@ def _show(declared: Codec[Any], value: object, field: bytes) -> Any:
 # Caller side.
 
 
-def restore(error: MicroosError, raises: Sequence[type[MicroosError]] = ()) -> MicroosError:
+def restore(
+    error: MicroosError, raises: Sequence[type[MicroosError]] = (), *, is_stub: bool = True
+) -> MicroosError:
     """Rebuild a received error and its causes, so that the classes of their names catch them.
 
     Args:
         raises: The stub's classes, which take precedence over others of the same names.
+        is_stub: False if the caller has imported the handler. The very class that was raised then
+            takes precedence too, so that `except orders.NotFound` lets `users.NotFound` pass.
     """
     cause = None
     for each in reversed([*_causes(error)]):
-        restored = _restore(each, raises) if RECEIVED in vars(each) else each
+        restored = _restore(each, raises, is_stub) if RECEIVED in vars(each) else each
         object.__setattr__(restored, "__cause__", cause)
         cause = restored
     return restored
 
 
-def _restore(received: MicroosError, raises: Sequence[type[MicroosError]]) -> MicroosError:
+def _restore(
+    received: MicroosError, raises: Sequence[type[MicroosError]], is_stub: bool
+) -> MicroosError:
     built_in = vars(received).setdefault(RAISED_AS, type(received))
-    preferred = [base for kind in raises for base in kind.__mro__ if _is_application_class(base)]
     known = _application_classes()
+    if not is_stub:
+        raises = [kind for kind in known if _path(kind) == vars(received)[RECEIVED].path] or raises
+    preferred = [base for kind in raises for base in kind.__mro__ if _is_application_class(base)]
     matches: list[type[MicroosError]] = []
     for name in vars(received)[RECEIVED].names:
         named = [kind for kind in preferred if error_name(kind) == name]
@@ -280,10 +302,15 @@ def _application_classes() -> list[type[MicroosError]]:
     return list(reversed(classes.values()))
 
 
-def _misfit(kind: type[MicroosError], received: MicroosError) -> tuple[int, bool]:
+def _misfit(kind: type[MicroosError], received: MicroosError) -> tuple[bool, int, bool]:
     """Rank the classes of one name. The first supplies the methods and the types of the fields."""
     sent = set(filter(_is_public, vars(received)[RECEIVED].fields))
-    return len(sent.symmetric_difference(declared_fields(kind))), kind.reason != received.reason
+    is_copy = _path(kind) != vars(received)[RECEIVED].path
+    return (
+        is_copy,
+        len(sent.symmetric_difference(declared_fields(kind))),
+        kind.reason != received.reason,
+    )
 
 
 def _new_error(classes: tuple[type[MicroosError], ...], args: tuple[Any, ...]) -> MicroosError:
@@ -383,15 +410,15 @@ def _decode(error: MicroosError, name: str) -> Any:
     sent: ErrorSubclass = vars(error)[RECEIVED]
     field = sent.fields[name]
     codec = _codec(type(error), name)
-    is_declared = field.startswith(DECLARED)
-    if codec.hint is Any and (is_declared or _is_substitute(error)):
+    was_typed = field.startswith(WITH_TYPE)
+    if codec.hint is Any and (was_typed or _is_substitute(error)):
         shown = (sent.shown or {}).get(name, b"")
         if MASK.encode() in shown:  # Without its type, a secret would end up in logs.
             return msgspec.json.decode(shown)
     try:
         return codec.decode(field[1:])
     except Exception:
-        if is_declared:
+        if was_typed:
             raise
         return UNTYPED.decode(field[1:])
 
@@ -409,9 +436,13 @@ def _subclasses(kind: type[MicroosError]) -> Iterator[type[MicroosError]]:
 # Shared helpers.
 
 
+def _path(kind: type) -> str:
+    return f"{kind.__module__}:{kind.__qualname__}"
+
+
 def _is_substitute(error: MicroosError) -> bool:
     """Return whether a base class stands in for a received error's own."""
-    return error.error_name != error_name(type(error))
+    return _stable_name(error) != error_name(type(error))
 
 
 def _is_field(name: str) -> bool:

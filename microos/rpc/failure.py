@@ -76,6 +76,12 @@ def shown_fields(error: MicroosError) -> dict[str, Any] | None:
     return fields
 
 
+def is_declared_error(error: MicroosError) -> bool:
+    """Return the `ErrorSubclass.is_declared` of a captured or received error."""
+    subclass: ErrorSubclass | None = vars(error).get(CAPTURED) or vars(error).get(RECEIVED)
+    return subclass is not None and subclass.is_declared
+
+
 def error_to_frame(id: int, error: MicroosError, load: LoadReport | None) -> FailureFrame:
     """Return the frame that reports `error` to the caller of call `id`."""
     _, *chain = _causes(error)
@@ -137,7 +143,7 @@ def _subclass_of(error: MicroosError, room: int) -> ErrorSubclass | None:
     if subclass is None:
         return None
     fields = dict.fromkeys(subclass.fields, b"")
-    room -= len(encode(ErrorSubclass(subclass.names, fields)))
+    room -= len(encode(replace(subclass, fields=fields, shown=None)))
     # Add the smallest values first, so that one huge value doesn't displace all the others.
     for name, value in sorted(subclass.fields.items(), key=lambda field: len(field[1])):
         if len(value) + 3 <= room:  # Allow 3 bytes for a larger MessagePack length prefix.
@@ -146,13 +152,13 @@ def _subclass_of(error: MicroosError, room: int) -> ErrorSubclass | None:
     if room < 0:
         return None
     if subclass.shown is None:
-        return ErrorSubclass(subclass.names, fields)
+        return replace(subclass, fields=fields)
     shown = {}
     for name, text in sorted(subclass.shown.items(), key=lambda field: len(field[1])):
         room -= len(encode({name: text}))
         if room >= 0:
             shown[name] = text
-    return ErrorSubclass(subclass.names, fields, shown)
+    return replace(subclass, fields=fields, shown=shown)
 
 
 def _encodable_facts(facts: dict[str, object], room: int) -> dict[str, Fact | bytes]:

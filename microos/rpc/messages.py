@@ -200,6 +200,10 @@ class ErrorSubclass(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The encoded attributes, keyed by name. A value is `b""` if it couldn't be sent."""
     shown: dict[str, bytes] | None = None
     """The public fields as JSON, with their secrets masked. Errors that 0.4.0 stored have None."""
+    path: str = ""
+    """The class's `module:qualname`, which only helps to choose among classes of the same name."""
+    is_declared: bool = False
+    """Whether a `raises` lists the class or a base, which makes its fields public."""
 
 
 class ErrorCause(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -11,14 +11,12 @@ from typing import Any
 import msgspec
 
 from microos._base.values.schemas import Schema, SharedDefinitions
-from microos._contracts.document import ServiceContract
+from microos._contracts.document import SCHEMA_KEYS, ServiceContract
 from microos._contracts.validation import check_contract
 from microos._endpoints.endpoint import Endpoint
 from microos.errors import RejectedError
 from microos.service._service import Service
 from microos.task._function import TaskEndpoint
-
-SCHEMA_KEYS = ("arguments", "keywords", "takes", "returns", "yields", "rendered")
 
 
 def describe(service: Service) -> ServiceContract:
@@ -73,6 +71,8 @@ class _ContractBuilder:
         described: Schema = msgspec.json.decode(endpoint.schema)
         del described["title"]
         own = described.pop("$defs")
+        if endpoint.is_task:
+            described.pop("rendered", None)
         for key in SCHEMA_KEYS:
             if key in described:
                 described[key] = self._definitions.adopt(described[key], own)

@@ -60,6 +60,7 @@ from microos.event._topic import (
     check_publishable,
 )
 from microos.monitor._checks import HealthCheck
+from microos.router._retry import TRANSIENT
 from microos.service._current import Resource
 from microos.service._declared_event import DeclaredEvent
 from microos.service._subscriber import SubscriberEndpoint
@@ -353,6 +354,7 @@ class Service:
                 public=public,
                 raises=raises,
             )
+            _check_catchable(endpoint)
             self._add_endpoint(endpoint)
             return decorated
 
@@ -928,12 +930,22 @@ class Service:
                 f"cannot declare {endpoint.name}: the function is already declared as "
                 f"{declared.name}; define a separate wrapper function"
             )
+        endpoint.is_stub = False
         setattr(handler, DECLARATION, endpoint)
         setattr(handler, _EVENTS, self._events)
         self._endpoints[endpoint.function] = endpoint
 
     def __repr__(self) -> str:
         return f"<Service {self.name} {self.version}: {', '.join(self._endpoints)}>"
+
+
+def _check_catchable(endpoint: Endpoint) -> None:
+    for kind in endpoint.raises:
+        if issubclass(kind, TRANSIENT):
+            raise TypeError(
+                f"{endpoint.name}: callers cannot catch {kind.__name__}, because a transient error "
+                "arrives as the cause of a RemoteError; derive it from microos.RejectedError"
+            )
 
 
 def _check_group_length(subscriber: Endpoint, group: str) -> None:

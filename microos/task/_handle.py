@@ -350,7 +350,10 @@ def _unfinished_error(id: str, status: TaskStatus, timeout: float) -> UncertainE
 def _raise_stored_error(id: str, outcome: TaskOutcome, contract: TypedContract | None) -> NoReturn:
     """Raise the error of a failed task's last attempt."""
     stored = _decode_error(outcome.data)
-    failure = restore(stored, () if contract is None else contract.raises)
+    if contract is None:
+        failure = restore(stored)
+    else:
+        failure = restore(stored, contract.raises, is_stub=contract.is_stub)
     # These two classes promise the caller that nothing has happened. That is only certain if the
     # task was rejected on its first attempt, so in any other case they are wrapped.
     promises_no_effect = isinstance(stored, RejectedError | UnavailableError)

@@ -695,6 +695,8 @@ def _contract_of(task: object) -> TypedContract:
             f"{getattr(task, '__qualname__', task)!r} is not a task; decorate the function with "
             '@service.task, or pass microos.remote("service.function", returns=...)'
         )
+    if contract.stands_for_task is False:
+        raise TypeError(f"{contract.name} is not a task; use node.call(...)")
     check_task_name(contract.name)
     return contract
 

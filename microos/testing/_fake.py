@@ -10,12 +10,13 @@ from typing import Any, get_args
 
 from microos._base.exceptions import is_microos_module
 from microos._base.signatures import signature_of
-from microos._base.values import hints_of
+from microos._base.values import codec_of, hints_of
 from microos._contracts.source import PROVIDER_DEFAULT
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.remote import DECLARATION
 from microos._endpoints.types import is_async, is_stream
 from microos.errors import MicroosError
+from microos.router._error_classes import declared_fields
 from microos.service._service import Service
 
 
@@ -144,7 +145,12 @@ def _only_declared_errors(stub: Endpoint) -> Iterator[None]:
     try:
         yield
     except MicroosError as error:
-        if isinstance(error, stub.raises) or is_microos_module(type(error).__module__):
+        if is_microos_module(type(error).__module__):
+            raise
+        if isinstance(error, stub.raises):
+            for name, hint in declared_fields(type(error)).items():
+                where = f"the fake of {stub.name}: {error.error_name}.{name}"
+                codec_of(hint, where).encode(getattr(error, name), where)
             raise
         raise TypeError(
             f"the fake of {stub.name} raised {type(error).__name__}, which the contract doesn't "

@@ -1,8 +1,10 @@
 """The payment service. Other teams only know its `contract.json`."""
 
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
 import microos
+from microos.config import ConfigValue
 
 service = microos.Service("payment", version="1.0")
 
@@ -29,11 +31,16 @@ class CardDeclined(microos.RejectedError):
 service.publishes("payment.charged", Receipt)
 
 
+@service.lifespan
+async def config() -> AsyncIterator[ConfigValue[PaymentConfig]]:
+    yield microos.current_node().config.value("payment", PaymentConfig)
+
+
 @service.rpc(idempotent=True, raises=[CardDeclined])
 async def charge(order_id: str, cents: int) -> Receipt:
     """Charge for an order. Repeating the call returns the first receipt."""
     node = microos.current_node()
-    limit = node.config.value("payment", PaymentConfig).current.limit_cents
+    limit = config.get().current.limit_cents
     receipts = node.kv.bucket("receipts", Receipt, durable=True)
     if cents > limit and await receipts.get(order_id) is None:
         raise CardDeclined(f"cannot charge more than {limit} cents", limit_cents=limit)

@@ -26,7 +26,7 @@ class CardDeclined(microos.RejectedError):
         self.limit_cents = limit_cents
 
 
-@microos.remote("payment.charge", raises=[CardDeclined])
+@microos.remote("payment.charge", task=False, raises=[CardDeclined])
 async def charge(order_id: str, cents: int) -> Receipt:
     """Charge for an order. Repeating the call returns the first receipt."""
     raise NotImplementedError

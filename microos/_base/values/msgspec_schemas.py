@@ -22,6 +22,7 @@ from microos._base.values.schemas import (
     Schema,
     SharedDefinitions,
     enum_schema,
+    is_finite,
     without_modules,
 )
 
@@ -160,7 +161,8 @@ class MsgspecSchemaWriter:
             schema = self._describe(field.type)
         except TypeError as error:
             raise TypeError(f"{field.name}: {error}") from None
-        if field.default is not msgspec.NODEFAULT and field.default is not msgspec.UNSET:
+        has_default = field.default is not msgspec.NODEFAULT and field.default is not msgspec.UNSET
+        if has_default and is_finite(field.default):
             return schema | {"default": self._render_default(field.default)}
         if field.default_factory in EMPTY_DEFAULTS:
             return schema | {"default": EMPTY_DEFAULTS[field.default_factory]}

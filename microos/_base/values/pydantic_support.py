@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import math
+import re
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from copy import deepcopy
+from decimal import Decimal
 from functools import lru_cache, partial
 from typing import Any, get_args
 
 import pydantic
 import pydantic_core
-from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode
+from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode, NoDefault
 from pydantic_core import SchemaError, SchemaValidator, core_schema
 
 from microos._base.values.errors import InvalidValueError, redact_input
@@ -22,6 +25,7 @@ from microos._base.values.schemas import (
     Schema,
     enum_schema,
     in_stable_order,
+    is_finite,
 )
 from microos._base.values.shapes import PRIMITIVES, WHOLE_MODEL, Shape
 
@@ -286,6 +290,7 @@ def _serialize(serialize: Callable[..., Any], write: Callable[[Any], Any]) -> An
 
 # JSON schemas.
 
+_SCHEMA_HOOKS = ("pydantic_js_functions", "pydantic_js_annotation_functions")
 _TIME_CONSTRAINTS = ("ge", "gt", "le", "lt", "now_op")
 _DECIMAL_CONSTRAINTS = {"max_digits": "x-max-digits", "decimal_places": "x-decimal-places"}
 
@@ -305,13 +310,38 @@ class _PydanticSchemaWriter(GenerateJsonSchema):
 
     def generate_inner(self, schema: Any) -> Schema:
         """Describe a field with a custom serializer by what that returns, which is what is sent."""
-        serializer = schema.get("serialization", {})
-        is_used = serializer.get("when_used", "always") == "always"
-        if is_used and "return_schema" in serializer and schema["type"] != "model":
-            return super().generate_inner(serializer["return_schema"])
-        return super().generate_inner(schema)
+        validated = super().generate_inner(schema)
+        serializer = _own_serializer(schema)
+        if not serializer or schema["type"] == "model" or self.mode == "serialization":
+            return validated
+        if "return_schema" not in serializer:
+            if any(map(schema.get("metadata", {}).get, _SCHEMA_HOOKS)):
+                return validated  # The application has described the type itself.
+            return {UNDESCRIBED: "its serializer has no return annotation"} | validated
+        sent = super().generate_inner(serializer["return_schema"])
+        if validated == sent or "$ref" in repr(validated):
+            return sent
+        return sent | {"x-limits": {"validated_as": validated}}
+
+    def model_schema(self, schema: Any) -> Schema:
+        sent = _own_serializer(schema).get("return_schema", {"type": "any"})
+        if sent["type"] not in ("any", "dict"):  # We take a dict to have the model's own fields.
+            return self.generate_inner(sent)
+        return super().model_schema(schema)
+
+    def str_schema(self, schema: Any) -> Schema:
+        described = super().str_schema(schema)
+        flags = getattr(schema.get("pattern"), "flags", 0)
+        if letters := "".join(each for each in "imsx" if flags & re.RegexFlag[each.upper()]):
+            described["pattern"] = f"(?{letters}){described['pattern']}"
+        return described
+
+    def url_schema(self, schema: Any) -> Schema:
+        return super().url_schema(schema) | self._limits(schema, ("allowed_schemes",))
 
     def get_default_value(self, schema: Any) -> Any:
+        if not is_finite(schema.get("default")):
+            return NoDefault
         if schema.get("default_factory") in EMPTY_DEFAULTS:
             return EMPTY_DEFAULTS[schema["default_factory"]]
         return super().get_default_value(schema)
@@ -323,7 +353,7 @@ class _PydanticSchemaWriter(GenerateJsonSchema):
         described: Schema = {"type": "string", "format": "decimal"}
         for name, keyword in NUMBER_CONSTRAINTS.items():
             if name in schema:
-                described[keyword] = float(schema[name])
+                described[keyword] = _bound_as_float(name, schema[name])
         for name, keyword in _DECIMAL_CONSTRAINTS.items():
             if name in schema:
                 described[keyword] = schema[name]
@@ -361,6 +391,23 @@ class _PydanticSchemaWriter(GenerateJsonSchema):
         keys = self.generate_inner(schema.get("keys_schema", {"type": "any"}))
         described = super().dict_schema({**schema, "keys_schema": {"type": "str"}})  # type: ignore[typeddict-item]
         return described if keys == {"type": "string"} else described | {"x-keys": keys}
+
+
+def _own_serializer(schema: Any) -> Any:
+    """Return the application's serializer in a core schema if we use it, or else an empty dict."""
+    serializer = schema.get("serialization", {})
+    function = serializer.get("function")
+    module = getattr(getattr(function, "func", function), "__module__", None) or "pydantic"
+    is_used = serializer.get("when_used", "always") == "always"
+    return serializer if is_used and not module.startswith("pydantic") else {}
+
+
+def _bound_as_float(name: str, bound: Decimal) -> float:
+    """Convert the limit of a decimal, rounding so that no valid value is excluded."""
+    rounded = float(bound)
+    if Decimal(str(rounded)) == Decimal(str(bound)):
+        return rounded
+    return math.nextafter(rounded, math.inf if name in ("le", "lt") else -math.inf)
 
 
 def _time_zone(schema: Any) -> Schema:

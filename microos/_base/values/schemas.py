@@ -19,6 +19,7 @@ pydantic adds further formats, such as `uri`. `minLength` and `maxLength` count 
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Iterator, Mapping
 from enum import Enum, Flag
@@ -66,14 +67,19 @@ def subschemas(schema: Schema) -> Iterator[tuple[str, Schema]]:
 
 def map_subschemas(schema: Schema, change: Callable[[Schema], Schema]) -> Schema:
     """Return a copy of a schema, with `change` applied to the schemas directly within it."""
+
+    def changed_part(part: Any) -> Any:
+        # An application can put anything into its schemas, and only a contract has to be valid.
+        return change(part) if isinstance(part, dict) else part
+
     copy = dict(schema)
     for keyword, content in sorted(schema.items()):
-        if keyword in ONE_SCHEMA and isinstance(content, dict):
-            copy[keyword] = change(content)
-        elif keyword in SCHEMA_LISTS:
-            copy[keyword] = [change(each) for each in content]
-        elif keyword in SCHEMA_MAPS:
-            changed = {name: change(content[name]) for name in sorted(content)}
+        if keyword in ONE_SCHEMA:
+            copy[keyword] = changed_part(content)
+        elif keyword in SCHEMA_LISTS and isinstance(content, list):
+            copy[keyword] = [changed_part(each) for each in content]
+        elif keyword in SCHEMA_MAPS and isinstance(content, dict):
+            changed = {name: changed_part(content[name]) for name in sorted(content)}
             copy[keyword] = content | changed  # This restores the order of the fields.
     return copy
 
@@ -174,6 +180,11 @@ def in_stable_order(value: object, rendered: Any) -> Any:
     return sorted(rendered, key=repr) if isinstance(value, set | frozenset) else rendered
 
 
+def is_finite(default: object) -> bool:
+    """Return False for infinity and NaN, which JSON would turn into a default of None."""
+    return not isinstance(default, float) or math.isfinite(default)
+
+
 def without_modules(type_name: str) -> str:
     """Return `Page[Item]` for `shop.Page[shop.Item]`."""
     return re.sub(r"[\w<>]+\.(?=[\w<])", "", type_name)
@@ -183,4 +194,6 @@ def enum_schema(cls: type[Enum], values: list[Any]) -> Schema:
     """Describe an enum, given the JSON form of its members."""
     if issubclass(cls, Flag):  # Its members can be combined.
         return {"type": "integer", "minimum": 0, "maximum": sum(each.value for each in cls)}
+    if not all(isinstance(member.value, str | int | float | None) for member in cls):
+        return {"enum": values, UNDESCRIBED: f"the values of {cls.__name__} have no JSON type"}
     return {"enum": values, "x-enum-varnames": [member.name for member in cls]}

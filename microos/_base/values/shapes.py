@@ -43,7 +43,8 @@ WHOLE_MODEL = "*"
 
 OMITS_UNSET = "__microos_omits_unset__"
 """Marks a generated model in which None stands for a default that only the provider can compute,
-such as a random ID. The fields that are unset and None aren't sent.
+such as a random ID. None isn't sent for a field that is unset, or whose key the attribute lists
+because the provider doesn't accept None for it.
 """
 
 _NEUTRAL_ANNOTATIONS = ("SerializeAsAny", "Discriminator", "Tag", "_AllowAnyJson")

@@ -20,6 +20,7 @@ import msgspec
 from microos._base.values.errors import SUPPORTED, InvalidValueError, SubstituteError
 from microos._base.values.shapes import (
     ANY,
+    OMITS_UNSET,
     PRIMITIVES,
     SCALARS,
     WHOLE_MODEL,
@@ -325,8 +326,10 @@ class ValueWriter:
         # Tell the reader which fields were never set, so that it can restore `model_fields_set`.
         unset = _unset_fields(value, shape, plain)
         if shape.omits_unset:
-            for key in [key for key in unset if plain[key] is None]:
-                del plain[key], unset[key]
+            for key in {*unset, *getattr(shape.cls, OMITS_UNSET)}:
+                if plain[key] is None:
+                    del plain[key]
+                    unset.pop(key, None)
         if unset:
             plain[UNSET] = unset
         return plain

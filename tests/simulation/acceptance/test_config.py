@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from microos.config import ConfigItem
-from microos.errors import NoQuorumError, UnauthorizedError
+from microos.errors import NoQuorumError, RejectedError, UnauthorizedError
 from microos.settings import ConfigSettings
 from tests.support.scenarios import admission, untrusted_clients
 from tests.support.scenarios.config import follow
@@ -276,6 +276,9 @@ def test_a_namespace_merges_secrets_and_never_falls_back_because_of_a_denial() -
         await policy.allow("config.write/staging:*", scope="")
         await policy.set_mode("enforce")
 
+        with pytest.raises(RejectedError, match="secret"):
+            await client.set("bank", (await client.read_latest("bank")).value)
+        assert cluster.logged("config.namespace_empty")
         await client.set("bank.key", "test", secret=True)
         for config in (member, client):
             assert (await config.read_latest("bank")).value == {"user": "shop", "key": "test"}

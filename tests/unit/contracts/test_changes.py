@@ -265,7 +265,7 @@ CASES = {
     MODEL + PUBLISHES: """
         x: Two
         x: Three; y: int
-        breaking C value.x can now be "long"; compatible I value.y was added
+        breaking C value.x can now be "long"; breaking IW value.y was added
     """,
     MODEL + PUBLISHES + function("on('t.*')", "a: M"): """
         x: Two

@@ -50,7 +50,7 @@ def test_what_http_clients_get_matches_the_schema() -> None:
     contract = describe(zoo.service)
     jsonschema.Draft202012Validator.check_schema({"$defs": contract.definitions})
     for name, (_, value) in zoo.VALUES.items():
-        if name not in ("cells", "owner"):  # JSON has neither tuples as keys nor infinity.
+        if name not in ("cells", "paths"):  # JSON has no tuples as keys.
             described = contract.endpoints[f"get_{name}"]
             schema = (described.rendered or described.result) | {"$defs": contract.definitions}
             rendered = zoo.service._endpoints[f"get_{name}"].result(value, is_json=True)
@@ -110,6 +110,10 @@ def test_a_running_version_gives_the_contract_of_its_code(
             assert schema("zoo", "--version", "0") == (0, zoo_text())
             assert "endpoints" not in json.loads(schema("zoo", "--version", "2")[1])
             assert "only 0, 2" in schema("zoo", "--version", "3")[1]
+            twin = microos.Service("zoo")
+            with microos.blocking.open(twin, settings=settings, seeds=[node.address], client=True):
+                eventually(lambda: len(node.discovery.instances("zoo")) == 3, "the twin is known")
+                assert "different contracts" in schema("zoo", "--version", "0")[1]
         assert "no instance of farm" in schema("farm")[1]
 
 
@@ -121,6 +125,11 @@ def test_classes_of_one_name_keep_their_own_definitions() -> None:
 
     merge.__annotations__ |= {"a": order_of(int), "b": order_of(str), "c": order_of(int)}
     service = microos.Service("shop")
+
+    async def split(b: Any) -> None: ...
+
+    split.__annotations__["b"] = order_of(str)
+    service.rpc(split)  # Being declared first must not give its class the first name.
     service.rpc(merge)
 
     contract = describe(service)
@@ -129,6 +138,16 @@ def test_classes_of_one_name_keep_their_own_definitions() -> None:
     assert references == ["#/$defs/Order", "#/$defs/Order2", "#/$defs/Order"]
     assert contract.definitions["Order2"]["properties"] == {"line": {"$ref": "#/$defs/Line2"}}
     assert contract.definitions["Line2"]["properties"] == {"n": {"type": "string"}}
+
+
+def test_an_error_that_no_caller_could_catch_cannot_be_declared() -> None:
+    class Busy(microos.UnavailableError):
+        pass
+
+    async def work() -> None: ...
+
+    with pytest.raises(TypeError, match="callers cannot catch Busy"):
+        microos.Service("shop").rpc(raises=[Busy])(work)
 
 
 class Grid:
@@ -177,6 +196,7 @@ def test_a_type_without_a_schema_is_reported_with_its_endpoint_and_field() -> No
         ("$defs/Line", {"anyOf": [{"$ref": "#/$defs/Line"}]}, r"Line is defined in terms of"),
         ("errors/ZooError/bases", ["ZooClosed"], r"defined in terms of itself"),
         ("errors/ZooError/bases", ["exit()"], r"ZooError: there is no base class"),
+        ("errors/ZooError/fields/properties/a=exit()", {}, r"ZooError: .* not a Python identifier"),
         ("errors/ZooError/fields/properties/__class__", {}, r"ZooError: .* is private"),
     ],
 )

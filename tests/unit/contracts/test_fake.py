@@ -21,6 +21,8 @@ def test_a_fake_is_held_to_the_contract(client: Any) -> None:
         match line.item:
             case "closed":
                 raise client.ZooClosed(line=line, until=day)
+            case "mistyped":
+                raise client.ZooClosed(line=5, until=day)
             case "invented":
                 raise Invented
             case "wrong":
@@ -44,6 +46,8 @@ def test_a_fake_is_held_to_the_contract(client: Any) -> None:
             node.call(client.add, client.Line(item="wrong"))
         with pytest.raises(microos.RemoteError, match="Invented, which the contract doesn't"):
             node.call(client.add, client.Line(item="invented"))
+        with pytest.raises(microos.RemoteError, match="line: expected Line"):
+            node.call(client.add, client.Line(item="mistyped"))
         with pytest.raises(TypeError, match="expected Line"):
             node.events.topic(client.ZOO_LINE_ADDED).publish(5)
     assert closed.value.until == date(2030, 1, 1)

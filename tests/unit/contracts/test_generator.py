@@ -36,11 +36,11 @@ async def test_every_type_crosses_in_both_directions_unchanged(client: Any) -> N
 
 async def test_the_provider_fills_in_the_defaults_that_only_it_knows(client: Any) -> None:
     async with microos.testing.nodes(1, zoo.service) as (node,):
-        line = await node.call(client.add, client.Line(item="hay"))
+        line = await node.call(client.add, client.Line(item="hay", id=None))
         owner = await node.call(client.register, client.Owner(full_name="Ann"))
 
     assert line.id is not None and line.price == Decimal("3.00")
-    assert owner.password.get_secret_value() == "hunter2"
+    assert owner.password.get_secret_value() == "hunter2" and owner.until == zoo.TODAY
     assert (len(owner.id), owner.favorite.lives, owner.ceiling) == (32, 3, float("inf"))
 
 
@@ -59,7 +59,12 @@ async def test_errors_streams_tasks_and_events_have_the_clients_types(client: An
             line = await node.call(client.add, client.Line(item="hay"))
             assert (await anext(events)).value == line
         assert await task.result() == 4
+        with pytest.raises(TypeError, match="it is a task"):
+            await node.call(client.feed_all, client.Cat())
+        with pytest.raises(TypeError, match="is not a task"):
+            await node.tasks.enqueue(client.add, line)
 
+    assert client.ZooClosed.gate == 1
     assert scaled == [11, 21]
     assert isinstance(caught.value, client.ZooClosed)
     assert isinstance(caught.value.line, client.Line) and caught.value.until == date(2030, 1, 1)

@@ -2,6 +2,7 @@
 
 import datetime as dt
 import enum
+import re
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass, field
 from decimal import Decimal
@@ -19,6 +20,7 @@ import microos
 
 T = TypeVar("T")
 NOON = dt.datetime(2027, 1, 1, 12, tzinfo=dt.UTC)
+MOST = Decimal("99999999999999.99")
 TODAY = NOON.date()
 
 
@@ -57,6 +59,7 @@ class Line:
 class Patch(TypedDict):
     name: str
     age: NotRequired[int]
+    force: NotRequired[Literal[True]]
 
 
 class Cash(msgspec.Struct, tag=True, rename="camel", forbid_unknown_fields=True):
@@ -94,7 +97,8 @@ class Owner(BaseModel):
     balance: Decimal = Field(Decimal(0), ge=0, decimal_places=2)
     roles: frozenset[str] = frozenset({"a", "b", "c", "d"})
     since: pydantic.AwareDatetime = NOON
-    ceiling: float = float("inf")
+    until: dt.date | str = TODAY
+    ceiling: float | None = float("inf")
 
     @pydantic.computed_field  # type: ignore[prop-decorator]
     @property
@@ -168,6 +172,13 @@ VALUES: dict[str, tuple[Any, Any]] = {
     "awkward": (Awkward, Awkward(TODAY, (1,), Color.RED, 1, 2, 3, 4)),
     "page": (Page[Cat], Page[Cat].model_validate({"items": [Cat()], "next": 2})),
     "tree": (Tree, Tree([Tree([], Cat())])),
+    "paths": (dict[tuple[int, ...], int], {(1, 2): 3}),
+    "word": (Annotated[str, Field(pattern=re.compile("^a$", re.IGNORECASE))], "A"),
+    "most": (Annotated[Decimal, Field(le=MOST)], MOST),
+    "stamp": (
+        Annotated[dt.datetime, pydantic.PlainSerializer(lambda t: t.timestamp(), float)],
+        NOON,
+    ),
     "empty": (Empty, Empty()),
     "nested": (Nested, [1, [2]]),
     "json": (pydantic.JsonValue, {"a": [1, None]}),
@@ -212,6 +223,7 @@ class ZooError(microos.ConflictError):
 class Closed(ZooError, name="ZooClosed"):
     reason = "closed"
     http_status = 423
+    gate: int = 1
 
     def __init__(self, until: dt.date, line: Line) -> None:
         super().__init__(f"closed until {until}")
@@ -255,6 +267,11 @@ async def hidden() -> None: ...
 @service.task(name="feed-all", at_most_once=True)
 async def feed(cat: Cat) -> int:
     return cat.lives
+
+
+@service.task
+async def adopt(owner: Owner) -> Owner:
+    return owner
 
 
 @service.on("keeper.*", group="zoo", durable=True)

@@ -74,6 +74,22 @@ def test_every_class_of_the_name_catches_an_error_unless_the_stub_chooses() -> N
     assert chosen.error_fields["parcel"] == DueDate(due=PARCEL.due)
 
 
+def test_the_caller_of_an_imported_handler_gets_exactly_its_class() -> None:
+    assert type(restore(received(returned()), is_stub=False)) is Returned
+
+
+def test_visitors_see_no_fields_of_an_error_that_no_endpoint_declares() -> None:
+    class BadForm(RejectedError):
+        def __init__(self) -> None:
+            self.password_hash = "$2b$"
+            self.error_fields = {"age": "too low"}
+
+    restored = restore(received(BadForm()))
+
+    assert b"$2b$" not in public_response(restored, "GET", "/").body
+    assert restored.error_fields == {"age": "too low"}
+
+
 def test_a_service_that_knows_less_forwards_everything_along_with_its_changes() -> None:
     between = restore(received(returned()), [ParcelReturned])
     vars(between)["tries"] = 4
@@ -108,6 +124,7 @@ def test_a_copy_keeps_the_message_and_says_which_field_is_missing() -> None:
 
 
 def test_http_clients_see_the_public_fields_without_secrets() -> None:
+    microos.remote("post.send", returns=None, raises=[Returned])
     local = returned(details={"first": PARCEL}, key=SecretBytes(b"hunter2"))
     responses = [
         public_response(local, "GET", "/"),

@@ -29,7 +29,7 @@ from microos._node.admin.parameters import CliSyntax, EndpointName, Json, Servic
 from microos._node.admin.registry import AdminCaller, Arguments, operation
 from microos._node.admin.short_ids import NODE_ID
 from microos._node.internals import features_of
-from microos.errors import RejectedError
+from microos.errors import RejectedError, UnavailableError, UncertainError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -204,7 +204,13 @@ async def contracts(
     ask = remote("microos.contract", returns=str, idempotent=True)
     distinct = {}
     for each in selected:
-        text = await node.with_options(node=each.node, timeout=timeout).call(ask, service)
+        try:
+            text = await node.with_options(node=each.node, timeout=timeout / 2).call(ask, service)
+        except (UnavailableError, UncertainError) as error:
+            raise UnavailableError(
+                f"{each.name} didn't send the contract of {service} {each.version}; check that "
+                "instance, or use the file with that version's contract"
+            ) from error
         if (each.version, text) not in distinct:
             contract = msgspec.json.decode(text, type=dict[str, Any])
             distinct[each.version, text] = RunningContract(each.version, each.name, contract)
