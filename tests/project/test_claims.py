@@ -36,7 +36,7 @@ from microos.task._cron_ticker import CLOCK_CORRECTION
 ROOT = Path(__file__).parents[2]
 GUARANTEES = ROOT / "docs" / "guarantees.md"
 CITATION = re.compile(
-    r"\b(?P<path>(?:examples/\w+/)?tests/[\w/]+\.py|benchmarks/results/[\w/.-]*\w)"
+    r"\b(?<!shop/)(?P<path>(?:examples/\w+/)?tests/[\w/]+\.py|benchmarks/results/[\w/.-]*\w)"
     r"|::(?P<test>test_\w+)"
 )
 WORDS: dict[float, str] = {1: "one", 3: "three", 5: "five", 8: "eight", 10: "ten"}

@@ -284,7 +284,8 @@ def test_a_namespace_merges_secrets_and_never_falls_back_because_of_a_denial() -
             assert (await config.read_latest("bank")).value == {"user": "shop", "key": "test"}
         assert (await live.read_latest("bank.key")).value == "live"
         client.value("bank.user", str)
-        assert [error.path for error in await client.check("bank", {"user": 1})] == ["bank.user"]
+        client.value("bank.host", str, default="")
+        assert [error.path for error in await client.check("bank", {"host": 1})] == ["bank.host"]
 
         async with client.watch("bank.key") as keys:
             await anext(keys)
