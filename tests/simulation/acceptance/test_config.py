@@ -284,7 +284,7 @@ def test_a_namespace_merges_secrets_and_never_falls_back_because_of_a_denial() -
             assert (await config.read_latest("bank")).value == {"user": "shop", "key": "test"}
         assert (await live.read_latest("bank.key")).value == "live"
         client.value("bank.user", str)
-        client.value("bank.host", str, default="")
+        client.value("bank.host", str | None)
         assert [error.path for error in await client.check("bank", {"host": 1})] == ["bank.host"]
 
         async with client.watch("bank.key") as keys:
