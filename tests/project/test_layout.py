@@ -20,7 +20,7 @@ from tests.support.public_api import assignments, exports
 ROOT = Path(__file__).parents[2] / "microos"
 
 # The required distributions. All others are optional.
-REQUIRED = {"cryptography", "lmdb", "msgspec", "sortedcontainers", "tblib", "trio", "xxhash"}
+REQUIRED = {"cryptography", "h11", "lmdb", "msgspec", "sortedcontainers", "tblib", "trio", "xxhash"}
 
 MODULES = sorted(p for p in ROOT.rglob("*.py") if p != ROOT / "__init__.py")
 
@@ -118,6 +118,7 @@ def test_an_optional_distribution_has_one_importer_in_each_package() -> None:
         (
             "ssl",
             {
+                "microos._kernel.net.http_client",
                 "microos._kernel.net.tls",
                 "microos.db._cassandra",
                 "microos.db._elasticsearch",

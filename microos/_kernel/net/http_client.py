@@ -1,0 +1,324 @@
+"""A minimal HTTP/1.1 client for health checks and event deliveries.
+
+Whoever registers an instance chooses the URL, so this client must be useless for exploring the
+node's network (server-side request forgery):
+
+- It checks every address that a name resolves to, and connects to one that it has checked.
+- It follows no redirects, and reveals nothing of a response but its status code.
+- A request has one deadline, and reads at most `RESPONSE_BYTES_MAX`.
+
+Import this module lazily, because most nodes never need h11.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+import ssl
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import NamedTuple, cast
+from urllib.parse import urlsplit
+
+import h11
+import trio
+
+from microos._base import limits
+from microos._base.types import Address
+from microos._kernel.net.network import ByteStream
+from microos._kernel.runtime import Runtime
+
+RESPONSE_BYTES_MAX = 64 * limits.KIB
+"""How much of a response is read, including its headers and any interim responses."""
+
+IDLE_TIMEOUT = 1.0
+"""Seconds until idle connections are closed. Most servers wait at least twice as long."""
+
+BODY_TIMEOUT = 0.1
+"""Seconds to wait for a body, which is only read so that the connection can be reused."""
+
+_VISIBLE_ASCII = re.compile(r"[!-~]+")
+_HOST = re.compile(r"[a-z0-9._:-]+")
+
+
+class HttpRequestError(Exception):
+    """There was no valid response. The message never quotes anything that the peer sent."""
+
+
+class HttpConnectError(HttpRequestError):
+    """The request wasn't sent."""
+
+
+class ForbiddenTargetError(HttpConnectError):
+    """The host has an address outside the allowed networks."""
+
+
+class HttpTarget(NamedTuple):
+    """The parts of a URL."""
+
+    is_tls: bool
+    host: str
+    port: int
+    authority: str
+    path: str
+    """The path and the query."""
+
+
+def parse_url(url: str) -> HttpTarget:
+    """Split a URL, and raise `ValueError` unless it is one that this client would request."""
+    # `urlsplit` silently drops line breaks, and other parsers read a backslash as a slash.
+    if not _VISIBLE_ASCII.fullmatch(url) or "\\" in url or "#" in url:
+        raise ValueError("a URL must be percent-encoded ASCII, without spaces or a fragment")
+    parts = urlsplit(url)
+    if "@" in parts.netloc:
+        raise ValueError("a URL must not contain a user name or password")
+    host = parts.hostname or ""
+    if parts.scheme not in ("http", "https") or not _HOST.fullmatch(host) or parts.port == 0:
+        raise ValueError(f"expected a URL such as 'http://10.0.0.5:8080', got {url!r}")
+    is_tls = parts.scheme == "https"
+    port = parts.port or (443 if is_tls else 80)
+    query = f"?{parts.query}" if parts.query else ""
+    return HttpTarget(is_tls, host, port, parts.netloc, (parts.path or "/") + query)
+
+
+def is_allowed(ip: str, networks: Sequence[str]) -> bool:
+    """Return whether connecting to an IP address reaches one of the networks, given as CIDRs."""
+    address = ipaddress.ip_address(ip)
+    if isinstance(address, ipaddress.IPv6Address):
+        address = address.ipv4_mapped or address
+    if address.is_unspecified:  # Connecting to 0.0.0.0 or :: reaches this machine.
+        return False
+    return any(address in ipaddress.ip_network(each, strict=False) for each in networks)
+
+
+class HttpClient:
+    """Sends requests and returns their status codes.
+
+    In each method, `allowed` lists the CIDRs that may be contacted, and None allows any address.
+    """
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._clock = runtime.clock
+        self._tls_context: ssl.SSLContext | None = None
+        self._idle: list[_HttpConnection] = []
+        self._cancel_expiry: Callable[[], None] | None = None
+
+    async def resolve(self, url: str, allowed: Sequence[str] | None) -> Sequence[Address]:
+        """Return the addresses of a URL's host. The caller must set a timeout.
+
+        Raises:
+            ValueError: If the URL is invalid.
+            ForbiddenTargetError: If any of the addresses isn't allowed.
+            HttpConnectError: If the name can't be resolved.
+        """
+        target = parse_url(url)
+        addresses: Sequence[Address]
+        try:
+            addresses = [Address(str(ipaddress.ip_address(target.host)), target.port)]
+        except ValueError:
+            # This also turns spellings such as `0x7f.1` into the address that they stand for.
+            try:
+                addresses = await self._runtime.network.resolve(target.host, target.port)
+            except OSError:
+                addresses = []
+        if not addresses:
+            raise HttpConnectError(f"can't resolve the host name {target.host!r}")
+        if allowed is not None and not all(is_allowed(each.host, allowed) for each in addresses):
+            raise ForbiddenTargetError(
+                f"the host {target.host!r} is outside the allowed networks; add its network to "
+                "the setting discovery.allowed_networks, or register it as an administrator"
+            )
+        return addresses
+
+    async def request(
+        self,
+        method: str,
+        url: str,
+        *,
+        allowed: Sequence[str] | None,
+        timeout: float,
+        headers: Mapping[str, str] | None = None,
+        body: bytes = b"",
+        keep_alive: bool = False,
+    ) -> int:
+        """Send a request, and return the status code within `timeout` seconds.
+
+        `keep_alive` reuses connections, so the owner must call `close`. If a reused connection
+        breaks, the request is repeated on a new one, and may therefore arrive twice.
+
+        Raises:
+            ValueError: If the URL or a header is invalid.
+            HttpRequestError: If there was no valid response in time.
+        """
+        target = parse_url(url)
+        request = _build_request(method, target, headers or {}, body, keep_alive)
+        deadline = self._clock.now() + timeout
+        connection = None
+        status = None
+        try:
+            with self._clock.timeout_at(deadline):
+                addresses = await self.resolve(url, allowed)
+                if keep_alive and (connection := self._take_idle(target, addresses)):
+                    try:
+                        status = await connection.exchange(request, body)
+                    except HttpRequestError:  # The server may have closed it while it was idle.
+                        connection.close()
+                        connection = None
+                if connection is None:
+                    connection = await self._connect(target, addresses, deadline)
+                    status = await connection.exchange(request, body)
+                with self._clock.timeout_at(self._clock.now() + BODY_TIMEOUT):
+                    await connection.discard_body()
+        finally:
+            if connection is not None:
+                self._release(connection)
+        if connection is None:
+            raise HttpConnectError(f"can't connect to {target.authority} within {timeout:g} s")
+        if status is None:
+            raise HttpRequestError(f"{target.authority} didn't respond within {timeout:g} s")
+        return status
+
+    def close(self) -> None:
+        """Close the idle connections. The client remains usable."""
+        if self._cancel_expiry is not None:
+            self._cancel_expiry()
+            self._cancel_expiry = None
+        while self._idle:
+            self._idle.pop().close()
+
+    def _take_idle(
+        self, target: HttpTarget, addresses: Sequence[Address]
+    ) -> _HttpConnection | None:
+        for connection in reversed(self._idle):
+            # The name matters too, because the certificate was verified for it.
+            origin = (connection.target.is_tls, connection.target.host)
+            if origin == (target.is_tls, target.host) and connection.peer in addresses:
+                self._idle.remove(connection)
+                return connection
+        return None
+
+    def _release(self, connection: _HttpConnection) -> None:
+        if not connection.prepare_reuse():
+            connection.close()
+            return
+        self._idle.append(connection)
+        if self._cancel_expiry is None:
+            self._cancel_expiry = self._clock.call_at(self._clock.now() + IDLE_TIMEOUT, self.close)
+
+    async def _connect(
+        self, target: HttpTarget, addresses: Sequence[Address], deadline: float
+    ) -> _HttpConnection:
+        problem = "timed out"
+        for index, address in enumerate(addresses):
+            # An address that drops packets must leave time for the remaining ones.
+            now = self._clock.now()
+            with self._clock.timeout_at(now + (deadline - now) / (len(addresses) - index)):
+                try:
+                    return await self._connect_to(target, address)
+                except OSError as error:
+                    problem = os.strerror(error.errno).lower() if error.errno else "unreachable"
+                except trio.BrokenResourceError as error:
+                    is_untrusted = isinstance(error.__cause__, ssl.SSLCertVerificationError)
+                    problem = "untrusted certificate" if is_untrusted else "TLS handshake failed"
+        raise HttpConnectError(f"can't connect to {target.authority}: {problem}")
+
+    async def _connect_to(self, target: HttpTarget, address: Address) -> _HttpConnection:
+        connection = _HttpConnection(target, await self._runtime.network.dial(address))
+        if target.is_tls:
+            try:
+                context = self._tls_context or await self._runtime.work(ssl.create_default_context)
+                self._tls_context = context
+                await connection.start_tls(context)
+            except BaseException:
+                connection.close()
+                raise
+        return connection
+
+
+def _build_request(
+    method: str, target: HttpTarget, headers: Mapping[str, str], body: bytes, keep_alive: bool
+) -> h11.Request:
+    fields = {"host": target.authority, "user-agent": "microos", **headers}
+    if body:
+        fields["content-length"] = str(len(body))
+    if not keep_alive:
+        fields["connection"] = "close"
+    try:
+        return h11.Request(method=method, target=target.path, headers=list(fields.items()))
+    except h11.LocalProtocolError as error:
+        raise ValueError(f"invalid request: {error}") from None
+
+
+class _TlsTransport:
+    """The part of `trio.abc.Stream` that `trio.SSLStream` needs in order to send and receive."""
+
+    def __init__(self, stream: ByteStream) -> None:
+        self._stream = stream
+        self.send_all = stream.send_all
+
+    async def receive_some(self) -> bytes:
+        return await self._stream.receive_some(RESPONSE_BYTES_MAX)
+
+
+class _HttpConnection:
+    def __init__(self, target: HttpTarget, stream: ByteStream) -> None:
+        self.target = target
+        self.peer = stream.peer
+        self.close = stream.close
+        self._socket = stream
+        self._stream: ByteStream | trio.abc.Stream = stream
+        self._protocol = h11.Connection(h11.CLIENT, max_incomplete_event_size=RESPONSE_BYTES_MAX)
+        self._bytes_left = RESPONSE_BYTES_MAX
+
+    async def start_tls(self, context: ssl.SSLContext) -> None:
+        transport = cast(trio.abc.Stream, _TlsTransport(self._socket))
+        stream = trio.SSLStream(
+            transport, context, server_hostname=self.target.host, https_compatible=True
+        )
+        await stream.do_handshake()
+        self._stream = stream
+
+    async def exchange(self, request: h11.Request, body: bytes) -> int:
+        """Send a request, and return the status code of its final response."""
+        events = (request, h11.Data(body), h11.EndOfMessage())
+        data = b"".join(self._protocol.send(event) or b"" for event in events)
+        # A server may reject a request without reading all of it, so look for a response anyway.
+        with suppress(trio.BrokenResourceError):
+            await self._stream.send_all(data)
+        while True:
+            event = await self._next_event()
+            if isinstance(event, h11.Response):
+                return event.status_code
+
+    async def discard_body(self) -> None:
+        with suppress(HttpRequestError):
+            while self._protocol.their_state is h11.SEND_BODY:
+                await self._next_event()
+
+    def prepare_reuse(self) -> bool:
+        """Get ready for another request, and return False if that is impossible."""
+        is_done = self._protocol.our_state is self._protocol.their_state is h11.DONE
+        surplus, _ = self._protocol.trailing_data
+        if not is_done or surplus:
+            return False
+        self._protocol.start_next_cycle()
+        self._bytes_left = RESPONSE_BYTES_MAX
+        return True
+
+    async def _next_event(self) -> object:
+        problem = "sent a response that is too large"
+        try:
+            while (event := self._protocol.next_event()) is h11.NEED_DATA and self._bytes_left:
+                data = await self._stream.receive_some(self._bytes_left)
+                self._bytes_left -= len(data)
+                self._protocol.receive_data(data)
+            if event is not h11.NEED_DATA:
+                return event
+        except h11.RemoteProtocolError:
+            problem = "sent no valid HTTP response"
+        except trio.BrokenResourceError:
+            problem = "closed the connection"
+        # Raised outside the handlers, because h11's exceptions quote the peer.
+        raise HttpRequestError(f"{self.target.authority} {problem}")
