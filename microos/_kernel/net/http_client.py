@@ -16,18 +16,18 @@ import ipaddress
 import os
 import re
 import ssl
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple, Protocol, cast
 from urllib.parse import urlsplit
 
 import h11
 import trio
 
 from microos._base import limits
+from microos._base.clock import Clock
 from microos._base.types import Address
-from microos._kernel.net.network import ByteStream
-from microos._kernel.runtime import Runtime
+from microos._kernel.net.network import ByteStream, Network
 
 RESPONSE_BYTES_MAX = 64 * limits.KIB
 """How much of a response is read, including its headers and any interim responses."""
@@ -92,13 +92,24 @@ def is_allowed(ip: str, networks: Sequence[str]) -> bool:
     return any(address in ipaddress.ip_network(each, strict=False) for each in networks)
 
 
+class HttpRuntime(Protocol):
+    """What the client needs of a node's `Runtime`, which belongs to a higher layer."""
+
+    @property
+    def clock(self) -> Clock: ...
+    @property
+    def network(self) -> Network: ...
+    @property
+    def work(self) -> Callable[[Callable[[], Any]], Awaitable[Any]]: ...
+
+
 class HttpClient:
     """Sends requests and returns their status codes.
 
     In each method, `allowed` lists the CIDRs that may be contacted, and None allows any address.
     """
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: HttpRuntime) -> None:
         self._runtime = runtime
         self._clock = runtime.clock
         self._tls_context: ssl.SSLContext | None = None

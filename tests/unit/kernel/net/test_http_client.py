@@ -17,8 +17,8 @@ from microos._kernel.net.http_client import (
 )
 from microos._node.internals import features_of
 from microos.testing import Cluster
-from tests.support.simulator import run_cluster
 from tests.support.simulator.http_server import ReceivedRequest, SimulatedHttpServer, set_addresses
+from tests.support.simulator.scenario import run_cluster
 
 
 @pytest.mark.parametrize(
