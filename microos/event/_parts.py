@@ -16,6 +16,7 @@ from microos._kernel.kernel import Kernel
 from microos.discovery._eligibility import Eligibility
 from microos.errors import UnavailableError
 from microos.event._delegated import DelegatedOperations, GroupInfo
+from microos.event._groups.attempts import EventForwarder
 from microos.event._groups.delivery import DeadLetter
 from microos.event._groups.lag import LagMeter
 from microos.event._groups.remedies import EventFailures
@@ -83,10 +84,17 @@ class EventParts:
 
     def add_consumer(self, declared: DurableSubscription, subscriber: MessageSubscriber) -> None:
         """Run a durable handler as a consumer of its group."""
+        for consumer in self.build_consumers(declared, subscriber):
+            self.consumer_groups.add(consumer)
+
+    def build_consumers(
+        self, declared: DurableSubscription, subscriber: MessageSubscriber | EventForwarder
+    ) -> list[GroupConsumer]:
+        """Return a subscription's consumer for each place where its events are stored."""
         consumer = GroupConsumer(self.consumer_groups, declared, subscriber)
-        self.consumer_groups.add(consumer)
         if self.broker is not None and any(map(is_broker_topic, declared.patterns)):
-            self.consumer_groups.add(self.broker.consumer(consumer))
+            return [consumer, self.broker.consumer(consumer)]
+        return [consumer]
 
     async def publish_dead_letter(self, group: str, letter: DeadLetter) -> int:
         """Publish a dead letter, and return its position, or 0 if the event has expired."""

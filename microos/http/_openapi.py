@@ -25,8 +25,8 @@ from microos._node.admin.parameters import UnixTime
 from microos._node.admin.registry import OperationParameter
 from microos._node.node import Node
 from microos._node.web.endpoint import ETAG, HttpBinding
-from microos._node.web.event_json import BATCH, EVENT, JSON
 from microos._node.web.responses import KINDS, STATUSES, RequestFailure, ResponseMeta
+from microos.event._cloud_events import BATCH, EVENT, JSON
 
 REF = "#/components/schemas/{name}"
 STRING = {"type": "string"}
@@ -185,6 +185,8 @@ def _query_parameter(parameter: OperationParameter, schema: Schema, *, is_requir
 
 
 def _header_parameters(binding: HttpBinding) -> list[Schema]:
+    if binding.takes_idempotency_key:
+        return [{"name": "Idempotency-Key", "in": "header", "schema": STRING}]
     if not binding.version_reader():
         return []
     headers = WRITE_CONDITIONS if binding.is_conditional else {"If-None-Match": STRING}

@@ -24,7 +24,7 @@ from microos.task._commands import FunctionSpec
 from microos.task._context import TaskContext
 from microos.task._current import RETRY_DELAY_MAX, running_attempt
 from microos.task._loaded_code import remember_code
-from microos.task._record import check_task_name
+from microos.task._record import check_task_name, has_json_arguments
 
 TaskExecutor = Literal["process", "thread"]
 
@@ -183,6 +183,9 @@ class TaskEndpoint(Endpoint):
 
     def arguments(self, body: bytes, *, is_json: bool = False) -> tuple[Any, ...]:
         """Decode the running attempt's arguments, or raise the error that declines its task."""
+        if has_json_arguments(body):
+            # An unknown field is no sign of newer code here, so it is ignored as in a JSON call.
+            return super().arguments(body, is_json=True)
         values = super().arguments(body, is_json=is_json)
         if is_attempt_strict():
             self.reject_unknown_fields(body, values)

@@ -14,6 +14,8 @@ from typing import (
     TypeVar,
 )
 
+import msgspec
+
 from microos._base.arguments import require_seconds
 from microos._base.codec import Decoder
 from microos._base.values import UNTYPED
@@ -49,6 +51,7 @@ from microos.task._record import (
     TaskDetails,
     TaskReference,
     TaskStatus,
+    has_json_arguments,
     id_of,
 )
 from microos.task._results import TaskOutcome, TaskResults, outcome_of
@@ -410,17 +413,19 @@ def _masked(value: Any, digests: SecretDigests) -> Any:
         return MASK
 
 
-def _untyped(data: bytes) -> Any:
+def _untyped(data: bytes, *, is_json: bool = False) -> Any:
     """Decode a stored value for display. Any client can have sent it, so it may be malformed."""
     try:
+        if is_json:
+            return msgspec.json.decode(data)
         return UNTYPED.decode(data) if data else None
-    except (RemoteProtocolError, ValueError):
+    except (RemoteProtocolError, ValueError, RecursionError):
         return "(cannot be decoded)"
 
 
 def _arguments_by_name(data: bytes) -> dict[str | int, Any]:
     """Return the arguments in a request body (see `SentArguments`) by name, or else by position."""
-    body = _untyped(data) or []
+    body = _untyped(data, is_json=has_json_arguments(data)) or []
     sent: dict[str, Any] = body if isinstance(body, dict) else {"p": body}
     try:
         names = [name for name in sent.get("n", "").split(",") if name]

@@ -86,7 +86,11 @@ class SelectTasks(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """None in the first request, whose response says where the existing tasks end."""
 
 
-TaskQuestion = ReadSchedule | SummarizeTasks | ListTasks | SelectTasks
+class FindFunction(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    name: TaskName
+
+
+TaskQuestion = ReadSchedule | SummarizeTasks | ListTasks | SelectTasks | FindFunction
 
 
 class SelectedTask(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -105,6 +109,7 @@ class TaskReading(msgspec.Struct, frozen=True, array_like=True):
     tasks: list[TaskStatus] = []
     selected: list[SelectedTask] = []
     last_serial: int = 0
+    is_known: bool = False
 
     # The summary.
     counts: list[TaskCounts] = []
@@ -164,6 +169,19 @@ class TaskInspector:
             ReadSchedule(name), deadline, prefer=self.kernel.log.leader
         )
 
+    async def is_known(self, name: str, timeout: float) -> bool:
+        """Return whether a worker declares a function, or any of its tasks are stored."""
+        request = FindFunction(name)
+        self._authorize(request)
+        if self._knows(name):  # Only a denial needs the latest state.
+            return True
+        return (await self._queries.query(request, self._clock.now() + timeout)).is_known
+
+    def _knows(self, name: str) -> bool:
+        counts = self._state_machine.tasks.counts
+        has_tasks = any(counts[name, state] for state in get_args(TaskState))
+        return has_tasks or name in self._state_machine.workers.offers
+
     async def summarize(self, timeout: float) -> TaskReading:
         return self._redact(await self.summarize_all(timeout))
 
@@ -185,6 +203,8 @@ class TaskInspector:
         if isinstance(request, ListTasks | SelectTasks):
             for name in sorted(request.names):
                 self.kernel.access.require("task.read", name)
+        elif isinstance(request, FindFunction):
+            self.kernel.access.require("task.write", request.name)
         elif isinstance(request, ReadSchedule):
             require_runs(self.kernel.access, request.name)
 
@@ -222,6 +242,8 @@ class TaskInspector:
         match request:
             case ReadSchedule(name):
                 return TaskReading(now, schedule=self._state_machine.schedules.get(name))
+            case FindFunction(name):
+                return TaskReading(now, is_known=self._knows(name))
             case ListTasks():
                 return TaskReading(now, tasks=await self._list(request))
             case SelectTasks():

@@ -63,6 +63,11 @@ def id_of(key: str) -> str:
     return key.partition("\0")[2]
 
 
+def has_json_arguments(body: bytes) -> bool:
+    """Return whether a task's arguments are JSON. In MessagePack, `{` would be a bare integer."""
+    return body[:1] == b"{"
+
+
 def check_task_name(name: str) -> None:
     """Raise `ValueError` unless policy rules can refer to a task by this name."""
     if "*" in name or not name.isprintable() or not all(name.split(".")):

@@ -29,7 +29,7 @@ from microos._base.exceptions import MultiStepChange
 from microos._base.values.secrets import UNKNOWN_SECRET, add_marker, without_marker
 from microos._base.values.times import Duration, Instant
 from microos._endpoints.endpoint import Endpoint, TypedContract
-from microos._endpoints.remote import DECLARATION, reject_coroutine, take_options
+from microos._endpoints.remote import DECLARATION, reject_coroutine, remote, take_options
 from microos._kernel.consensus.batches import in_batches
 from microos._kernel.execution.handle import (
     Handle,
@@ -547,6 +547,15 @@ class TaskEnqueuer(Handle):
         return await self._enqueue(
             contract, partial(_encode_arguments, contract, arguments, keywords)
         )
+
+
+async def enqueue_json(
+    tasks: Tasks, name: str, arguments: list[Any] | dict[str, Any], **options: Any
+) -> TaskHandle[Any]:
+    """Enqueue a task whose arguments stay JSON, because only its worker knows their types."""
+    sent = {"p": arguments} if isinstance(arguments, list) else {"p": [], "k": arguments}
+    contract = _contract_of(remote(name, returns=Any))
+    return await tasks._enqueue_with(contract, partial(msgspec.json.encode, sent), **options)
 
 
 def _next_page_request(request: SelectTasks, page: TaskReading) -> SelectTasks:

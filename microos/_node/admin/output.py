@@ -14,6 +14,8 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
+from microos._base.jsonable import to_jsonable as to_jsonable
+
 Result = TypeVar("Result", bound=msgspec.Struct)
 Cell = Callable[[Any], object]
 
@@ -120,33 +122,3 @@ def project(result: type[Result], source: object, /, **given: Any) -> Result:
     """Build a `result` struct from `given`, copying the remaining fields from `source`."""
     copied = {name: getattr(source, name) for name in result.__struct_fields__ if name not in given}
     return result(**copied, **given)
-
-
-def to_jsonable(value: Any) -> Any:
-    """Convert a value to JSON-compatible types.
-
-    Mapping keys and timestamps are converted to strings, and bytes are base64-encoded.
-    """
-    try:
-        return msgspec.to_builtins(value, str_keys=True, enc_hook=_read_only_mapping)
-    # The value contains a None, boolean or tuple key, or a MessagePack extension type.
-    except TypeError:
-        if isinstance(value, msgspec.Struct):
-            fields = msgspec.structs.asdict(value)
-            value = {name: part for name, part in fields.items() if part is not msgspec.UNSET}
-        if isinstance(value, msgspec.msgpack.Ext):
-            value = [value.code, value.data]
-        if isinstance(value, Mapping):
-            return {_json_key(key): to_jsonable(part) for key, part in value.items()}
-        return [to_jsonable(part) for part in value]
-
-
-def _read_only_mapping(value: Any) -> Any:
-    if not isinstance(value, Mapping):
-        raise TypeError(f"{type(value).__name__} has no JSON representation")
-    return dict(value)
-
-
-def _json_key(key: Any) -> str:
-    converted = to_jsonable(key)
-    return converted if isinstance(converted, str) else json_text(converted)

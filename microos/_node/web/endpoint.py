@@ -5,6 +5,7 @@
 | a parameter named in the path | that path segment |
 | any other parameter | the query of GET and DELETE, or the JSON body of PUT and POST |
 | `if_version`, if the path also has a GET | `If-Match`, `If-None-Match` and `ETag` |
+| `idempotency_key` | also `Idempotency-Key` |
 | the result | `data` in the envelope of `responses.py` |
 | a stream | server-sent events, or an array if it has the parameter `limit` |
 
@@ -39,7 +40,6 @@ from microos._node.admin.parameters import UnixTime
 from microos._node.admin.registry import AdminCaller, AdminOperation, Arguments
 from microos._node.internals import features_of
 from microos._node.node import Node
-from microos._node.web import event_json as cloudevents
 from microos._node.web.guard import OWNER, check_scope
 from microos._node.web.responses import (
     HEADERS,
@@ -52,6 +52,7 @@ from microos._node.web.responses import (
     json_response,
 )
 from microos.errors import ConflictError, RejectedError
+from microos.event import _cloud_events as cloudevents
 
 T = TypeVar("T")
 
@@ -97,6 +98,10 @@ class HttpBinding:
     @property
     def is_conditional(self) -> bool:
         return "if_version" in self.operation.parameters
+
+    @property
+    def takes_idempotency_key(self) -> bool:
+        return "idempotency_key" in self.operation.parameters
 
     def version_reader(self) -> AdminOperation | None:
         """Return the GET operation for this path, if the path supports conditional writes."""
@@ -218,6 +223,11 @@ class OperationEndpoint:
                 arguments = msgspec.json.decode(request.body, type=dict[str, Any])
             except DECODE_ERRORS as error:
                 raise RejectedError(f"the request body must be a JSON object: {error}") from error
+        key = request.headers.get("idempotency-key")
+        if key is not None and self._binding.takes_idempotency_key:
+            if arguments.get("idempotency_key") not in (None, key):
+                raise RejectedError("the header and the body have different idempotency keys")
+            arguments["idempotency_key"] = key
         if repeated := arguments.keys() & request.names:
             raise RejectedError(
                 f"{', '.join(sorted(repeated))} is already specified in the URL path"

@@ -38,7 +38,7 @@ from cloudevents.core.v1.event import REQUIRED_ATTRIBUTES, CloudEvent
 
 from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order
 from microos._node.admin.operations.event import NewEvent
-from microos._node.web.event_json import BATCH, EVENT, JSON
+from microos.event._cloud_events import BATCH, EVENT, JSON
 from microos.event._record import media_type
 from microos.event._topic import check_publishable
 

@@ -12,8 +12,8 @@ owner.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import NoReturn, Protocol
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NoReturn, Protocol
 
 import msgspec
 import trio
@@ -24,7 +24,7 @@ from microos._base.task_pool import TaskPool
 from microos._base.telemetry.span import EVENT_ID
 from microos._kernel.calls.incoming import NO_METADATA, IncomingCall
 from microos._kernel.consensus.sessions.session import NodeSession
-from microos._kernel.execution.batches import BatchJob
+from microos._kernel.execution.batches import BatchJob, BatchRunnerFactory
 from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError, RejectedError, UnavailableError
 from microos.event._groups.delivery import EventDelivery
@@ -48,6 +48,24 @@ _raw_json = msgspec.json.Decoder(msgspec.Raw).decode
 
 _MESSAGEPACK = 0
 """The RPC flags for a body in the default encoding."""
+
+
+class EventForwarder(Protocol):
+    """Takes the place of a handler, and passes events on to a service without a node.
+
+    It authorizes each event for its recipient, so the rights of this node don't apply.
+    """
+
+    timeout: float
+    value_type: Any
+    batch_runner: BatchRunnerFactory
+
+    async def forward(self, stored: StoredEvent, span_fields: Mapping[str, Any]) -> bool:
+        """Return True to acknowledge an event, or False if nobody could be reached.
+
+        Raises:
+            MicroosError: If the attempt has failed.
+        """
 
 
 class Attempt(BatchJob):
@@ -77,24 +95,32 @@ class Attempt(BatchJob):
         if runner.session.peek_lost():
             return
         # The handlers that ran earlier in the batch mustn't use up this one's time.
-        self.deadline = runner.now() + runner.subscriber.timeout
+        subscriber = runner.subscriber
+        self.deadline = runner.now() + subscriber.timeout
         try:
-            await runner.subscriber.handler(self._incoming_call())
-            self.has_succeeded = True
+            if isinstance(subscriber, MessageSubscriber):
+                await subscriber.handler(self._incoming_call(subscriber))
+                self.has_succeeded = True
+            else:
+                self._on_start()
+                self.has_succeeded = await subscriber.forward(self.stored, self._span_fields())
+                self.is_withdrawn = not self.has_succeeded
         except Exception as error:
             self.error = error
 
-    def _incoming_call(self) -> IncomingCall:
+    def _span_fields(self) -> dict[str, Any]:
+        return {
+            EVENT_ID: effective_id(self.record, self.stored.position),
+            "topic": self.record.topic,
+            "group": self._runner.declared.group,
+            "attempt": self.number,
+        }
+
+    def _incoming_call(self, subscriber: MessageSubscriber) -> IncomingCall:
         """Present the event as a call from this node to the handler's endpoint."""
         runner = self._runner
         record = self.record
-        arguments, flags = self._encode_arguments()
-        span_fields = {
-            EVENT_ID: effective_id(record, self.stored.position),
-            "topic": record.topic,
-            "group": runner.declared.group,
-            "attempt": self.number,
-        }
+        arguments, flags = self._encode_arguments(subscriber)
         return IncomingCall(
             endpoint=runner.declared.name,
             body=arguments,
@@ -106,17 +132,16 @@ class Attempt(BatchJob):
             span=record.span,
             is_own=True,
             on_start=self._on_start,
-            span_fields=span_fields,
+            span_fields=self._span_fields(),
         )
 
-    def _encode_arguments(self) -> tuple[bytes, int]:
+    def _encode_arguments(self, subscriber: MessageSubscriber) -> tuple[bytes, int]:
         """Return the encoded arguments and the RPC flags for the call to the handler.
 
         Raises:
             RejectedError: If the event's value can't be decoded.
         """
         record = self.record
-        subscriber = self._runner.subscriber
         is_json = has_json(record)
         try:
             # Leave JSON undecoded, because decoding depends on the handler's parameter type. For
@@ -194,7 +219,7 @@ class AttemptRunner:
         self,
         kernel: Kernel,
         declared: DurableSubscription,
-        subscriber: MessageSubscriber,
+        subscriber: MessageSubscriber | EventForwarder,
         session: NodeSession,
         pool: TaskPool,
         *,

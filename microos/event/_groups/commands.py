@@ -123,6 +123,8 @@ class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
     fitness: ConsumerFitness = ConsumerFitness()
     limits_wildcards: bool = False
     """Set by untrusted clients. The entries of 0.4.0 lack it, and replay without that limit."""
+    is_forwarding: bool = False
+    """Whether a member consumes for a service without a node, which counts as untrusted."""
 
 
 class LeaveGroup(msgspec.Struct, frozen=True, array_like=True, tag=2):

@@ -123,6 +123,10 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     is_orphan: bool = False
     """Whether its last holder was revoked, and nobody has joined it since."""
 
+    def is_charged_to(self, machine_id: str, service: str) -> bool:
+        """Return whether the group counts toward the limits of a service or its machine, if any."""
+        return self.service == service or (machine_id != "" and machine_id in self.holders)
+
     def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
         """Return a filter for this group's events, restricted to the `partitions` bit mask."""
         return EventFilter(self.patterns, partitions, platform_after=self.platform_after)
@@ -258,7 +262,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
 
     def _create(self, body: JoinGroup, machine_id: str) -> ConsumerGroup:
         """Create a group without consumers. `machine_id` is empty if the creator is trusted."""
-        if machine_id:
+        if machine_id or body.is_forwarding:
             self._check_client_quota(body, machine_id)
         if len(self.groups) >= limits.EVENT_GROUPS_MAX:
             raise LimitError(
@@ -278,7 +282,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             partitions=partitions,
             platform_after=body.platform_after,
             service=body.service,
-            is_untrusted=bool(body.client_id),
+            is_untrusted=bool(body.client_id) or body.is_forwarding,
             since=body.since,
         )
         self.groups[body.group] = group
@@ -290,7 +294,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         """Raise an error if a group can't accept a consumer."""
         # Services may share a group only if both its creator and this consumer are trusted.
         # `authorize` can't decide this, because it may run before the group has been created.
-        involves_untrusted = group.is_untrusted or body.client_id != ""
+        involves_untrusted = group.is_untrusted or body.client_id != "" or body.is_forwarding
         if group.service != body.service and involves_untrusted:
             raise UnauthorizedError(
                 f"consumer group {body.group!r} belongs to another service; use a different group "
@@ -334,7 +338,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         if group is None:
             if len(self.groups) < limits.EVENT_GROUPS_MAX:
                 return None
-            if body.client_id:
+            if body.client_id or body.is_forwarding:
                 # Don't delete anything for a join that will be rejected.
                 self._check_client_quota(body, registered_id(body.client_id))
             # The order of the groups may differ between replicas, but their names don't.
@@ -355,7 +359,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         for group in self.groups.values():
             if not group.is_untrusted or group.is_orphan:
                 continue
-            if machine_id in group.holders or group.service == body.service:
+            if group.is_charged_to(machine_id, body.service):
                 held += 1
         if held >= limits.CLIENT_GROUPS_MAX:
             raise LimitError(
@@ -374,8 +378,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         held = {
             name: sum(map(wildcard_segments, group.patterns))
             for name, group in self.groups.items()
-            if not group.is_orphan
-            and (machine_id in group.holders or group.service == join.service)
+            if not group.is_orphan and group.is_charged_to(machine_id, join.service)
         }
         growth = wanted - held.get(join.group, 0)
         if growth > 0 and sum(held.values()) + growth > limits.CLIENT_WILDCARD_SEGMENTS_MAX:

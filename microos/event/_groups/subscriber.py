@@ -26,6 +26,7 @@ their groups by sending leave commands directly to the Raft leader, bypassing th
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -44,14 +45,15 @@ from microos._base.telemetry.metric import Counter
 from microos._base.types import NodeId
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.kernel import Kernel
-from microos.discovery._eligibility import Eligibility
+from microos._kernel.shutdown.leases import ShutdownPhase
+from microos.discovery._eligibility import Eligibility, Standing
 from microos.errors import (
     MicroosError,
     RejectedError,
     UnauthorizedError,
     UnavailableError,
 )
-from microos.event._groups.attempts import Attempt, AttemptRunner
+from microos.event._groups.attempts import Attempt, AttemptRunner, EventForwarder
 from microos.event._groups.commands import (
     Command,
     CommitOffsets,
@@ -136,6 +138,8 @@ class ConsumerGroups:
         kernel.state_machines.register(self.state_machine, self._on_event)
         kernel.state_machines.add_audit_trail(lambda: self.state_machine.audit)
         self.consumers: list[GroupConsumer] = []
+        self.consumer_numbers = itertools.count(1)
+        self._is_watching = False
         self._expired_counter = Counter(
             "microos_events_expired",
             "Events deleted by the retention policy before a consumer group processed them.",
@@ -152,14 +156,17 @@ class ConsumerGroups:
 
     async def wait_joined(self) -> None:
         """Wait until every consumer on this node has joined its group or been rejected."""
-        for consumer in self.consumers:
+        for consumer in self._with_handlers():
             await consumer.has_joined.wait()
+
+    def _with_handlers(self) -> list[GroupConsumer]:
+        return [each for each in self.consumers if not each.is_forwarding]
 
     def waiting(self) -> list[str]:
         """Return the names of the handlers that haven't joined their group yet."""
         return [
             consumer.declared.name
-            for consumer in self.consumers
+            for consumer in self._with_handlers()
             if not consumer.has_joined.is_set()
         ]
 
@@ -245,13 +252,26 @@ class ConsumerGroups:
                     f"{declared.group!r} but subscribe to different topics; use separate groups "
                     "or declare a single handler for all of the topics"
                 )
-        if not self.consumers:
+        self.start(consumer)
+
+    def start(self, consumer: GroupConsumer) -> None:
+        """Run a consumer until it or the node is stopped."""
+        if not self._is_watching:
+            self._is_watching = True
             self.kernel.tasks.on_start(self._watch)
+            self.kernel.access.on_change(self._notify_all)
+            self.eligibility.on_change(self._notify_all)
+            self.kernel.shutdown.leases.stopping.on_reached(self._stop_all)
         self.consumers.append(consumer)
-        self.kernel.access.on_change(consumer.notify)
-        self.eligibility.on_change(consumer.notify)
         self.kernel.tasks.on_serving(consumer.run)
-        self.kernel.shutdown.leases.stopping.on_reached(consumer.stop)
+
+    def _notify_all(self) -> None:
+        for consumer in self.consumers:
+            consumer.notify()
+
+    def _stop_all(self) -> None:
+        for consumer in self.consumers:
+            consumer.stop()
 
 
 class LostMembership(NamedTuple):
@@ -282,7 +302,10 @@ class GroupConsumer:
     """Drives a `ConsumerCore` for one durable handler on this node."""
 
     def __init__(
-        self, groups: ConsumerGroups, declared: DurableSubscription, subscriber: MessageSubscriber
+        self,
+        groups: ConsumerGroups,
+        declared: DurableSubscription,
+        subscriber: MessageSubscriber | EventForwarder,
     ) -> None:
         self.declared = declared
         self._groups = groups
@@ -292,7 +315,9 @@ class GroupConsumer:
         self._store = groups.store
         self._leases = kernel.shutdown.leases
         self._subscriber = subscriber
-        self._number = len(groups.consumers) + 1
+        self.is_forwarding = not isinstance(subscriber, MessageSubscriber)
+        self._stopping = ShutdownPhase()
+        self._number = next(groups.consumer_numbers)
         """Tells this consumer apart from the node's others, which may share its session."""
         self._filter = EventFilter(declared.patterns)
         """Selects the events to read. Joining replaces it with the group's own filter."""
@@ -362,7 +387,9 @@ class GroupConsumer:
         return (self.session.id, self._number) not in group.preferred()
 
     def _fitness(self) -> ConsumerFitness:
-        standing = self._groups.eligibility.standing(self._service)
+        # A forwarder applies health and traffic splits to each event's recipient instead.
+        eligibility = self._groups.eligibility
+        standing = Standing() if self.is_forwarding else eligibility.standing(self._service)
         return ConsumerFitness(standing, self._streak.is_failing)
 
     def _count_success(self) -> None:
@@ -403,13 +430,13 @@ class GroupConsumer:
             self._read_scope.cancel()
 
     async def run(self) -> None:
-        """Maintain this consumer's group membership, rejoining as needed, until shutdown."""
+        """Maintain this consumer's group membership, rejoining as needed, until `stop`."""
         rejection = ""
         self._leases.expect_release(self)
-        while not self._leases.stopping.is_reached:
+        while not self._stopping.is_reached:
             try:
-                with self._leases.stopping.cancels() as scope:
-                    if self._kernel.access.is_token_pending:
+                with self._stopping.cancels() as scope:
+                    if self._kernel.access.is_token_pending and not self.is_forwarding:
                         await self._kernel.access.authority.wait_for_token(inf)
                     session = await self._open_session()
                 if not scope.cancel_called:
@@ -419,15 +446,22 @@ class GroupConsumer:
                     rejection = str(error)  # Log each rejection once, not on every retry.
                     self._report_failure("", rejection)
                     self.has_joined.set()  # A rejected consumer mustn't keep the node unready.
-                with self._leases.stopping.cancels():
+                with self._stopping.cancels():
                     await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
         self._leases.settle(self)
+        if self.is_forwarding:
+            self._groups.consumers.remove(self)
+
+    def _require_read(self) -> None:
+        if not self.is_forwarding:
+            require_read(self._kernel.access, self.declared.patterns)
 
     async def _open_session(self) -> NodeSession:
         return await self._kernel.log.session(self._kernel.settings.sync.ttl, timeout=TIMEOUT)
 
     def stop(self) -> None:
         """Stop starting handlers, and release each partition as soon as it is idle."""
+        self._stopping.reach()
         if self._dispatcher is not None:
             self._dispatcher.attempts.withdraw_queued()
         self.notify()
@@ -439,7 +473,7 @@ class GroupConsumer:
             MicroosError: If the group rejects this consumer.
         """
         declared = self.declared
-        require_read(self._kernel.access, declared.patterns)
+        self._require_read()
         if not self._can_read:
             raise UnavailableError("this node cannot read new events")
 
@@ -547,7 +581,8 @@ class GroupConsumer:
             since=since,
             time=self._clock.wall(),
             fitness=self._fitness(),
-            limits_wildcards=local.is_untrusted,
+            limits_wildcards=local.is_untrusted or self.is_forwarding,
+            is_forwarding=self.is_forwarding,
         )
 
     async def _log_backlog(self, after: int, end: int) -> None:
@@ -599,10 +634,10 @@ class GroupConsumer:
     def _must_leave(self) -> bool:
         """Whether the node is stopping, is stalled or has lost access to the group's topics."""
         try:
-            require_read(self._kernel.access, self.declared.patterns)
+            self._require_read()
         except UnauthorizedError:
             return True
-        return self._leases.stopping.is_reached or self._must_rejoin
+        return self._stopping.is_reached or self._must_rejoin
 
     async def _submit(self, session: NodeSession, command: Command) -> GroupCommandApplied:
         """Commit a command, retrying until it is either applied or rejected."""
@@ -866,7 +901,7 @@ class Dispatcher:
     def dispatch(self, interventions: dict[int, Intervention] | None = None) -> None:
         """Start everything that the core is ready to deliver."""
         consumer = self._consumer
-        if consumer._leases.stopping.is_reached or consumer._must_rejoin:
+        if consumer._stopping.is_reached or consumer._must_rejoin:
             self._core.leave()
         # Recheck the session, because a process that resumes after a long pause can reach this
         # point before the cancellation is delivered.
@@ -883,7 +918,7 @@ class Dispatcher:
         if not items:
             return
         interventions = self._consumer._interventions
-        lacks_token = awaits_token(self._access)
+        lacks_token = awaits_token(self._access) and not self._consumer.is_forwarding
         batch = []
         for item in items:
             intervention = interventions.get(item.stored.position)
@@ -914,7 +949,7 @@ class Dispatcher:
             failed_group = record.metadata.get(FAILED_GROUP)
             if failed_group and failed_group != self._consumer.declared.group:
                 return False  # This retried dead letter is addressed to another group.
-        return may_read(self._access, record.topic)
+        return self._consumer.is_forwarding or may_read(self._access, record.topic)
 
     async def _pass_over(self, _: trio.CancelScope, stored: StoredEvent) -> None:
         """Acknowledge an event that isn't meant for the handler."""
@@ -943,7 +978,9 @@ class Dispatcher:
         reason = shorten_error(str(error))
         now = self._clock.now()
         # A rejection is about the event, not about us, and so may be a repeated failure.
-        if self._core.is_first_attempt(stored) and not isinstance(error, RejectedError):
+        # What a forwarder's recipient responds isn't about us either.
+        is_blameless = isinstance(error, RejectedError) or self._consumer.is_forwarding
+        if self._core.is_first_attempt(stored) and not is_blameless:
             self._consumer._count_failure(stored)
         if self._is_undecodable(error):
             # An operator's retry must count, because the request stands until an attempt has.
@@ -963,6 +1000,8 @@ class Dispatcher:
         self.dispatch()
 
     def not_started(self, stored: StoredEvent) -> None:
+        if self._consumer.is_forwarding:  # Other members may be able to reach the service.
+            self._consumer._count_failure(stored)
         self._core.not_started(stored, self._clock.now())
         self._consumer._changed.set()
         self.dispatch()

@@ -75,7 +75,7 @@ from microos.event._kafka.progress import (
 from microos.event._kafka.reader import DISCOVERY_INTERVAL
 from microos.event._kafka.records import base_position, from_kafka
 from microos.event._record import StoredEvent, decode_record
-from microos.event._topic import is_broker_topic, require_read
+from microos.event._topic import is_broker_topic
 
 COMMIT_DELAY_PER_EVENT = 1e-4
 """Seconds by which each event in memory delays the next commit, whose cost grows with them."""
@@ -165,7 +165,7 @@ class KafkaConsumer(GroupConsumer):
     async def _consume(self, session: NodeSession) -> None:
         """Run one membership in Kafka's group, until its lease or its polling thread ends."""
         declared = self.declared
-        require_read(self._kernel.access, declared.patterns)
+        self._require_read()
         self._errors = {}
         self._must_rejoin = self._twin.is_passed_over
         group = self._groups.state_machine.groups.get(declared.group)

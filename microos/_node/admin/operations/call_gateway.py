@@ -6,7 +6,6 @@ Unlike `microos call`, it collects a stream into one response, and continues the
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -51,22 +50,8 @@ async def call(
     caller: AdminCaller,
 ) -> CallOutcome:
     """Call an endpoint, propagating the caller's account, trace context and deadline."""
-    from microos._base.telemetry.span_recorder import current_span, server_span
-
     started = caller.clock.now()
-    account = current_identity()
-
-    parent: Mapping[str, str] | None
-    if current_span() is None:
-        parent = caller.headers  # Continue the client's trace, if the headers name one.
-    else:
-        # A web application that mounts the API has done that already. Without an explicit parent,
-        # our span becomes a child of the application's.
-        parent = None
-
-    with server_span("POST /calls", parent, endpoint=endpoint) as span:
-        if account is not None:
-            span["account"] = account.name
+    with request_span("POST /calls", caller, endpoint=endpoint) as span:
         try:
             result, is_complete = await _call_and_collect(node, endpoint, arguments, timeout_s)
         except RejectedError as error:
@@ -83,10 +68,23 @@ async def call(
     )
 
 
-def _responder_of(request_span: RecordedSpan) -> str:
+def request_span(name: str, caller: AdminCaller, **fields: str) -> RecordedSpan:
+    """Return a span that continues the client's trace, if its headers name one."""
+    from microos._base.telemetry.span_recorder import current_span, server_span
+
+    # A web application that mounts the API has continued it already. Without an explicit parent,
+    # our span becomes a child of the application's.
+    parent = caller.headers if current_span() is None else None
+    account = current_identity()
+    if account is not None:
+        fields["account"] = account.name
+    return server_span(name, parent, **fields)
+
+
+def _responder_of(span: RecordedSpan) -> str:
     """Return the node that responded to a request's call, or an empty string if it is unknown."""
     # The router doesn't return which node responded, but it records that in the call's span.
-    call_span = request_span.trace.recorder.last_child_of(request_span)
+    call_span = span.trace.recorder.last_child_of(span)
     if call_span is None:
         return ""
     successful_nodes = (attempt.node for attempt in call_span.attempts if not attempt.error)

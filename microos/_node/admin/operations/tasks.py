@@ -1,13 +1,16 @@
-"""Operations that list, cancel, retry and delete background tasks, and list cron schedules."""
+"""Operations that enqueue, list, cancel, retry and delete tasks, and list cron schedules."""
 
 from __future__ import annotations
 
+from hashlib import sha256
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 
 import microos.task
 from microos._base import limits
+from microos._base.security.access import current_identity
+from microos._node.admin.operations.call_gateway import request_span
 from microos._node.admin.output import (
     Acknowledged,
     Cell,
@@ -19,10 +22,10 @@ from microos._node.admin.output import (
     table,
     to_jsonable,
 )
-from microos._node.admin.parameters import CliSyntax
-from microos._node.admin.registry import GROUPS, Arguments, http_operation, operation
+from microos._node.admin.parameters import WAIT_MAX, CliSyntax, Json
+from microos._node.admin.registry import GROUPS, AdminCaller, Arguments, http_operation, operation
 from microos._node.internals import features_of
-from microos.errors import ConflictError, RejectedError
+from microos.errors import ConflictError, LimitError, OverloadedError, RejectedError, UncertainError
 from microos.task._summary import ScheduleStatus, TaskCounts
 
 if TYPE_CHECKING:
@@ -51,6 +54,76 @@ def _progress(row: Any) -> str:
     if row["progress"] is None:
         return ""
     return f"{row['progress']:.0%} {row['progress_message']}".strip()
+
+
+class EnqueuedTask(Struct):
+    id: str
+    created: bool
+    """False if an earlier request with the same idempotency key has enqueued the task."""
+
+
+@operation("task.enqueue", scope=WRITE, http="POST /tasks", show="{id}")
+async def enqueue(
+    node: Node,
+    name: Annotated[TaskName, Meta(pattern=r"^.+\..+$")],
+    arguments: Json = None,
+    *,
+    delay: Annotated[float, Meta(ge=0, le=WAIT_MAX)] = 0.0,
+    idempotency_key: Annotated[TaskId, CliSyntax(metavar="KEY")] | None = None,
+    allow_unknown: bool = False,
+    caller: AdminCaller,
+) -> EnqueuedTask:
+    """Enqueue a task, and return its ID.
+
+    ARGUMENTS is a JSON array of positional arguments, or an object of named ones.
+
+    Args:
+        delay: How long to hold the task back.
+        idempotency_key: Repeating a request with this key returns the same task. Each account has
+            its own keys for each function.
+        allow_unknown: Accept a function that has neither a running worker nor stored tasks.
+
+    Examples:
+        microos task enqueue mailer.send_mail '["o-1"]'
+        microos task enqueue mailer.send_mail '{"order": "o-1"}' --delay 1h --idempotency-key o-1
+    """
+    from microos.task._tasks import enqueue_json
+
+    if not isinstance(arguments, list | dict | None):
+        raise RejectedError("a task's arguments must be a JSON array or object")
+    inspector = features_of(node).task_inspector
+    if not allow_unknown and not await inspector.is_known(name, caller.timeout):
+        raise RejectedError(
+            f"no running worker declares the task {name!r}; check the name, or set allow_unknown "
+            "to let the task wait for one",
+            reason="unknown_endpoint",
+        )
+
+    id = _id_for_key(name, idempotency_key) if idempotency_key else ""
+    with request_span("POST /tasks", caller, function=name):
+        try:
+            handle = await enqueue_json(
+                node.tasks, name, arguments or [], id=id, delay=delay, timeout=caller.timeout
+            )
+        except LimitError as error:
+            if error.reason != "quota":
+                raise
+            # Unlike an oversized request, this one succeeds once the backlog has shrunk.
+            raise OverloadedError(str(error)) from error
+        except UncertainError as error:
+            raise UncertainError(
+                f"task {name} may or may not have been enqueued; repeating the request is safe "
+                "only if it has an idempotency key",
+                **error.facts,
+            ) from error
+    return EnqueuedTask(handle.id, handle.created)
+
+
+def _id_for_key(name: str, key: str) -> str:
+    """Return a task ID that no key of another account leads to."""
+    identity = current_identity()
+    account = "" if identity is None else identity.name
+    return sha256(json_text([account, name, key]).encode()).hexdigest()[:32]
 
 
 @operation(

@@ -34,9 +34,9 @@ from microos._node.web.endpoint import (
     OperationEndpoint,
     StreamReader,
 )
-from microos._node.web.event_json import BATCH
 from microos._node.web.events import parse
 from microos._node.web.responses import RawResponse, error_response
+from microos.event._cloud_events import BATCH
 from microos.http import create_app
 from tests.support.processes import TIMEOUT
 

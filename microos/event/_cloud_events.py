@@ -1,6 +1,6 @@
-"""Writes durable events in the CloudEvents JSON format, as described in `events.py`.
+"""Writes durable events in the CloudEvents JSON format, as described in `_node/web/events.py`.
 
-Unlike parsing, this doesn't need the CloudEvents SDK, so the console works without it.
+Unlike parsing, this doesn't need the CloudEvents SDK, so the console and webhooks work without it.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import quote
 
+from microos._base.jsonable import to_jsonable
 from microos._base.telemetry.trace_context import format_traceparent
-from microos._node.admin.output import to_jsonable
 from microos.event._record import Event
 
 EVENT = "application/cloudevents+json"
