@@ -172,6 +172,18 @@ When the limit is reached, additional records aren't fetched until space becomes
 USER_STATE_MAX = 200
 SERVICES_PER_NODE = 256
 
+REGISTRATION_MAX = 4 * KIB
+"""The maximum size of one registered instance, with its URL, labels and subscriptions."""
+
+REGISTRATIONS_MAX = 5000
+REGISTRATIONS_PER_OWNER = 1000
+REGISTRATION_AUDIT_RECORDS = 2000
+
+CHECK_PERIOD_MIN = 1.0
+"""The shortest check interval or TTL of a registered instance, in seconds."""
+
+CHECK_PERIOD_MAX = 86_400.0
+
 INVENTORY_SERVICES_MAX = 1024
 """The number of services, running or down, that the cluster remembers."""
 

@@ -21,6 +21,7 @@ from microos.db._databases import Databases
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._discovery import Discovery
 from microos.discovery._eligibility import Eligibility
+from microos.discovery._registry import Registry
 from microos.event._events import Events
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._messages.transient import MessageBus
@@ -116,6 +117,7 @@ class Features:
     log_levels: LevelOverrides
     messages: MessageBus
     metric_reporter: MetricReporter
+    registry: Registry
     task_auditor: TaskAuditor
     task_children: ChildProcesses | None
     task_feed: AssignmentFeed
@@ -142,6 +144,7 @@ def build_features(
     # Outgoing calls.
     catalog = ServiceCatalog(kernel)
     discovery = Discovery(kernel, catalog)
+    registry = Registry(kernel, catalog)
     routing = Routing(
         kernel,
         discovery,
@@ -275,6 +278,7 @@ def build_features(
         log_levels=log_levels,
         messages=messages,
         metric_reporter=metric_reporter,
+        registry=registry,
         task_auditor=task_auditor,
         task_children=task_children,
         task_feed=task_feed,

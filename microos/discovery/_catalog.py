@@ -2,8 +2,8 @@
 
 A node's services are part of its member record, so they disappear with the node and don't have to
 be deregistered. This rules out the orphaned registrations that Consul users have reported
-(consul#1188, #9577). Readers on any thread share one immutable snapshot, which is replaced whenever
-membership changes.
+(consul#1188, #9577). Servers without a node come from the Raft log (`_registry.py`). Readers on any
+thread share one immutable snapshot, which is replaced whenever either source changes.
 """
 
 from collections import deque
@@ -27,6 +27,7 @@ from microos._kernel.membership.ring_membership import advert_of
 from microos._kernel.statistics import QueueStatistics
 from microos.discovery._instance import Instance, InstanceChange, changes_between
 from microos.discovery._record import EndpointOptions, ServiceRecord, decode_record, is_internal
+from microos.discovery._registration import Registration, RegistrationKey, parse_address
 from microos.discovery._self_preservation import SelfPreservation
 from microos.errors import LimitError, RemoteProtocolError
 from microos.gossip.members import GossipMember, MemberState
@@ -75,6 +76,10 @@ class ServiceCatalog:
         """The services of each listed member as of the last rebuild, by node ID."""
         self._decoded_records: dict[bytes, tuple[ServiceRecord, ...]] = {}
         """The services in each member record that was in use at the last rebuild, by its bytes."""
+        self._announced: dict[str, list[_Listing]] = {}
+        """The authorized listings of all members, by service name."""
+        self._registered: dict[str, dict[str, _Listing]] = {}
+        """The listings of the registered instances, by service name and instance ID."""
         self.snapshot: _Snapshot = MappingProxyType({})
         """The instances of each service. It is replaced as a whole, so any thread may read it."""
         self.records: Mapping[str, tuple[ServiceRecord, ...]] = {}
@@ -122,6 +127,20 @@ class ServiceCatalog:
         self.own = own
         is_serving = any(own[name].endpoints or name.startswith("db.") for name in own)
         self._kernel.members.announce(data, is_serving=is_serving)
+
+    def update_registered(self, changes: Mapping[RegistrationKey, Registration | None]) -> None:
+        """List these registrations, and remove the instances whose value is None."""
+        for (service, instance_id), registration in changes.items():
+            listings = self._registered.setdefault(service, {})
+            if registration is not None:
+                listings[instance_id] = _registered_listing(registration)
+            else:
+                del listings[instance_id]
+            if not listings:
+                del self._registered[service]
+        old_snapshot = self.snapshot
+        self._replace_snapshot({service for service, _ in changes})
+        self._report_changes(old_snapshot, self._services_by_member, self._kernel.members.all())
 
     def servers(self) -> Iterator[Instance]:
         """Yield the instances that were announced with a port or a URL of their own."""
@@ -177,7 +196,9 @@ class ServiceCatalog:
             member for member in members if _is_live(member) or member.node_id in retained_until
         ]
         self._update_services(listed_members)
-        self._replace_snapshot(self._admit_listings())
+        old_announced = self._announced
+        self._announced = self._admit_listings()
+        self._replace_snapshot({*old_announced, *self._announced})
         self._report_changes(old_snapshot, old_services, members)
         self._retract_crashes(members)
 
@@ -213,12 +234,17 @@ class ServiceCatalog:
                     by_service.setdefault(listing.record.name, []).append(listing)
         return by_service
 
-    def _replace_snapshot(self, by_service: Mapping[str, list[_Listing]]) -> None:
-        """Replace `snapshot` and `records` with the given listings."""
+    def _replace_snapshot(self, changed: Collection[str]) -> None:
+        """Replace `snapshot` and `records`, rebuilding only the services that may have changed."""
         snapshot: dict[str, tuple[Instance, ...]] = {}
         records: dict[str, tuple[ServiceRecord, ...]] = {}
-        for name in sorted(by_service):
-            listings = sorted(by_service[name], key=_listing_order)
+        for name in sorted({*self._announced, *self._registered}):
+            if name not in changed:
+                snapshot[name] = self.snapshot[name]
+                records[name] = self.records[name]
+                continue
+            listings = [*self._announced.get(name, ()), *self._registered.get(name, {}).values()]
+            listings.sort(key=_listing_order)
             instances = tuple([listing.instance for listing in listings])
             # Reuse the old object if nothing changed, because readers compare by identity.
             is_unchanged = self.snapshot.get(name) == instances
@@ -355,6 +381,24 @@ def _instance(member: GossipMember, service: ServiceRecord, health: HealthAdvert
     )
 
 
+def _registered_listing(registration: Registration) -> _Listing:
+    service = registration.service
+    url = registration.listed_url
+    labels = {**registration.labels, "url": url}
+    instance = Instance(
+        service=service,
+        version=registration.version,
+        node=registration.node,
+        name=registration.id,
+        address=str(parse_address(service, url)),
+        labels=MappingProxyType(labels),
+        endpoints=(),
+        state="alive",
+        health="passing" if registration.state == "passing" else "critical",
+    )
+    return _Listing(instance, ServiceRecord(service, registration.version, labels=labels))
+
+
 def _has_crashed(
     removal: InstanceChange,
     old_services: Mapping[str, _MemberServices],
@@ -362,6 +406,8 @@ def _has_crashed(
 ) -> bool:
     """Return whether an instance's process died, was replaced, or exited with an exception."""
     assert removal.before is not None
+    if removal.before.is_registered:
+        return False
     old = old_services[removal.before.node].member
     new = next((member for member in members if member.node_id == old.node_id), None)
     if health_of(old).has_failed:

@@ -7,6 +7,7 @@ import msgspec
 
 from microos._kernel.membership.health import Health
 from microos.discovery._record import Subscription
+from microos.discovery._registration import NODE_PREFIX
 
 
 class Instance(msgspec.Struct, frozen=True):
@@ -24,9 +25,9 @@ class Instance(msgspec.Struct, frozen=True):
     version: str
     """The version that the instance announces."""
     node: str
-    """The ID of the node that runs the instance."""
+    """The ID of the node that runs the instance. A registered instance has an ID of its own."""
     name: str
-    """The name of the node that runs the instance."""
+    """The name of the node that runs the instance, or the ID under which it was registered."""
     address: str
     """The address that the instance listens on, as `HOST:PORT`."""
     labels: Mapping[str, str]
@@ -49,6 +50,11 @@ class Instance(msgspec.Struct, frozen=True):
     def url(self) -> str:
         """The base URL of an HTTP service: its `url` label if set, or else `http://HOST:PORT`."""
         return self.labels.get("url") or f"http://{self.address}"
+
+    @property
+    def is_registered(self) -> bool:
+        """Whether this is a registered HTTP server, which has no node behind it."""
+        return self.node.startswith(NODE_PREFIX)
 
     @property
     def reachable(self) -> bool:

@@ -14,6 +14,7 @@ several steps.
 from microos._base.exports import dir_of_exports
 from microos.settings._auth import AuthSettings, OidcSettings
 from microos.settings._config import ConfigSettings
+from microos.settings._discovery import DiscoverySettings
 from microos.settings._event import EventSettings
 from microos.settings._gossip import GossipSettings
 from microos.settings._http import HttpSettings
@@ -31,6 +32,7 @@ from microos.settings._trace import TraceSettings
 __all__ = [
     "AuthSettings",
     "ConfigSettings",
+    "DiscoverySettings",
     "EventSettings",
     "GossipSettings",
     "HttpSettings",

@@ -40,6 +40,7 @@ from microos._base.types import (
 from microos.errors import SettingsError
 from microos.settings._auth import AuthSettings, OidcSettings, validate_oidc
 from microos.settings._config import ConfigSettings
+from microos.settings._discovery import DiscoverySettings, validate_discovery
 from microos.settings._event import EventSettings, validate_event
 from microos.settings._gossip import GossipSettings, validate_gossip
 from microos.settings._http import HttpSettings, validate_http
@@ -174,6 +175,8 @@ class Settings(Section, frozen=True, kw_only=True):
     """Consensus."""
     config: ConfigSettings = ConfigSettings()
     """Local configuration sources."""
+    discovery: DiscoverySettings = DiscoverySettings()
+    """Registered HTTP services."""
     sync: SyncSettings = SyncSettings()
     """Distributed locks and sessions."""
     event: EventSettings = EventSettings()
@@ -317,6 +320,7 @@ class Settings(Section, frozen=True, kw_only=True):
             *validate_gossip(self.gossip),
             *validate_raft(self.raft),
             *validate_sync(self.sync, self.raft.election_timeout_max),
+            *validate_discovery(self.discovery),
             *validate_ring(self.ring),
             *validate_kv(self.kv),
         ]

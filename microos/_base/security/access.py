@@ -39,6 +39,9 @@ ADMIN_READ = "microos:admin:read"
 SIGN_UP = "microos:account:signup"
 """The scope that grants creating users, with no more than the creator's own application scopes."""
 
+REGISTER_PREFIX = "microos:register:"
+"""Followed by a service's name, the scope that grants registering instances of that service."""
+
 PLATFORM_SCOPES = (
     ADMIN,
     ADMIN_READ,
@@ -164,11 +167,13 @@ class AccessDenied(msgspec.Struct, frozen=True):
 
 def check_scope_name(scope: str) -> None:
     """Raise `ValueError` if `scope` has the reserved prefix but isn't one of the platform's."""
+    if re.fullmatch(rf"{REGISTER_PREFIX}\w[\w.:-]*", scope):
+        return
     if scope.lower().startswith("microos:") and scope not in PLATFORM_SCOPES:
         closest = closest_name(scope.lower(), PLATFORM_SCOPES, cutoff=0.0)
         raise ValueError(
             f"unknown scope {scope!r}; did you mean {closest!r}? The prefix microos: is reserved "
-            f"for these scopes: {', '.join(PLATFORM_SCOPES)}"
+            f"for these scopes: {', '.join(PLATFORM_SCOPES)}, {REGISTER_PREFIX}SERVICE"
         )
 
 
@@ -179,6 +184,8 @@ def command_scope(needed: str, scopes: Collection[str]) -> str:
         needed: The operation's own scope, such as `microos:config:write`.
     """
     is_admin_read = needed.startswith("microos:") and needed.endswith(":read")
+    if needed.startswith(REGISTER_PREFIX):
+        is_admin_read = False  # A service may be named `read`.
     general = (ADMIN, ADMIN_READ) if is_admin_read else (ADMIN,)
     return next((scope for scope in (needed, *general) if scope in scopes), needed)
 
@@ -326,7 +333,8 @@ def acts_for_operator() -> bool:
     identity = current_identity()
     if identity is None or identity.holder or identity.audience:
         return False
-    return not identity.scopes.isdisjoint(_PLATFORM_SCOPE_SET)
+    may_register = any(scope.startswith(REGISTER_PREFIX) for scope in identity.scopes)
+    return may_register or not identity.scopes.isdisjoint(_PLATFORM_SCOPE_SET)
 
 
 actor: ContextVar[Actor | None] = ContextVar("actor", default=None)

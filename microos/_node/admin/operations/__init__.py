@@ -21,6 +21,7 @@ from microos._node.admin.operations import (  # noqa: F401
     node_statistics,
     policy,
     prometheus,
+    registrations,
     ring,
     service_statistics,
     services,

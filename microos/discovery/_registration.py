@@ -1,0 +1,188 @@
+"""A registration: an instance of an HTTP service that has no node of its own."""
+
+import re
+from hashlib import sha256
+from typing import Literal
+from urllib.parse import urlsplit
+
+import msgspec
+from msgspec.structs import replace
+
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.types import Address, BootId, NodeId, is_untrusted, registered_id
+from microos._base.urls import redact_url
+from microos.discovery._record import is_internal
+from microos.errors import LimitError
+
+NODE_PREFIX = "http:"
+"""The start of a registered instance's `Instance.node`. No node's ID has a colon."""
+
+PORTS = {"http": 80, "https": 443}
+
+DEFAULT_INTERVAL = 10.0
+
+RegistrationKey = tuple[str, str]
+"""A service's name and an instance's ID."""
+
+Declarer = tuple[NodeId, BootId]
+"""A process that is open with a `Service.external`."""
+
+
+class HttpSubscription(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Asks for durable events to be delivered to a path of a registered service."""
+
+    topics: tuple[str, ...]
+    group: str
+    path: str
+
+
+class Registration(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What was registered, by whom, and the latest verdict on its health."""
+
+    service: str
+    id: str
+    url: str
+    version: str = ""
+    labels: dict[str, str] = {}
+    health: str = ""
+    """The path under `url` to check, if any."""
+    interval: float = DEFAULT_INTERVAL
+    ttl: float = 0.0
+    subscriptions: tuple[HttpSubscription, ...] = ()
+    secret: str = ""
+    """Signs the deliveries. It must never leave the trusted nodes."""
+
+    # The trusted node that takes the request fills these in.
+    owner: str = ""
+    is_admin: bool = False
+    """Whether an administrator made it, so that `discovery.allowed_networks` doesn't apply."""
+    verified_ip: str = ""
+    """The host's latest address in the allowed networks. An administrator's has none."""
+    machine: str = ""
+    """For a loopback URL, the host of the node at which it was registered."""
+    declarers: tuple[Declarer, ...] = ()
+    """The processes that keep it registered, oldest first, if it is a `Service.external`."""
+
+    # The state machine maintains these.
+    revision: int = 0
+    """The log position of the last `Register`. A verdict on another revision is ignored."""
+    state: Literal["unknown", "passing", "critical"] = "unknown"
+    note: str = ""
+    """Why the instance became critical."""
+    since: float = 0.0
+    """When `state` last changed, as Unix time."""
+
+    def __repr__(self) -> str:
+        return f"<Registration {self.service}/{self.id} at {self.url}: {self.state}>"
+
+    @property
+    def key(self) -> RegistrationKey:
+        return self.service, self.id
+
+    @property
+    def node(self) -> str:
+        """The `Instance.node` of this instance."""
+        return NODE_PREFIX + sha256(encode(self.key)).hexdigest()[:27]
+
+    @property
+    def address(self) -> Address:
+        return parse_address(self.service, self.url)
+
+    @property
+    def listed_url(self) -> str:
+        """The URL for callers, who don't check where a name leads and so get the verified address.
+
+        HTTPS needs the name, but there the certificate keeps requests from reaching another server.
+        """
+        parts = urlsplit(self.url)
+        if parts.scheme == "https" or self.verified_ip in ("", parts.hostname):
+            return self.url
+        return f"http://{Address(self.verified_ip, self.address.port)}{parts.path}"
+
+    def request(self) -> "Registration":
+        """Return only the fields that the registrant has chosen."""
+        vouched = replace(self, owner="", is_admin=False, verified_ip="", machine="", declarers=())
+        return replace(vouched, revision=0, state="unknown", note="", since=0.0)
+
+
+def declaring_owner(node_id: str) -> str:
+    """Return the owner of what a node declares, in a form that no account's name can have."""
+    return f"(machine {registered_id(node_id)})" if is_untrusted(node_id) else "(cluster)"
+
+
+def parse_address(service: str, url: str) -> Address:
+    """Return the host and port of a URL.
+
+    Raises:
+        ValueError: If `url` isn't an HTTP or HTTPS URL, or may contain credentials.
+    """
+    try:
+        parts = urlsplit(url)
+        default_port = PORTS[parts.scheme]
+        port = default_port if parts.port is None else parts.port
+        host = parts.hostname
+    except (ValueError, KeyError):  # The URL is malformed, or has another scheme.
+        host = None
+    if host and ("@" in parts.netloc or parts.query):
+        raise ValueError(
+            f"the URL of service {service!r} is published to every node, so it must not contain "
+            "credentials or a query; send them with each request instead"
+        )
+    # Parsers disagree about unusual URLs, so a caller might reach a host that we haven't checked.
+    plain = r"(?i)https?://(([\w-]{1,63}\.)*[\w-]{1,63}\.?|\[[\da-f:.]+\])(:\d+)?(/[\w!$-/:;=@~]*)?"
+    if not host or not port or not re.fullmatch(plain, url, re.ASCII):
+        raise ValueError(
+            f"service {service!r} requires an HTTP URL such as http://10.0.0.9:8080, got "
+            f"{redact_url(url)!r}"
+        )
+    return Address(host, port)
+
+
+def check_name(what: str, name: str) -> None:
+    """Raise `ValueError` unless a name is safe in URLs, tables and a proxy's configuration."""
+    if len(name) > limits.SERVICE_NAME_LENGTH or not re.fullmatch(r"\w[\w.:-]*", name, re.ASCII):
+        raise ValueError(
+            f"expected {what} of 1 to {limits.SERVICE_NAME_LENGTH} letters, digits, dots, colons, "
+            f"hyphens or underscores, got {name[:200]!r}"
+        )
+
+
+def validate(request: Registration) -> None:
+    """Raise `ValueError` or `LimitError` unless a request, apart from its ID, is well formed."""
+    service = request.service
+    check_name("a service name", service)
+    if is_internal(service) or service.startswith(("microos:", "db.")):
+        raise ValueError(
+            f"the service name {service!r} is reserved for internal use; choose another name"
+        )
+    size = len(encode(request))
+    if size > limits.REGISTRATION_MAX:
+        raise LimitError(
+            f"the registration of {service!r} ({size} bytes) exceeds the limit of "
+            f"{limits.REGISTRATION_MAX} bytes; use fewer labels or subscriptions"
+        )
+    parse_address(service, request.url)
+
+    if "url" in request.labels:
+        raise ValueError("the label 'url' is reserved for the registered URL; choose another name")
+    for text in (request.version, *request.labels, *request.labels.values()):
+        if len(text) > limits.SERVICE_NAME_LENGTH or not text.isprintable():
+            raise ValueError(
+                f"expected a version and labels of at most {limits.SERVICE_NAME_LENGTH} printable "
+                f"characters, got {text[:200]!r}"
+            )
+
+    if not re.fullmatch(r'(/[!"$-~]*)?', request.health):
+        raise ValueError("health: expected a percent-encoded path such as /healthz")
+    _check_period("interval", request.interval)
+    if request.ttl:
+        _check_period("ttl", request.ttl)
+
+
+def _check_period(name: str, seconds: float) -> None:
+    if not limits.CHECK_PERIOD_MIN <= seconds <= limits.CHECK_PERIOD_MAX:
+        raise ValueError(
+            f"{name}: expected {limits.CHECK_PERIOD_MIN:g} to {limits.CHECK_PERIOD_MAX:g} seconds, "
+            f"got {seconds:g}"
+        )

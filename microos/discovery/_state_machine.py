@@ -1,0 +1,222 @@
+"""State machine 15, the registrations. Checks and renewals only reach it if they change one."""
+
+import msgspec
+from msgspec.structs import replace
+
+from microos._base import limits
+from microos._base.security.access import ADMIN_READ, AuditContext, Authorizer, current_client
+from microos._base.security.audit import AuditSnapshot, AuditTrail
+from microos._base.types import SessionId, pack_position
+from microos.discovery._registration import Declarer, Registration, RegistrationKey, declaring_owner
+from microos.errors import ConflictError, LimitError, UnauthorizedError
+from microos.raft.entry import CommandStamp
+from microos.raft.state_machine import TypedStateMachine
+
+NUMBER = 15
+
+NOTE_LENGTH = 500
+
+PROJECTION_AUDIT_RECORDS = 100
+"""The number of audit records that an untrusted client receives, if it may read them."""
+
+
+class Register(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Adds, replaces or renews a registration."""
+
+    registration: Registration
+    context: AuditContext
+
+
+class Deregister(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    key: RegistrationKey
+    is_admin: bool
+    context: AuditContext
+
+
+class HealthVerdict(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    key: RegistrationKey
+    revision: int
+    problem: str
+    """Why the instance is critical, or an empty string if it passes."""
+    verified_ip: str
+    time: float
+
+
+class RemoveOrphan(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """Removes a registration, unless it has been repeated or has recovered in the meantime."""
+
+    key: RegistrationKey
+    revision: int
+    context: AuditContext
+
+
+class DropDeclarers(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    """Forgets processes that have stopped, and removes the registration with the last of them."""
+
+    key: RegistrationKey
+    declarers: tuple[Declarer, ...]
+    context: AuditContext
+
+
+class RegistrationChanged(msgspec.Struct, frozen=True):
+    """A registration was added, changed or removed. Observers see this, so it has only the key."""
+
+    key: RegistrationKey
+
+
+class _RegistryState(msgspec.Struct, frozen=True, array_like=True):
+    registrations: tuple[Registration, ...] = ()
+    audit: AuditSnapshot | None = None
+
+
+Command = Register | Deregister | HealthVerdict | RemoveOrphan | DropDeclarers
+
+
+class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistryState]):
+    """The registrations. A command's result says whether it changed one."""
+
+    number = NUMBER
+    name = "registrations"
+
+    def __init__(self) -> None:
+        self.load(_RegistryState())
+
+    def load(self, state: _RegistryState) -> None:
+        self.registrations = {each.key: each for each in state.registrations}
+        self.audit = AuditTrail(limits.REGISTRATION_AUDIT_RECORDS, state.audit)
+
+    def dump(self) -> _RegistryState:
+        return _RegistryState(tuple(self.registrations.values()), self.audit.snapshot())
+
+    def check(self) -> None:
+        assert len(self.registrations) <= limits.REGISTRATIONS_MAX
+        self.audit.check()
+
+    def projection(self, access: Authorizer) -> _RegistryState:
+        client_id = current_client()
+        visible = [_visible_to(client_id, each) for each in self.registrations.values()]
+        may_audit = access.has_scope("audit", ADMIN_READ)
+        audit = self.audit.tail(PROJECTION_AUDIT_RECORDS) if may_audit else None
+        return _RegistryState(tuple(visible), audit)
+
+    def is_urgent_for(self, client_id: str) -> bool:
+        return False
+
+    def authorize(self, command: Command, access: Authorizer) -> None:
+        # Only the client can check a server on its own loopback interface. For everything else it
+        # asks a member, which vouches for the owner and the address.
+        if isinstance(command, HealthVerdict) and command.key in self.registrations:
+            target = self.registrations[command.key]
+            is_own = target.owner == declaring_owner(current_client())
+            is_current = command.revision <= target.revision
+            if is_own and is_current and target.machine and not command.verified_ip:
+                return
+        super().authorize(command, access)
+
+    def execute(
+        self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
+    ) -> bool:
+        position = pack_position(stamp.epoch, stamp.index)
+        key = command.registration.key if isinstance(command, Register) else command.key
+        old = self.registrations.get(key)
+        if isinstance(command, Register):
+            self._register(command, old, position)
+        elif old is None:
+            return False
+        elif isinstance(command, Deregister):
+            _require_owner(old, command.context.by, is_admin=command.is_admin)
+            _require_undeclared(old)
+            self._remove(old, command.context, position, "on request")
+        elif isinstance(command, DropDeclarers):
+            self._drop_declarers(command, old, position)
+        elif command.revision != old.revision:
+            return False
+        elif isinstance(command, HealthVerdict):
+            self.registrations[key] = _judged(old, command)
+        elif old.state == "critical":
+            self._remove(old, command.context, position, "it stayed critical")
+        events.append(RegistrationChanged(key))
+        return self.registrations.get(key) is not old
+
+    def _register(self, command: Register, old: Registration | None, position: int) -> None:
+        new = command.registration
+        if old is not None and old.declarers and new.declarers:
+            others = [each for each in old.declarers if each[0] != new.declarers[0][0]]
+            # Another machine's declaration of the same URL shares the instance, but can't alter it.
+            may_replace = new.is_admin or new.owner == old.owner
+            new = replace(new if may_replace else old, declarers=(*others, *new.declarers))
+        elif old is not None:
+            _require_owner(old, new.owner, is_admin=new.is_admin)
+        if old is None or old.owner != new.owner:
+            self._require_room(new.owner, is_addition=old is None)
+
+        time = command.context.time / 1000
+        if not new.health:
+            new = replace(new, state="passing", note="", since=time)
+        elif old is not None and (old.listed_url, old.health) == (new.listed_url, new.health):
+            new = replace(new, state=old.state, note=old.note, since=old.since)
+        else:
+            new = replace(new, state="unknown", note="", since=time)
+        self.registrations[new.key] = replace(new, revision=position)
+
+        if old is None or (old.request(), old.owner) != (new.request(), new.owner):
+            target = "/".join(new.key)
+            self.audit.append(
+                command.context.record(position, "register instance", target, new.url)
+            )
+
+    def _require_room(self, owner: str, *, is_addition: bool) -> None:
+        owned = sum(each.owner == owner for each in self.registrations.values())
+        if owned >= limits.REGISTRATIONS_PER_OWNER:
+            problem = f"an identity may register {limits.REGISTRATIONS_PER_OWNER} instances"
+        elif is_addition and len(self.registrations) >= limits.REGISTRATIONS_MAX:
+            problem = f"a cluster may have {limits.REGISTRATIONS_MAX} registered instances"
+        else:
+            return
+        raise LimitError(f"{problem}; remove some with `microos deregister`", reason="count")
+
+    def _drop_declarers(self, command: DropDeclarers, old: Registration, position: int) -> None:
+        remaining = tuple([each for each in old.declarers if each not in command.declarers])
+        # Other machines must not inherit the owner's rights, so they have to register afresh.
+        if any(declaring_owner(node_id) == old.owner for node_id, _ in remaining):
+            self.registrations[old.key] = replace(old, declarers=remaining)
+        else:
+            self._remove(old, command.context, position, "the nodes that declared it have stopped")
+
+    def _remove(self, old: Registration, context: AuditContext, position: int, why: str) -> None:
+        del self.registrations[old.key]
+        self.audit.append(context.record(position, "deregister instance", "/".join(old.key), why))
+
+
+def _judged(old: Registration, verdict: HealthVerdict) -> Registration:
+    return replace(
+        old,
+        state="critical" if verdict.problem else "passing",
+        note=verdict.problem[:NOTE_LENGTH],
+        since=verdict.time,
+        verified_ip=verdict.verified_ip or old.verified_ip,
+    )
+
+
+def _require_owner(old: Registration, identity: str, *, is_admin: bool) -> None:
+    if not is_admin and (old.is_admin or identity != old.owner):
+        raise UnauthorizedError(
+            f"instance {old.id!r} of {old.service!r} was registered by another identity; choose "
+            "another ID, or ask an administrator to deregister it"
+        )
+
+
+def _require_undeclared(old: Registration) -> None:
+    if old.declarers:
+        raise ConflictError(
+            f"instance {old.id!r} of {old.service!r} is declared with `Service.external` or "
+            "`microos-node --service`; stop the nodes that declare it instead"
+        )
+
+
+def _visible_to(client_id: str, registration: Registration) -> Registration:
+    """Return what an untrusted client needs to call an instance, or to keep its own registered."""
+    public = replace(registration, subscriptions=(), secret="")
+    if registration.owner == declaring_owner(client_id):
+        return public
+    return replace(public, owner="", health="", note="")
