@@ -1,49 +1,114 @@
 """Load balancing and retries for the HTTP client adapters.
 
 The host in the request URL is treated as a service name. The router picks an instance and records
-the outcome (`router/_choice.py`). A failed request is retried on another instance if its HTTP
-method is idempotent and the `SERVICE.*` policy permits retries.
+the outcome (`router/_choice.py`). If the `SERVICE.*` policy permits, a failed request is retried on
+another instance, provided that it was never sent, or that it is idempotent and can be sent again.
 
 Source: RFC 9110, section 9.2.2, for the idempotent methods.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from http import HTTPStatus
 from types import TracebackType
-from typing import Any
+from typing import Any, Self
+from urllib.parse import urlsplit
 
-from microos.discovery._instance import Instance
+from microos._base.telemetry.span_recorder import request_headers
 from microos.errors import MicroosError
+from microos.http._addresses import InstanceAddress, check_path
 from microos.router._choice import SelectedInstance, record_status
+from microos.router._selection import ANY, InstanceSelector
+from microos.trace._web import PATH_MAX
 
 IDEMPOTENT = ("GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE")
 
 TRANSIENT = (502, 503, 504)
 """The status codes after which an idempotent request is retried."""
 
+REDIRECTED_BY = "microos.redirected_by"
+"""The note that names the first service in a chain of redirects."""
 
-class HttpAttempt:
-    """A context manager that wraps one attempt and suppresses its error if a retry will follow."""
+CHALLENGED_BY = "microos.challenged_by"
+"""The note that names the instance that has asked for digest authentication."""
+
+
+class HttpCall:
+    """One request to a service. Send it inside a `with` block for each of its `attempts`.
+
+    The block suppresses its error if a retry will follow.
+
+    Args:
+        request: A request of httpx or Requests.
+        notes: A dictionary that the client passes on to the requests that follow from this one.
+        has_replayable_body: False for a file or an iterator, which can only be sent once.
+        was_never_sent: Returns whether an error shows that no connection was made.
+    """
+
+    address: InstanceAddress
+    """Where the current attempt goes."""
+    _choice: SelectedInstance
 
     def __init__(
-        self, node: Any, service: str, choice: SelectedInstance, *, may_retry: bool
+        self,
+        node: Any,
+        request: Any,
+        notes: dict[str, Any],
+        *,
+        has_replayable_body: bool,
+        was_never_sent: Callable[[Exception], bool],
     ) -> None:
         self._node = node
-        self._service = service
-        self._choice = choice
-        self._may_retry = may_retry
-        self._is_transient = False
-        self.next: SelectedInstance | None = None
-        """The instance chosen for the retry, or None if this is the last attempt."""
+        self._request = request
+        self._url = urlsplit(str(request.url))
+        self._service = self._url.hostname or ""
+        self._notes = notes
+        self._is_repeatable = request.method in IDEMPOTENT and has_replayable_body
+        self._was_never_sent = was_never_sent
+        self._next: SelectedInstance | None = None
+
+    def attempts(self) -> Iterator[Self]:
+        """Yield once for the initial request, and again after each retryable failure."""
+        check_path(self._url.path, self._node.discovery.instances(self._service))
+        # Only the instance that has issued a nonce may know it.
+        challenger = self._notes.pop(CHALLENGED_BY, None)
+        selector = InstanceSelector(node=challenger, fallback=ANY) if challenger else None
+        self._next = self._node.router._select(self._service, selector=selector)
+        while self._next is not None:
+            self._choice = self._next
+            self._next = None
+            self.address = InstanceAddress(self._url, self._choice.instance.url)
+            yield self
+
+    def trace_headers(self) -> dict[str, str]:
+        """Return the headers that make the current attempt the parent of the server's span."""
+        headers = request_headers(self._request.headers)
+        if self._notes.get(REDIRECTED_BY, self._service) != self._service:
+            headers.pop("baggage", None)  # The application didn't choose this recipient.
+        return headers
 
     def record_response(self, response: Any) -> None:
-        """Record a response from httpx or Requests."""
-        self._is_transient = response.status_code in TRANSIENT
-        record_status(self._choice, response.status_code, response.headers)
+        """Record a response from httpx or Requests, and translate its `Location`."""
+        headers = response.headers
+        record_status(self._choice, response.status_code, headers)
+        if "location" in headers:
+            self._notes.setdefault(REDIRECTED_BY, self._service)
+            location = self.address.translate_location(headers["location"])
+            if location != headers["location"]:
+                headers["Location"] = location
+        is_challenge = response.status_code == HTTPStatus.UNAUTHORIZED
+        if is_challenge and "digest" in headers.get("www-authenticate", "").lower():
+            self._notes[CHALLENGED_BY] = self._choice.instance.name
 
-    def __enter__(self) -> Instance:
-        return self._choice.__enter__()
+    def __enter__(self) -> None:
+        self._choice.__enter__()
+        span = self._choice._span
+        assert span is not None
+        # These are fields, because the span's name becomes a label of the metrics.
+        span["method"] = self._request.method
+        span["path"] = self._url.path.partition(";")[0][:PATH_MAX]  # A session ID may follow.
 
     def __exit__(
         self,
@@ -51,22 +116,17 @@ class HttpAttempt:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> bool:
-        self._choice.__exit__(kind, error, traceback)
-        if self._may_retry and (self._is_transient or isinstance(error, Exception)):
-            try:
-                self.next = self._node.router.select(self._service, after=self._choice)
-            except MicroosError:
-                pass  # No retry is possible, so report this attempt's outcome to the application.
-        return self.next is not None
+        self._choice._end_attempt(error)
+        if self._may_retry(error):
+            with suppress(MicroosError):  # The application then gets this attempt's outcome.
+                self._next = self._node.router.select(self._service, after=self._choice)
+        self._choice._end_call()
+        return self._next is not None
 
-
-def attempts(node: Any, service: str, *, may_retry: bool) -> Iterator[HttpAttempt]:
-    """Yield an attempt for the initial request, and another after each retryable failure."""
-    choice: SelectedInstance | None = node.router.select(service)
-    while choice is not None:
-        attempt = HttpAttempt(node, service, choice, may_retry=may_retry)
-        yield attempt
-        choice = attempt.next
+    def _may_retry(self, error: BaseException | None) -> bool:
+        if isinstance(error, Exception):
+            return self._is_repeatable or self._was_never_sent(error)
+        return error is None and self._is_repeatable and self._choice._status in TRANSIENT
 
 
 def is_service(node: Any, host: str, port: int | None) -> bool:

@@ -10,18 +10,16 @@ from typing import Any
 
 import httpx
 
-from microos._base.telemetry.span_recorder import request_headers
-from microos.discovery._instance import Instance
-from microos.http._attempts import IDEMPOTENT, attempts, is_service
+from microos.http._attempts import HttpCall, is_service
 
 
 class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
     """An httpx transport that resolves service names and balances requests across instances.
 
     Pass it to `httpx.Client` or `httpx.AsyncClient`, and use a service name as the host, as in
-    `http://billing/invoices`. Requests to a service carry the current trace context and, if they
-    are idempotent, are retried on another instance after a failure. Requests to other hosts are
-    sent unchanged.
+    `http://billing/invoices`. A request to a service is traced and counted as a call. After a
+    failure, it is retried on another instance if it is idempotent or was never sent. Requests to
+    other hosts are sent unchanged.
 
     If an async request is cancelled, the attempt in progress is aborted and isn't retried.
 
@@ -49,18 +47,18 @@ class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
 
         Raises:
             UnavailableError: If the service has no usable instance.
+            ValueError: If the path could lead out of the service's base path.
         """
         inner = self._inner_or("HTTPTransport")
         if not is_service(self._node, request.url.host, request.url.port):
             return inner.handle_request(request)
         response = None
-        for attempt in attempts(self._node, request.url.host, may_retry=_is_retryable(request)):
-            if response is not None:
-                response.close()
-                response = None
-            with attempt as instance:
-                response = inner.handle_request(_address_request(request, instance))
-                attempt.record_response(response)
+        for call in _call_for(self._node, request).attempts():
+            with call:
+                if response is not None:
+                    response.close()
+                response = inner.handle_request(_address_request(request, call))
+                _receive(response, call)
         return response
 
     async def handle_async_request(self, request: Any) -> Any:
@@ -71,18 +69,18 @@ class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
 
         Raises:
             UnavailableError: If the service has no usable instance.
+            ValueError: If the path could lead out of the service's base path.
         """
         inner = self._inner_or("AsyncHTTPTransport")
         if not is_service(self._node, request.url.host, request.url.port):
             return await inner.handle_async_request(request)
         response = None
-        for attempt in attempts(self._node, request.url.host, may_retry=_is_retryable(request)):
-            if response is not None:
-                await response.aclose()
-                response = None
-            with attempt as instance:
-                response = await inner.handle_async_request(_address_request(request, instance))
-                attempt.record_response(response)
+        for call in _call_for(self._node, request).attempts():
+            with call:
+                if response is not None:
+                    await response.aclose()
+                response = await inner.handle_async_request(_address_request(request, call))
+                _receive(response, call)
         return response
 
     def _inner_or(self, name: str) -> Any:
@@ -101,18 +99,37 @@ class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
             await self._inner.aclose()
 
 
-def _is_retryable(request: Any) -> bool:
-    # A chunked body comes from an iterator, so it can't be replayed.
-    return request.method in IDEMPOTENT and "transfer-encoding" not in request.headers
-
-
-def _address_request(request: Any, instance: Instance) -> Any:
-    """Return a copy of an httpx request that is addressed to `instance`."""
-    base = type(request.url)(instance.url)
-    path = base.raw_path.rstrip(b"/") + request.url.raw_path
-    url = base.copy_with(raw_path=path)
-    context = request_headers(request.headers.get("baggage", ""))
-    sent = {**request.headers, "host": url.netloc.decode(), **context}
-    return type(request)(
-        request.method, url, headers=sent, stream=request.stream, extensions=request.extensions
+def _call_for(node: Any, request: Any) -> HttpCall:
+    request.extensions = dict(request.extensions)  # Unrelated requests may share the original.
+    return HttpCall(
+        node,
+        request,
+        notes=request.extensions,
+        has_replayable_body=isinstance(request.stream, httpx.ByteStream),
+        was_never_sent=lambda error: isinstance(error, httpx.ConnectError | httpx.ConnectTimeout),
     )
+
+
+def _address_request(request: Any, call: HttpCall) -> Any:
+    """Return a copy of an httpx request that is addressed to the call's current instance."""
+    sent = type(request)(
+        request.method,
+        call.address.url,
+        headers=request.headers.raw,
+        stream=request.stream,
+        extensions=request.extensions,
+    )
+    sent.headers["Host"] = sent.url.netloc.decode()
+    sent.headers.update(call.trace_headers())
+    return sent
+
+
+def _receive(response: Any, call: HttpCall) -> None:
+    call.record_response(response)
+    if "set-cookie" in response.headers:
+        headers = response.headers.raw
+        for index, (name, value) in enumerate(headers):
+            if name.lower() == b"set-cookie":
+                cookie = call.address.translate_cookie(value.decode("latin-1"))
+                headers[index] = name, cookie.encode("latin-1")
+        response.headers = type(response.headers)(headers)

@@ -7,20 +7,24 @@ from __future__ import annotations
 
 from typing import Any
 from urllib.parse import urlsplit
+from urllib.request import getproxies
 
+from requests import ConnectTimeout
 from requests.adapters import BaseAdapter, HTTPAdapter
+from requests.cookies import extract_cookies_to_jar
+from urllib3.exceptions import NewConnectionError
 
-from microos._base.telemetry.span_recorder import request_headers
-from microos.http._attempts import IDEMPOTENT, attempts, is_service
+from microos.http._addresses import InstanceAddress
+from microos.http._attempts import HttpCall, is_service
 
 
 class RequestsAdapter(BaseAdapter):
     """A requests adapter that resolves service names and balances requests across instances.
 
     Mount it on a `requests.Session`, and use a service name as the host, as in
-    `http://billing/invoices`. Requests to a service carry the current trace context and, if they
-    are idempotent, are retried on another instance after a failure. Requests to other hosts are
-    sent unchanged.
+    `http://billing/invoices`. A request to a service is traced and counted as a call. After a
+    failure, it is retried on another instance if it is idempotent or was never sent. Requests to
+    other hosts are sent unchanged.
 
     Args:
         node: The node, as returned by `open`.
@@ -51,29 +55,66 @@ class RequestsAdapter(BaseAdapter):
 
         Raises:
             UnavailableError: If the service has no usable instance.
+            ValueError: If the path could lead out of the service's base path.
         """
         url = urlsplit(request.url)
         host = url.hostname or ""
         if not is_service(self._node, host, url.port):
             return self._inner.send(request, **options)
 
-        # A body that is a file or an iterator can only be sent once.
-        may_retry = request.method in IDEMPOTENT and isinstance(request.body, bytes | str | None)
-        path = url._replace(scheme="", netloc="").geturl()
-        for attempt in attempts(self._node, host, may_retry=may_retry):
-            response = None
-            with attempt as instance:  # This swallows an exception only if a retry will follow.
-                sent = request.copy()
-                sent.url = instance.url.rstrip("/") + path
-                sent.headers.update(request_headers(sent.headers.get("baggage", "")))
-                response = self._inner.send(sent, **options)
-                attempt.record_response(response)
+        if options.get("proxies"):
+            # As with httpx, the environment's proxies are for the way out, and not for services.
+            options["proxies"] = dict(options["proxies"].items() - getproxies().items())
+        call = HttpCall(
+            self._node,
+            request,
+            notes=request.hooks,  # This is all that the copies of a request share.
+            has_replayable_body=isinstance(request.body, bytes | str | None),
+            was_never_sent=_was_never_sent,
+        )
+        response: Any = None
+        for _ in call.attempts():
+            with call:
+                if response is not None:
+                    response.close()  # Nobody will read it, so release its connection.
+                response = self._inner.send(_address_request(request, call), **options)
+                call.record_response(response)
 
-            will_retry = attempt.next is not None
-            if will_retry and response is not None:
-                response.close()  # Nobody will read it, so release its connection.
+        # The session derives redirects and responses to challenges from these.
+        response.url = request.url
+        response.request = request
+        response.connection = self
+        _translate_cookies(response, call.address)
         return response
 
     def close(self) -> None:
         """Close the inner adapter."""
         self._inner.close()
+
+
+def _address_request(request: Any, call: HttpCall) -> Any:
+    """Return a copy of a request that is addressed to the call's current instance."""
+    sent = request.copy()
+    sent.url = call.address.url
+    sent.headers.update(call.trace_headers())
+    # The session adds this to redirects. If a proxy is used, the inner adapter adds it again.
+    sent.headers.pop("Proxy-Authorization", None)
+    return sent
+
+
+def _was_never_sent(error: Exception) -> bool:
+    reason = getattr(error.args[0], "reason", None) if error.args else None
+    return isinstance(error, ConnectTimeout) or isinstance(reason, NewConnectionError)
+
+
+def _translate_cookies(response: Any, address: InstanceAddress) -> None:
+    # Requests reads cookies from the response of `http.client`, and not from its own headers.
+    original = getattr(response.raw, "_original_response", None)
+    if original is None or "Set-Cookie" not in original.msg:
+        return
+    cookies = original.msg.get_all("Set-Cookie")
+    del original.msg["Set-Cookie"]
+    for cookie in cookies:
+        original.msg["Set-Cookie"] = address.translate_cookie(cookie)  # This appends a header.
+    response.cookies.clear()
+    extract_cookies_to_jar(response.cookies, response.request, response.raw)

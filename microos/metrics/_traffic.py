@@ -12,7 +12,7 @@ A value that wasn't measured is None, never 0.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from functools import cached_property
 from typing import Annotated, Literal, TypeVar
 
@@ -442,6 +442,19 @@ class ClusterTraffic:
         groups = self.group_by(lambda node, other, name: kind if other == kind else None)
         return groups.get(kind, self.empty_series())
 
+    def by_service(self, parts: Mapping[str, CallSeries]) -> dict[str, CallSeries]:
+        """Add up the series of endpoints and routes for each service, as `service_total` does."""
+        names: dict[str, list[str]] = {}
+        for name in parts:
+            service = name.partition(" ")[0] if " " in name else service_of(name)
+            names.setdefault(service, []).append(name)
+        totals = {service: self.empty_series() for service in names}
+        for service, total in totals.items():
+            for position in range(len(total.points)):
+                calls = {name: parts[name].points[position] for name in names[service]}
+                total.points[position] = service_total(calls)
+        return totals
+
     def empty_series(self) -> CallSeries:
         """Return an empty series."""
         return CallSeries(self._seconds)
@@ -450,6 +463,26 @@ class ClusterTraffic:
         """Return a node's CPU usage at each point, as a fraction of one core."""
         pairs = zip(self._points[node], self._seconds_after(self._started[node]), strict=True)
         return [_ratio(min(point.cpu, seconds), seconds) for point, seconds in pairs]
+
+
+def service_total(parts: Mapping[str, CallStatistics]) -> CallStatistics:
+    """Add up the calls to one service, given by `SERVICE.FUNCTION` or `SERVICE METHOD ROUTE`.
+
+    A web application and its callers measure the same HTTP requests, so only the fuller account
+    counts. Callers miss the public's requests, and servers miss those that never arrive.
+    """
+    total = CallStatistics()
+    sent = CallStatistics()
+    served = CallStatistics()
+    for name, calls in parts.items():
+        if " " in name:
+            served.add(calls)
+        elif name.endswith(".*"):
+            sent.add(calls)
+        else:
+            total.add(calls)
+    total.add(sent if sent.count >= served.count else served)
+    return total
 
 
 def current_callees(members: Iterable[GossipMember], now: float) -> set[str]:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from microos.discovery._instance import Instance
-from microos.metrics._traffic import CallStatistics, service_of
+from microos.metrics._traffic import CallStatistics, service_of, service_total
 from microos.monitor._findings import LEVELS, Finding, FindingLink, format_names, subject_link
 from microos.monitor._recent_calls import WINDOW_MAX, Series
 from microos.monitor._snapshot import ClusterSnapshot
@@ -162,9 +162,10 @@ def _received_errors(
 
 def _own_errors(service: str, snapshot: ClusterSnapshot) -> int:
     calls = snapshot.calls
-    own = [series for name, series in calls.endpoints.items() if service_of(name) == service]
-    own += [series for name, series in calls.routes.items() if name.startswith(f"{service} ")]
-    return sum(_last_minute(series, snapshot.time).errors for series in own)
+    own = {name: each for name, each in calls.endpoints.items() if service_of(name) == service}
+    own |= {name: each for name, each in calls.routes.items() if name.startswith(f"{service} ")}
+    recent = {name: _last_minute(series, snapshot.time) for name, series in own.items()}
+    return service_total(recent).errors
 
 
 def _with_victims(finding: Finding, victims: Sequence[Finding]) -> Finding:

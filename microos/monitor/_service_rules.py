@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from statistics import median_low
 from typing import NamedTuple
 from urllib.parse import quote
 
 from microos._base.types import region_of
-from microos.metrics._traffic import CallStatistics, service_of
+from microos.metrics._traffic import CallStatistics, service_of, service_total
 from microos.monitor._findings import Finding, FindingLink, format_names, pluralize, subject_link
 from microos.monitor._recent_calls import WINDOW_MAX, Series, latest
 from microos.monitor._snapshot import RECENT_WINDOW, ClusterSnapshot, NodeSnapshot
@@ -125,7 +125,7 @@ def _check_error_rates(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     error_rates: dict[str, float] = {}
     for service, endpoints in calls_by_service.items():
         if any(_has_error_rate(calls, threshold) for calls in endpoints.values()):
-            total = _total(endpoints.values())
+            total = service_total(endpoints)
             error_rates[service] = total.errors / total.count
     for service in sorted(error_rates, key=lambda name: error_rates[name], reverse=True):
         yield _error_rate_finding(service, calls_by_service[service], history, snapshot)
@@ -148,14 +148,14 @@ def _error_rate_finding(
         return _has_error_rate(calls, snapshot.thresholds.error_rate)
 
     failing = {name: calls for name, calls in endpoints.items() if is_failing(calls)}
-    failing_total = _total(failing.values())
-    service_total = _total(endpoints.values())
+    failing_total = service_total(failing)
+    overall = service_total(endpoints)
 
     # Quote the whole service's error rate only if that is over the threshold too. Otherwise it
     # would make the problem look harmless.
     names = format_names(failing)
-    if is_failing(service_total):
-        problem = f"{_describe_errors(service_total, service)}: the errors come from {names}"
+    if is_failing(overall):
+        problem = f"{_describe_errors(overall, service)}: the errors come from {names}"
     else:
         problem = _describe_errors(failing_total, names)
 
@@ -201,13 +201,6 @@ def _failed_traces(service: str, snapshot: ClusterSnapshot) -> tuple[str, tuple[
 def _has_error_rate(calls: CallStatistics, rate: float) -> bool:
     """Return whether some calls have failed, and they are at least the fraction `rate` of all."""
     return calls.errors > 0 and calls.errors >= rate * calls.count
-
-
-def _total(parts: Iterable[CallStatistics]) -> CallStatistics:
-    total = CallStatistics()
-    for part in parts:
-        total.add(part)
-    return total
 
 
 def _describe_errors(calls: CallStatistics, target: str) -> str:

@@ -27,7 +27,7 @@ import msgspec
 from microos._base import shared_state
 from microos._base.exceptions import is_raised_as
 from microos._base.security.access import Authorizer, actor, acts_for_operator
-from microos._base.telemetry.durations import FAILED, SpanDurations, is_mismatch, outcome_of
+from microos._base.telemetry.durations import SpanDurations, is_mismatch
 from microos._base.telemetry.log_record import safe_str
 from microos._base.telemetry.span import CANCELLED
 from microos._base.telemetry.span_recorder import SpanRecorder
@@ -95,9 +95,9 @@ class UndecodedResult(msgspec.Struct):
         try:
             result = self.decode_attempt(contract)
         except BaseException as error:
-            _end_call(self.encoded.call, self.encoded.endpoint, error)
+            self.encoded.endpoint.end_call(self.encoded.call._span, error)
             raise
-        _end_call(self.encoded.call, self.encoded.endpoint, None)
+        self.encoded.endpoint.end_call(self.encoded.call._span, None)
         return result
 
     def decode_attempt(self, contract: EndpointContract) -> Any:
@@ -112,15 +112,6 @@ class UndecodedResult(msgspec.Struct):
         else:  # A stream's duration doesn't belong in the instance's latency.
             self.attempt.record_evidence(None, self.received_at)
         return result
-
-
-def _end_call(call: OutgoingCall, endpoint: RoutedEndpoint, error: BaseException | None) -> None:
-    """Add a call's outcome to the statistics, and end its span."""
-    if error is None:
-        endpoint.successes += 1
-    elif outcome_of(error) == FAILED:  # As opposed to cancelled or deliberately rejected.
-        endpoint.errors += 1
-    call._span.end(error)
 
 
 class CallDispatcher:
@@ -227,13 +218,13 @@ class CallDispatcher:
             if call._latest_attempt is not None:
                 # It is still open if a signal handler has raised outside `_attempt`'s `try`.
                 call._latest_attempt.close()
-            _end_call(call, endpoint, error)
+            endpoint.end_call(call._span, error)
             raise
         finally:
             endpoint.in_progress -= 1
 
         if self.has_middleware:
-            _end_call(call, endpoint, None)
+            endpoint.end_call(call._span, None)
             return result
         # We may be in the node's thread, which must leave decoding to the application's.
         has_result = streams is None or streams.results is None

@@ -3,8 +3,8 @@
     with node.router.select("billing") as instance:
         requests.get(f"{instance.url}/invoices", timeout=5)
 
-The `with` block is recorded like an RPC call, including its duration and any exception, so circuit
-breakers, suspicion and least-load balancing all apply. Since the callee sends no load report, the
+The `with` block is an attempt of a call to `SERVICE.*`, with the same span and `RoutedAttempt` as
+in RPC, from which all statistics and findings follow. Since the callee sends no load report, the
 block's duration is used as the service time.
 
 Applications in other threads use a `SelectedInstance` directly rather than through a proxy, so it
@@ -14,25 +14,25 @@ records the outcome while holding `shared_state.lock`.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import ExitStack
 from functools import cached_property
 from http import HTTPStatus
 from types import TracebackType
 
 from microos._base import shared_state
-from microos._base.clock import Clock
 from microos._base.telemetry.durations import (
     FAILED,
     MISMATCH_STATUSES,
     OUTCOME_HEADER,
     REJECTED,
-    outcome_of,
     outcome_of_status,
 )
-from microos._base.urls import redact_urls
+from microos._base.telemetry.span_recorder import RecordedSpan
 from microos.discovery._instance import Instance
-from microos.errors import MicroosError, RejectedError, RemoteError, UnavailableError
+from microos.errors import MicroosError, RejectedError, RemoteError, UnavailableError, UncertainError
 from microos.router._explain import rank
 from microos.router._pick import Candidate
+from microos.router._routing import Routing
 from microos.router._selection import InstanceSelector
 from microos.router._state import RoutedAttempt, RoutedEndpoint
 from microos.rpc.messages import LoadReport
@@ -59,7 +59,7 @@ class SelectedInstance:
         self,
         endpoint: RoutedEndpoint,
         candidate: Candidate,
-        clock: Clock,
+        routing: Routing,
         earlier: tuple[SelectedInstance, ...] = (),
         key: str | None = None,
         selector: InstanceSelector | None = None,
@@ -69,7 +69,7 @@ class SelectedInstance:
         Args:
             endpoint: The `SERVICE.*` pseudo-endpoint, which tracks all such requests.
             candidate: The chosen instance.
-            clock: The node's clock.
+            routing: The node's routing state.
             earlier: The instances that were already tried for this request and failed.
             key: The request's affinity key.
             selector: The instances that a traffic split has assigned the request to.
@@ -79,12 +79,27 @@ class SelectedInstance:
         self._earlier = earlier
         self._endpoint = endpoint
         self._candidate = candidate
-        self._clock = clock
+        self._routing = routing
+        self._clock = routing.clock
         self._attempt: RoutedAttempt | None = None
         self._key = key
         self._selector = selector
-        self._error: MicroosError | None = None
+        self._error: BaseException | None = None
         """The error that an RPC call with the same outcome would have raised."""
+        self._status: int | None = None
+        self._since = 0.0
+        self._block = ExitStack()
+
+        self._span: RecordedSpan | None = None
+        """The call's span, for as long as the call is open."""
+        self._number = 1
+        """The position among the call's attempts."""
+        self._is_last = True
+        if earlier and earlier[-1]._span is not None:
+            failed = earlier[-1]
+            failed._is_last = False
+            self._span = failed._span
+            self._number = failed._number + 1
 
     @cached_property
     def instances(self) -> tuple[Instance, ...]:
@@ -101,8 +116,16 @@ class SelectedInstance:
 
     def __enter__(self) -> Instance:
         """Start timing the request, and return the instance."""
+        endpoint = self._endpoint
+        if self._span is None:
+            self._span = self._routing.begin_call(endpoint)
+        now = self._since = self._clock.now()
         with shared_state.lock:
-            self._begin()
+            # Recheck the instance, because it may have left the cluster since it was selected, or
+            # another thread may have started a trial call through its circuit breaker.
+            if endpoint.may_call(self._candidate, now):
+                self._attempt = endpoint.begin(self._candidate, now, self._key, self._selector)
+        self._block.enter_context(self._span.attempt_as_current(self._number))
         return self.instance
 
     def fail(self, error: str, *, upstream: bool = False) -> None:
@@ -123,52 +146,63 @@ class SelectedInstance:
         traceback: TracebackType | None,
     ) -> None:
         """Record the outcome. An exception counts as a failure, unless it has a 4xx status."""
+        self._end_attempt(error)
+        self._end_call()
+
+    def _end_attempt(self, error: BaseException | None) -> None:
+        assert self._span is not None
+        self._block.close()
+        if error is not None:
+            self._classify(error)
+        now = self._clock.now()
+        took = now - self._since
+        self._span.record_attempt(self._number, self.instance.name, took, self._error or "")
+        if self._attempt is not None:
+            with shared_state.lock:
+                _settle(self._attempt, self._error, now)
+
+    def _end_call(self) -> None:
+        """End the call with this attempt's outcome, unless a retry has taken it over."""
+        assert self._span is not None
+        if self._is_last:
+            if self._status is not None:
+                self._span["status"] = self._status
+            self._endpoint.end_call(self._span, self._error)
+        self._span = None
+
+    def _classify(self, error: BaseException) -> None:
         # The errors of httpx and Requests carry the response, and aiohttp's and urllib's mimic it.
         response = getattr(error, "response", error)
         status = getattr(response, "status_code", None) or getattr(response, "status", None)
+        # Keep only the type, because the message may quote the query or a header.
+        name = type(error).__name__
         if isinstance(status, int) and status >= HTTPStatus.MULTIPLE_CHOICES:
             record_status(self, status, getattr(response, "headers", None) or {})
-        elif isinstance(error, Exception):
-            self._error = UnavailableError(redact_urls(repr(error)), reason="connection_lost")
-        with shared_state.lock:
-            if error is None or isinstance(error, Exception):
-                self._end()
-            elif self._attempt is not None:
-                self._attempt.close()  # A cancelled request is neither a success nor a failure.
-
-    def _begin(self) -> None:
-        endpoint = self._endpoint
-        now = self._clock.now()
-        endpoint.calls += 1
-        # Recheck the instance, because it may have left the cluster since it was selected, or
-        # another thread may have started a trial call through its circuit breaker.
-        if endpoint.may_call(self._candidate, now):
-            self._attempt = endpoint.begin(self._candidate, now, self._key, self._selector)
-
-    def _end(self) -> None:
-        endpoint = self._endpoint
-        attempt = self._attempt
-        now = self._clock.now()
-        error = self._error
-        if error is None:
-            endpoint.successes += 1
-        elif outcome_of(error) == FAILED:
-            endpoint.errors += 1
-
-        if attempt is None:
-            return  # `_begin` found the instance unusable, so there is nothing to report to.
-        if isinstance(error, UnavailableError):
-            attempt.failed(error, now)
+        elif not isinstance(error, Exception):
+            self._error = BaseException()  # A cancellation, without the frames of its traceback.
+        elif "Timeout" in name:  # The timeouts of HTTP clients have no common base class.
+            self._error = UncertainError(name, reason="deadline")
         else:
-            # A quick failure or rejection mustn't make the instance look fast.
-            load = LoadReport(in_flight=0, service_us=int((now - attempt.since) * 1e6))
-            attempt.record_response(load if error is None else None, now)
-            attempt.record_outcome(error, now)
-        attempt.close()
+            self._error = UnavailableError(name, reason="connection_lost")
+
+
+def _settle(attempt: RoutedAttempt, error: BaseException | None, now: float) -> None:
+    """Report an outcome to the balancer, the circuit breaker and the instance's metrics."""
+    if isinstance(error, UnavailableError | UncertainError):
+        attempt.failed(error, now)
+    elif error is None or isinstance(error, MicroosError):
+        # A quick failure or rejection mustn't make the instance look fast.
+        load = LoadReport(in_flight=0, service_us=int((now - attempt.since) * 1e6))
+        attempt.record_response(load if error is None else None, now)
+        attempt.record_outcome(error, now)
+    else:
+        attempt.record_duration(error, now)  # A cancellation is neither a success nor a failure.
+    attempt.close()
 
 
 def record_status(choice: SelectedInstance, status: int, headers: Mapping[str, str]) -> None:
     """Give a request the outcome that an HTTP status code stands for."""
+    choice._status = int(status)
     message = f"status {status}"
     outcome = outcome_of_status(status)
     if outcome == FAILED:

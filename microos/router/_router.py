@@ -14,11 +14,12 @@ from __future__ import annotations
 from microos._base import shared_state
 from microos._base.telemetry.span_recorder import current_span
 from microos._kernel.execution.handle import Handle
-from microos.errors import UnavailableError
+from microos.errors import MicroosError, UnavailableError
 from microos.router._choice import SelectedInstance
 from microos.router._explain import RankedInstance, rank
 from microos.router._policy import Policy
 from microos.router._routing import Routing
+from microos.router._selection import InstanceSelector
 from microos.router._state import RoutedEndpoint
 from microos.router._statistics import RouterStatistics
 
@@ -80,10 +81,10 @@ class Router(Handle):
     ) -> SelectedInstance:
         """Choose an instance for a request that you send yourself, for example over HTTP.
 
-        Use the result as a context manager around the request. As with an RPC call, the router uses
-        the block's duration and any exception for load balancing and circuit breaking. The routing
-        policy for `SERVICE.*` applies, and so do traffic splits, including those that match the
-        metadata of an earlier call in the chain. Send `microos.trace.headers()` to continue it.
+        Use the result as a context manager around the request. The block counts as a call to
+        `SERVICE.*` in traces, statistics, load balancing and circuit breaking. That pattern's
+        policy applies, and so do traffic splits, including those that match the metadata of an
+        earlier call in the chain. Send `microos.trace.headers()` inside the block to continue it.
 
         Args:
             service: The service name.
@@ -91,7 +92,7 @@ class Router(Handle):
                 instance for as long as that instance is usable.
             after: To retry a request, pass the `SelectedInstance` that failed. A different instance
                 is chosen if one is available, and the retry is charged to the service's retry
-                budget.
+                budget. If the failed block is still open, both are attempts of one call.
 
         Returns:
             A `SelectedInstance`, whose `instances` attribute also lists the alternatives, best
@@ -108,6 +109,15 @@ class Router(Handle):
             ...     print(f"{instance.url}/invoices")
             http://127.0.0.1:8080/invoices
         """
+        return self._select(service, key, after)
+
+    def _select(
+        self,
+        service: str,
+        key: str | None = None,
+        after: SelectedInstance | None = None,
+        selector: InstanceSelector | None = None,
+    ) -> SelectedInstance:
         endpoint = self._routing.endpoint(f"{service}.*")
         span = current_span()
         tags = {} if span is None else self._routing.tags.of(span.trace, metadata={})
@@ -122,16 +132,18 @@ class Router(Handle):
                 earlier = (*after._earlier, after)
                 _charge_retry(endpoint, len(earlier), now)
 
-            # The request has no selector or metadata of its own, but a traffic split may still
-            # restrict it to some of the instances.
-            split_selector = endpoint.service.select(
-                selector=None, key=key, metadata=tags, random=self._routing.random
-            )
+            # A traffic split may restrict the request to some of the instances.
+            selector = endpoint.service.select(selector, key, tags, self._routing.random)
             # Steer a retry away from the earlier instances, as if none of them had responded.
             tried = {choice.instance.node: False for choice in earlier}
-            best = endpoint.choose(now, key, split_selector, tried)
+            try:
+                best = endpoint.choose(now, key, selector, tried)
+            except MicroosError as error:
+                if after is None:  # As with RPC, a call that finds no instance has failed.
+                    endpoint.end_call(self._routing.begin_call(endpoint), error)
+                raise
             assert best is not None  # None requires `declined`, which only RPC calls pass.
-            return SelectedInstance(endpoint, best, self._clock, earlier, key, split_selector)
+            return SelectedInstance(endpoint, best, self._routing, earlier, key, selector)
 
     def explain(self, endpoint: str) -> tuple[RankedInstance, ...]:
         """Return an endpoint's instances, best first, with the reasons for their ranking.

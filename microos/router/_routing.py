@@ -11,6 +11,7 @@ from typing import Any
 
 from microos._base import limits, shared_state
 from microos._base.telemetry.durations import SpanDurations
+from microos._base.telemetry.span_recorder import RecordedSpan
 from microos._base.types import is_in_region
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.calls.outgoing import CallerStreams
@@ -177,6 +178,11 @@ class Routing:
             dispatcher = CallDispatcher(self._shared, path.calls, self._loop_middleware, run_inline)
             path.parts[self] = dispatcher
         return dispatcher.call(*call)
+
+    def begin_call(self, endpoint: RoutedEndpoint) -> RecordedSpan:
+        """Count a call that doesn't use RPC, and return its span. Any thread may call this."""
+        endpoint.calls += 1
+        return self._shared.recorder.span("call", endpoint.name, durations=self._shared.durations)
 
     def statistics(self) -> RouterStatistics:
         """Return statistics for the endpoints that this node has called, and their instances."""

@@ -26,6 +26,7 @@ from microos._base.callbacks import do_nothing
 from microos._base.fields import closest_name
 from microos._base.telemetry.durations import FAILED, SpanDurations, is_mismatch, outcome_of
 from microos._base.telemetry.log_record import log_event
+from microos._base.telemetry.span_recorder import RecordedSpan
 from microos._base.types import NodeId, RandomSource, is_in_region
 from microos.discovery._instance import Instance
 from microos.discovery._record import DEFAULT_OPTIONS, EndpointOptions
@@ -370,6 +371,14 @@ class RoutedEndpoint:
                 return balancer.round_robin
             case _:
                 return balancer.at_random
+
+    def end_call(self, span: RecordedSpan, error: BaseException | None) -> None:
+        """Add a call's outcome to the statistics, and end its span, which feeds the metrics."""
+        if error is None:
+            self.successes += 1
+        elif outcome_of(error) == FAILED:  # As opposed to cancelled or deliberately rejected.
+            self.errors += 1
+        span.end(error)
 
     # Tracking which instances serve the endpoint.
 

@@ -217,6 +217,10 @@ class _LibraryTracer(trace.Tracer):
         current = recorder.current_span()
         if current is None or theirs.is_recording():
             return theirs
+        is_request = any(name in URL_ATTRIBUTES for name in options.get("attributes") or ())
+        if is_request and current.kind == "attempt":
+            # The router records this request, so its headers must go on naming the attempt.
+            return trace.get_current_span(_as_parent(current))
         # The parent only decides which trace an outgoing request's headers continue.
         if theirs.get_span_context().is_valid:
             parent = trace.set_span_in_context(theirs)
@@ -256,6 +260,8 @@ class _LibrarySpanProcessor(SpanProcessor):
         if scope is None or scope.name not in self._scopes:
             return  # It doesn't come from one of our instrumentors.
         assert span.context and span.start_time and span.end_time
+        if f"-{span.context.span_id:016x}-" in recorder.replaced_traceparent.get():
+            return  # It encloses one of our adapters, which has recorded the request as a call.
         fields = _fields_without_parameters(span)
         ours = outer.trace.recorder.span("client", span.name[: limits.SPAN_NAME_LENGTH], fields)
         ours.id = span.context.span_id  # The server's span names this one as its parent.

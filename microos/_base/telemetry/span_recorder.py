@@ -324,6 +324,22 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
         finally:
             _current.reset(token)
 
+    @contextmanager
+    def attempt_as_current(self, number: int) -> Iterator[None]:
+        """Make one of this call's attempts the parent of a block's spans and `headers`."""
+        # The stand-in never ends, because `record_attempt` is what records an attempt.
+        stand_in = msgspec.structs.replace(self, kind="attempt", id=self.id + number)
+        token = _current.set(stand_in)
+        tracer = external_tracer
+        external_token = None if tracer is None else tracer.enter(stand_in)
+        try:
+            yield
+        finally:
+            if tracer is not None:
+                tracer.leave(external_token)
+            with suppress(ValueError):  # See `__exit__`.
+                _current.reset(token)
+
 
 class OpenSpan(msgspec.Struct, eq=False, gc=False):
     """A span in progress, as returned by `microos.span`.
@@ -794,6 +810,9 @@ class ExternalTracer(Protocol):
 
 _current: ContextVar[RecordedSpan | None] = ContextVar("microos_span", default=None)
 
+replaced_traceparent: ContextVar[str] = ContextVar("microos_replaced_traceparent", default="")
+"""The header that the last routed HTTP request came with. The call stands in for that span."""
+
 external_tracer: ExternalTracer | None = None
 
 recorders: list[SpanRecorder] = []
@@ -904,12 +923,13 @@ def headers() -> dict[str, str]:
     return {"traceparent": text, **trace.propagated}
 
 
-def request_headers(own_baggage: str) -> dict[str, str]:
+def request_headers(own: Mapping[str, str]) -> dict[str, str]:
     """Like `headers`, but don't let a split entry displace the baggage that a request has."""
+    replaced_traceparent.set(own.get("traceparent", ""))
     sent = headers()
     entry = split_entry_of(sent.get("baggage", ""))
     if entry == sent.get("baggage"):
-        sent["baggage"] = replace_split_entry(own_baggage, entry)
+        sent["baggage"] = replace_split_entry(own.get("baggage", ""), entry)
     return sent
 
 

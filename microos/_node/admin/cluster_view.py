@@ -80,12 +80,12 @@ class TrafficSummary:
 
         self.kinds = {kind: traffic.of_kind(kind) for kind in ("rpc", "kv", "commit")}
         """The cluster's totals of RPC calls, KV operations and Raft commits."""
-        self.services = traffic.group_by(traffic_keys.by_service)
-        """The calls and HTTP requests to each service, keyed by its name."""
         self.routes = traffic.group_by(traffic_keys.by_route)
         """The HTTP requests, keyed by `APPLICATION METHOD ROUTE`."""
         self.endpoints = traffic.group_by(traffic_keys.by_endpoint)
         """The calls to each endpoint, keyed by `SERVICE.FUNCTION`."""
+        self.services = traffic.by_service(self.endpoints | self.routes)
+        """The calls and HTTP requests to each service, keyed by its name."""
         self.instances = traffic.group_by(traffic_keys.by_instance)
         """The attempts sent to each instance, keyed by service and node name.
 

@@ -16,13 +16,6 @@ def _called_service(kind: str, name: str) -> str | None:
     return service if service and not is_internal(service) else None
 
 
-def by_service(caller: str, kind: str, name: str) -> str | None:
-    if kind == "http":
-        application, _, _ = name.partition(" ")
-        return application
-    return _called_service(kind, name)
-
-
 def by_route(caller: str, kind: str, name: str) -> str | None:
     return name if kind == "http" else None
 

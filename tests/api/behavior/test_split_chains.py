@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from functools import partial
+from io import BytesIO
 from typing import Any
 
 import httpx
@@ -89,8 +90,12 @@ async def test_a_tenant_follows_a_call_through_http_to_another_call(app: App) ->
     server = httpx.WSGITransport(WsgiTracingMiddleware(billing))
 
     class InProcessAdapter:
-        def send(self, request: Any) -> httpx.Response:
-            return httpx.Client(transport=server).get(request.url, headers=request.headers)
+        def send(self, request: Any) -> requests.Response:
+            served = httpx.Client(transport=server).get(request.url, headers=request.headers)
+            response = requests.Response()
+            response.status_code = served.status_code
+            response.raw = BytesIO(served.content)
+            return response
 
     @checkout.rpc
     def place() -> list[str]:
