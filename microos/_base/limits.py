@@ -463,6 +463,11 @@ Older ones are still counted, and can be retried or discarded together with the 
 EVENT_AUDIT_RECORDS = 1000
 """The number of audit records retained for retried and skipped events."""
 
+WEBHOOKS_PER_NODE = 256
+"""The number of events that a node posts concurrently, to all registered services together."""
+
+WEBHOOK_TIMEOUT_MAX = 120.0
+
 EVENTS_RUNNING = 64
 """The maximum number of events that one consumer handles concurrently."""
 

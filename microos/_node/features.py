@@ -62,6 +62,7 @@ from microos.service._service import (
     has_process_tasks,
     service_records,
 )
+from microos.service._subscriptions import HttpSubscriptions
 from microos.sync._ages import LeaseAges
 from microos.sync._leader_task import LeaderTasks
 from microos.sync._lock import Sync
@@ -199,6 +200,8 @@ def build_features(
         kernel, catalog, eligibility, host.message_subscribers(), event_codecs(services)
     )
     event_parts, events = _build_events(kernel, host, messages, task_store, eligibility)
+    auth_state = auth_driver.log.state_machine
+    HttpSubscriptions(kernel, registry, event_parts, router, auth_state).register()
 
     # Tables in external databases.
     db = Databases(

@@ -1,8 +1,11 @@
 """A registration: an instance of an HTTP service that has no node of its own."""
 
 import re
+from base64 import b64decode
+from collections.abc import Iterable
+from contextlib import suppress
 from hashlib import sha256
-from typing import Literal
+from typing import Annotated, Literal
 from urllib.parse import urlsplit
 
 import msgspec
@@ -13,7 +16,7 @@ from microos._base.codec import encode
 from microos._base.types import Address, BootId, NodeId, is_untrusted, registered_id
 from microos._base.urls import redact_url
 from microos.discovery._record import is_internal
-from microos.errors import LimitError
+from microos.errors import ConflictError, LimitError
 
 NODE_PREFIX = "http:"
 """The start of a registered instance's `Instance.node`. No node's ID has a colon."""
@@ -35,6 +38,10 @@ class HttpSubscription(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     topics: tuple[str, ...]
     group: str
     path: str
+    attempts: Annotated[int, msgspec.Meta(ge=1, le=limits.EVENT_ATTEMPTS_MAX)] | None = None
+    ordered: bool = True
+    start: Literal["earliest", "latest"] | None = None
+    timeout: Annotated[float, msgspec.Meta(gt=0, le=limits.WEBHOOK_TIMEOUT_MAX)] = 30.0
 
 
 class Registration(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -55,6 +62,8 @@ class Registration(msgspec.Struct, frozen=True, omit_defaults=True):
 
     # The trusted node that takes the request fills these in.
     owner: str = ""
+    owner_scopes: tuple[str, ...] | None = None
+    """The scopes of the token with which the owner subscribed, or None if it had none."""
     is_admin: bool = False
     """Whether an administrator made it, so that `discovery.allowed_networks` doesn't apply."""
     verified_ip: str = ""
@@ -103,7 +112,7 @@ class Registration(msgspec.Struct, frozen=True, omit_defaults=True):
     def request(self) -> "Registration":
         """Return only the fields that the registrant has chosen."""
         vouched = replace(self, owner="", is_admin=False, verified_ip="", machine="", declarers=())
-        return replace(vouched, revision=0, state="unknown", note="", since=0.0)
+        return replace(vouched, owner_scopes=None, revision=0, state="unknown", note="", since=0.0)
 
 
 def declaring_owner(node_id: str) -> str:
@@ -178,6 +187,44 @@ def validate(request: Registration) -> None:
     _check_period("interval", request.interval)
     if request.ttl:
         _check_period("ttl", request.ttl)
+    _check_subscriptions(request)
+
+
+def _check_subscriptions(request: Registration) -> None:
+    if request.subscriptions:
+        signing_key(request.secret)
+    for each in request.subscriptions:
+        check_name("a group name", each.group)
+        if not re.fullmatch(r"/[\w!$-/:;=?@~]*", each.path, re.ASCII):
+            raise ValueError("subscriptions: expected a percent-encoded path such as /events")
+    if len({each.group for each in request.subscriptions}) < len(request.subscriptions):
+        raise ValueError("subscriptions: each one needs a group of its own")
+
+
+def signing_key(secret: str) -> bytes:
+    """Decode a secret in the format of Standard Webhooks, or raise `ValueError`."""
+    with suppress(ValueError):
+        key = b64decode(secret.removeprefix("whsec_"), validate=True)
+        if secret.startswith("whsec_") and 24 <= len(key) <= 64:
+            return key
+    raise ValueError(
+        "subscriptions need a secret, which is whsec_ followed by 24 to 64 bytes in base64; "
+        "generate one with `echo whsec_$(openssl rand -base64 32)`"
+    )
+
+
+def require_same_topics(new: Registration, registered: Iterable[Registration]) -> None:
+    """Raise `ConflictError` if another instance uses one of the groups for something else."""
+    claims = {each.group: (new.service, set(each.topics)) for each in new.subscriptions}
+    for other in registered:
+        for theirs in other.subscriptions:
+            ours = claims.get(theirs.group)
+            if ours and ours != (other.service, set(theirs.topics)) and other.key != new.key:
+                raise ConflictError(
+                    f"other instances use consumer group {theirs.group!r} for different topics or "
+                    "another service; choose a new group, or deregister them first",
+                    reason="exists",
+                )
 
 
 def _check_period(name: str, seconds: float) -> None:

@@ -8,6 +8,7 @@ from microos._base.security.access import ADMIN_READ, AuditContext, Authorizer, 
 from microos._base.security.audit import AuditSnapshot, AuditTrail
 from microos._base.types import SessionId, pack_position
 from microos.discovery._registration import Declarer, Registration, RegistrationKey, declaring_owner
+from microos.discovery._registration import require_same_topics
 from microos.errors import ConflictError, LimitError, UnauthorizedError
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import TypedStateMachine
@@ -149,6 +150,8 @@ class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistryState]):
             _require_owner(old, new.owner, is_admin=new.is_admin)
         if old is None or old.owner != new.owner:
             self._require_room(new.owner, is_addition=old is None)
+        if new.subscriptions:
+            require_same_topics(new, self.registrations.values())
 
         time = command.context.time / 1000
         if not new.health:
@@ -216,7 +219,7 @@ def _require_undeclared(old: Registration) -> None:
 
 def _visible_to(client_id: str, registration: Registration) -> Registration:
     """Return what an untrusted client needs to call an instance, or to keep its own registered."""
-    public = replace(registration, subscriptions=(), secret="")
+    public = replace(registration, subscriptions=(), secret="", owner_scopes=None)
     if registration.owner == declaring_owner(client_id):
         return public
     return replace(public, owner="", health="", note="")

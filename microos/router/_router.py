@@ -11,6 +11,7 @@ Policies apply to endpoint patterns, and the most specific pattern wins:
 
 from __future__ import annotations
 
+from collections.abc import Container
 from microos._base import shared_state
 from microos._base.telemetry.span_recorder import current_span
 from microos._kernel.execution.handle import Handle
@@ -117,7 +118,9 @@ class Router(Handle):
         key: str | None = None,
         after: SelectedInstance | None = None,
         selector: InstanceSelector | None = None,
+        among: Container[str] | None = None,
     ) -> SelectedInstance:
+        """Like `select`. `among` has the node IDs that can take an event, which may also wait."""
         endpoint = self._routing.endpoint(f"{service}.*")
         span = current_span()
         tags = {} if span is None else self._routing.tags.of(span.trace, metadata={})
@@ -136,13 +139,19 @@ class Router(Handle):
             selector = endpoint.service.select(selector, key, tags, self._routing.random)
             # Steer a retry away from the earlier instances, as if none of them had responded.
             tried = {choice.instance.node: False for choice in earlier}
+            declined: dict[str, None] = {}
+            if among is not None:
+                declined = {each: None for each in endpoint.service.instances if each not in among}
+                tried |= dict.fromkeys(declined, False)  # This makes a split fall back.
             try:
-                best = endpoint.choose(now, key, selector, tried)
+                best = endpoint.choose(now, key, selector, tried, declined)
             except MicroosError as error:
-                if after is None:  # As with RPC, a call that finds no instance has failed.
+                # As with RPC, a call that finds no instance has failed.
+                if after is None and among is None:
                     endpoint.end_call(self._routing.begin_call(endpoint), error)
                 raise
-            assert best is not None  # None requires `declined`, which only RPC calls pass.
+            if best is None:
+                raise UnavailableError(f"no usable instance of {service!r} accepts the request")
             return SelectedInstance(endpoint, best, self._routing, earlier, key, selector)
 
     def explain(self, endpoint: str) -> tuple[RankedInstance, ...]:

@@ -335,6 +335,7 @@ RESOURCES = [
         ],
         {
             "task.bulk": {"action": "retry", "name": TASK.name, "state": "failed"},
+            "task.enqueue": {"name": TASK.name, "arguments": [""]},
             "task.delete": {"id": f"{SECRET}-3"},
             **dict.fromkeys(("task.list", "task.counts", "task.schedules"), {}),
             **dict.fromkeys(("task.show", "task.cancel", "task.retry"), {"id": SECRET}),

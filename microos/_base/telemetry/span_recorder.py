@@ -599,7 +599,7 @@ class SpanRecorder:
         return RecordedSpan(trace, trace.parent, kind, name, fields, durations, span_id, self.now())
 
     def handler(
-        self, name: str, caller: bytes, metadata: Mapping[str, str], durations: DurationSink
+        self, name: str, caller: bytes, metadata: Mapping[str, str], durations: DurationSink | None
     ) -> RecordedSpan:
         """Start the span for an RPC handler.
 

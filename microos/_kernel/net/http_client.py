@@ -35,6 +35,8 @@ RESPONSE_BYTES_MAX = 64 * limits.KIB
 IDLE_TIMEOUT = 1.0
 """Seconds until idle connections are closed. Most servers wait at least twice as long."""
 
+IDLE_MAX = 64
+
 BODY_TIMEOUT = 0.1
 """Seconds to wait for a body, which is only read so that the connection can be reused."""
 
@@ -211,7 +213,7 @@ class HttpClient:
         return None
 
     def _release(self, connection: _HttpConnection) -> None:
-        if not connection.prepare_reuse():
+        if len(self._idle) >= IDLE_MAX or not connection.prepare_reuse():
             connection.close()
             return
         self._idle.append(connection)

@@ -125,6 +125,8 @@ class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Set by untrusted clients. The entries of 0.4.0 lack it, and replay without that limit."""
     is_forwarding: bool = False
     """Whether a member consumes for a service without a node, which counts as untrusted."""
+    only_reserves: bool = False
+    """Whether to create or check the group without joining it."""
 
 
 class LeaveGroup(msgspec.Struct, frozen=True, array_like=True, tag=2):

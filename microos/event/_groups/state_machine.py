@@ -97,6 +97,7 @@ class _ConsumerState(msgspec.Struct, array_like=True):
     """The sequence number of the consumer's last offset commit."""
     is_stopping: bool = False
     fitness: ConsumerFitness = ConsumerFitness()
+    is_forwarding: bool = False
 
 
 class ConsumerGroup(msgspec.Struct, array_like=True):
@@ -249,9 +250,11 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         if group is None:
             group = self._create(body, machine_id)
         self._check_join(group, body)
+        if body.only_reserves:
+            return
         state = group.consumer(consumer)
         if state is None:  # A consumer may repeat its command.
-            state = _ConsumerState(body.node, body.client_id)
+            state = _ConsumerState(body.node, body.client_id, is_forwarding=body.is_forwarding)
             group.consumers.append((consumer, state))
         state.fitness = body.fitness
         if group.is_untrusted and machine_id not in group.holders:
@@ -300,7 +303,11 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 f"consumer group {body.group!r} belongs to another service; use a different group "
                 "name, or delete the group with `microos event delete-group`"
             )
-        if group.consumers and set(group.patterns) != set(body.patterns):
+        # Forwarders leave by themselves once a registration has changed their topics.
+        has_fixed_topics = any(
+            not (body.only_reserves and state.is_forwarding) for _, state in group.consumers
+        )
+        if has_fixed_topics and set(group.patterns) != set(body.patterns):
             # Each event is delivered to only one consumer in the group, so it would be lost if that
             # consumer weren't subscribed to the event's topic.
             raise ConflictError(
@@ -669,6 +676,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         access.require_own_name(resource, join.node)
         if join.client_id != current_client() or not access.runs(join.service):
             access.reject(resource, "the consumer is attributed to another node or service")
+        if join.is_forwarding or join.only_reserves:
+            access.reject(resource, "only trusted nodes consume for registered services")
 
     def _require_room_for_consumer(self, join: JoinGroup) -> None:
         machine_id = registered_id(join.client_id)

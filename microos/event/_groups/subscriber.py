@@ -397,9 +397,9 @@ class GroupConsumer:
             self.notify()
         self._streak.succeeded()
 
-    def _count_failure(self, stored: StoredEvent) -> None:
+    def _count_failure(self, key: int) -> None:
         was_failing = self._streak.is_failing
-        self._streak.failed(stored.key)
+        self._streak.failed(key)
         if self._streak.is_failing and not was_failing:
             self.notify()
 
@@ -551,6 +551,14 @@ class GroupConsumer:
         self._filter = group.event_filter()
         if joined.has_created:
             self._kernel.tasks.spawn(partial(self._log_backlog, join.position, end))
+
+    async def reserve_group(self) -> None:
+        """Create the group without joining it, or raise the error that would reject a join."""
+        group = self._groups.state_machine.groups.get(self.declared.group)
+        if group is None or (group.service, group.patterns) != (self._service, self.declared.patterns):
+            join = self._join_command(await self._store.end())
+            command = msgspec.structs.replace(join, only_reserves=True)
+            await self._kernel.log.execute(GroupStateMachine, command, timeout=TIMEOUT)
 
     def _join_command(self, end: int) -> JoinGroup:
         """Return the command to join the group, given the position of the newest event."""
@@ -886,6 +894,7 @@ class Dispatcher:
         self._core = core
         self._session = session
         self._pool = pool
+        self._unsent_count = 0
         self._access = consumer._kernel.access
         self._clock = consumer._clock
         self.attempts = AttemptRunner(
@@ -981,7 +990,7 @@ class Dispatcher:
         # What a forwarder's recipient responds isn't about us either.
         is_blameless = isinstance(error, RejectedError) or self._consumer.is_forwarding
         if self._core.is_first_attempt(stored) and not is_blameless:
-            self._consumer._count_failure(stored)
+            self._consumer._count_failure(stored.key)
         if self._is_undecodable(error):
             # An operator's retry must count, because the request stands until an attempt has.
             is_requested = stored.position in self._consumer._interventions
@@ -1000,8 +1009,11 @@ class Dispatcher:
         self.dispatch()
 
     def not_started(self, stored: StoredEvent) -> None:
-        if self._consumer.is_forwarding:  # Other members may be able to reach the service.
-            self._consumer._count_failure(stored)
+        if self._consumer.is_forwarding:
+            # Other members may be able to reach the service. An event that wasn't sent can't be
+            # poisonous, so each of its failures counts as that of another key.
+            self._unsent_count += 1
+            self._consumer._count_failure(self._unsent_count)
         self._core.not_started(stored, self._clock.now())
         self._consumer._changed.set()
         self.dispatch()

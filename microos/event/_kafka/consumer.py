@@ -134,8 +134,8 @@ class KafkaConsumer(GroupConsumer):
     def _count_success(self) -> None:
         self._twin._count_success()
 
-    def _count_failure(self, stored: StoredEvent) -> None:
-        self._twin._count_failure(stored)
+    def _count_failure(self, key: int) -> None:
+        self._twin._count_failure(key)
 
     def node_cores(self) -> list[PushedConsumerCore]:
         """Return the cores of all of this node's Kafka consumers, which share its memory."""

@@ -50,6 +50,10 @@ class SimulatedHttpServer:
         """Refuse connections or, if `silent`, drop their packets, until the next `start`."""
         self._host.crash(silent=silent)
 
+    def reject_node(self, number: int) -> None:
+        """Refuse one node's connections, as a firewall would."""
+        self._cluster._hub.reject(f"n{number}", self._host.name)
+
     async def _accept(self, listener: StreamListener) -> None:
         with suppress(trio.ClosedResourceError):
             while True:

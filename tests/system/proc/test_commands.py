@@ -310,6 +310,7 @@ audit
 task list
 task list mailer.send --state failed
 task schedules
+task enqueue mailer.send [1] --delay 1h --idempotency-key k --allow-unknown
 task bulk retry mailer.send failed --yes
 keygen
 backup {file}

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import math
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from datetime import date
 from decimal import Decimal
 from functools import cache
 from itertools import count
@@ -74,6 +76,11 @@ def numbers(last: int) -> Iterator[int]:
         yield number
 
 
+@shop.task(executor="thread")
+def ship(day: date, label: bytes, counts: dict[int, int], note: Any = None) -> str:
+    return repr((day, label, counts, note))
+
+
 class Gateway(NamedTuple):
     """The HTTP API of a node process."""
 
@@ -116,6 +123,37 @@ def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateway]:
                 lambda: found.ask("GET", "/services/shop", own)[0] == 200, "the service is known"
             )
             yield found
+
+
+def test_a_task_is_enqueued_once_per_account_and_key(gateway: Gateway) -> None:
+    ann = gateway.token("microos:admin") | {"traceparent": f"00-{TRACE}-00f067aa0ba902b7-01"}
+    auth = gateway.node.auth
+    issued = auth.issue("clerk", auth.accounts.create("clerk", scopes=["microos:task:write"]))
+    clerk = {"Authorization": f"Bearer {issued.access_token}"}
+    forged = {"$microos.set": [1]}
+    named = {"day": "2026-03-01", "label": "aGk=", "counts": {"1": 2}, "note": forged}
+
+    def enqueue(headers: dict[str, str], key: str = "o-1", **changes: Any) -> Any:
+        body = {"name": "shop.ship", "arguments": named, **changes}
+        return gateway.ask("POST", "/tasks", headers | {"Idempotency-Key": key}, json=body)
+
+    eventually(lambda: enqueue(clerk, "early")[0] == 200, "the worker has registered")
+    _, theirs = enqueue(clerk, arguments=[*named.values()])
+    _, ours = enqueue(ann)
+    assert ours["created"]
+    assert enqueue(ann) == (200, {"id": ours["id"], "created": False})
+    for task in (theirs, ours):
+        result = gateway.node.tasks.get(task["id"]).result(timeout=TIMEOUT)
+        assert result == repr((date(2026, 3, 1), b"hi", {1: 2}, forged))
+    _, shown = gateway.ask("GET", f"/tasks/{ours['id']}", ann)
+    assert (shown["trace"], json.loads(shown["arguments_json"])) == (TRACE, named)
+
+    assert enqueue(ann, name="shop.shp")[0] == 404
+    _, delayed = enqueue(ann, name="depot.ship", allow_unknown=True, delay=3600)
+    assert gateway.node.tasks.get(delayed["id"]).status().state == "scheduled"
+    assert enqueue(ann, "large", arguments=["x" * 1_500_000])[0] == 413
+    assert enqueue(ann, "")[0] == enqueue(ann, arguments=1)[0] == 422
+    assert enqueue(gateway.own)[0] == 403
 
 
 def test_a_call_over_http_reaches_a_service_on_another_node(gateway: Gateway) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+import json
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Struct
@@ -12,6 +14,7 @@ from microos._node.admin.output import if_empty
 from microos._node.admin.parameters import CliSyntax, ServiceName, Ttl
 from microos._node.admin.registry import Arguments, operation
 from microos._node.internals import features_of
+from microos.discovery._registration import HttpSubscription, Registration, parse_address
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -20,6 +23,13 @@ if TYPE_CHECKING:
 class RegisteredInstance(Struct):
     service: str
     id: str
+
+
+def _read_secret(path: str) -> str:
+    try:
+        return Path(path).read_text().strip()
+    except OSError as error:
+        raise ValueError(f"cannot read the file: {error.strerror}") from error
 
 
 def _scope_for_service(arguments: Arguments) -> str:
@@ -45,6 +55,8 @@ async def register(
     health: Annotated[str, CliSyntax(metavar="PATH")] = "",
     interval: Ttl = 10.0,
     ttl: Ttl | None = None,
+    subscriptions: Annotated[tuple[HttpSubscription, ...], CliSyntax("--subscription", "JSON", json.loads)] = (),
+    secret: Annotated[str, CliSyntax("--secret-file", "FILE", _read_secret)] = "",
     timeout: float,
 ) -> RegisteredInstance:
     """Register an instance of an HTTP service.
@@ -60,13 +72,14 @@ async def register(
         health: The path under the URL that must respond to GET with a 2xx status.
         interval: The time between health checks.
         ttl: Take the instance out of rotation unless it is registered again within this time.
+        subscriptions: The events to post to the instance, such as
+            `{"topics": ["order.placed"], "group": "points", "path": "/events"}`.
+        secret: The key that signs those events, which is `whsec_` and 24 to 64 bytes in base64.
 
     Examples:
         microos register billing http://10.0.2.9:8080 --health /healthz
         microos register billing http://10.0.2.9:8080 --id billing-1 --version 1.4 --ttl 30s
     """
-    from microos.discovery._registration import Registration, parse_address
-
     address = parse_address(service, url)
     request = Registration(
         service,
@@ -77,6 +90,8 @@ async def register(
         health=health,
         interval=interval,
         ttl=ttl or 0.0,
+        subscriptions=subscriptions,
+        secret=secret,
     )
     await features_of(node).registry.register(request, timeout)
     return RegisteredInstance(service, request.id)
