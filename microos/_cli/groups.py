@@ -11,7 +11,7 @@ SECTIONS = {
     "": {
         "Application": "dev run",
         "Cluster": "overview status members doctor top console ring leave",
-        "Service": "services health call route forget",
+        "Service": "services health call route register deregister forget",
         "Contract": "schema generate breaking",
         "Data": "config kv db",
         "Messaging": "publish subscribe event task",

@@ -19,8 +19,10 @@ from microos.config._resolver import ConfigResolver
 from microos.config._value import DeclaredValues
 from microos.db._databases import Databases
 from microos.discovery._catalog import ServiceCatalog
+from microos.discovery._declared import DeclaredInstance
 from microos.discovery._discovery import Discovery
 from microos.discovery._eligibility import Eligibility
+from microos.discovery._keeper import RegistrationKeeper
 from microos.discovery._registry import Registry
 from microos.event._events import Events
 from microos.event._groups.state_machine import GroupStateMachine
@@ -59,6 +61,7 @@ from microos.service._service import (
     Service,
     always_spread_endpoints,
     event_codecs,
+    external_servers,
     has_process_tasks,
     service_records,
 )
@@ -178,6 +181,11 @@ def build_features(
         kernel, discovery, catalog, checks, leader_tasks, front_ends, middleware, own_services
     )
 
+    # Registered HTTP services.
+    RegistrationKeeper(kernel, registry).register()
+    for server in external_servers(services):
+        DeclaredInstance(kernel, registry, server).register()
+
     # Buckets, which live in the ring, in the Raft log or on an external engine.
     buckets, kv = _build_store(kernel)
 
@@ -225,7 +233,7 @@ def build_features(
     # Health, which comes last because it reads most of the other features.
     inventory = Inventory(kernel, catalog)
     health_reports = HealthReports(
-        kernel, discovery, inventory, checks, routing, kv, event_parts.log
+        kernel, discovery, registry, inventory, checks, routing, kv, event_parts.log
     )
     sources = HealthSources(
         kernel=kernel,

@@ -10,7 +10,14 @@ from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.codec import encode
-from microos._base.types import Address, BootId, NodeId, is_untrusted, registered_id
+from microos._base.types import (
+    Address,
+    BootId,
+    NodeId,
+    is_loopback_host,
+    is_untrusted,
+    registered_id,
+)
 from microos._base.urls import redact_url
 from microos.discovery._record import is_internal
 from microos.errors import LimitError
@@ -111,6 +118,17 @@ def declaring_owner(node_id: str) -> str:
     return f"(machine {registered_id(node_id)})" if is_untrusted(node_id) else "(cluster)"
 
 
+def declared_id(request: Registration) -> str:
+    """Return the ID that all declarations of a server share. `check_name` rejects its tilde."""
+    digest = sha256(encode((request.url.rstrip("/"), request.machine))).hexdigest()
+    return f"{request.address.host[:64]}:{request.address.port}~{digest[:12]}"
+
+
+def machine_at(node_address: Address) -> str:
+    """Return the value of `Registration.machine` for a node."""
+    return "localhost" if is_loopback_host(node_address.host) else node_address.host
+
+
 def parse_address(service: str, url: str) -> Address:
     """Return the host and port of a URL.
 
@@ -166,7 +184,7 @@ def validate(request: Registration) -> None:
 
     if "url" in request.labels:
         raise ValueError("the label 'url' is reserved for the registered URL; choose another name")
-    for text in (request.version, *request.labels, *request.labels.values()):
+    for text in (request.version, request.machine, *request.labels, *request.labels.values()):
         if len(text) > limits.SERVICE_NAME_LENGTH or not text.isprintable():
             raise ValueError(
                 f"expected a version and labels of at most {limits.SERVICE_NAME_LENGTH} printable "

@@ -39,6 +39,7 @@ class HealthVerdict(msgspec.Struct, frozen=True, array_like=True, tag=3):
     problem: str
     """Why the instance is critical, or an empty string if it passes."""
     verified_ip: str
+    """The address to list from now on, or an empty string to keep the current one."""
     time: float
 
 
@@ -94,7 +95,10 @@ class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistryState]):
 
     def projection(self, access: Authorizer) -> _RegistryState:
         client_id = current_client()
-        visible = [_visible_to(client_id, each) for each in self.registrations.values()]
+        shows_notes = access.has_scope("health", "microos:service:read")
+        visible = [
+            _visible_to(client_id, each, shows_notes) for each in self.registrations.values()
+        ]
         may_audit = access.has_scope("audit", ADMIN_READ)
         audit = self.audit.tail(PROJECTION_AUDIT_RECORDS) if may_audit else None
         return _RegistryState(tuple(visible), audit)
@@ -214,9 +218,10 @@ def _require_undeclared(old: Registration) -> None:
         )
 
 
-def _visible_to(client_id: str, registration: Registration) -> Registration:
+def _visible_to(client_id: str, registration: Registration, shows_notes: bool) -> Registration:
     """Return what an untrusted client needs to call an instance, or to keep its own registered."""
     public = replace(registration, subscriptions=(), secret="")
     if registration.owner == declaring_owner(client_id):
         return public
-    return replace(public, owner="", health="", note="")
+    path, _, _ = public.health.partition("?")  # The query may hold a credential.
+    return replace(public, owner="", health=path, note=public.note if shows_notes else "")

@@ -112,6 +112,11 @@ class Logs(Handle):
     def _nodes_to_ask(self, service: str, node: str) -> Collection[str] | None:
         """Return the IDs of the nodes that match both filters, or None if both are empty."""
         serving = nodes_serving(self._discovery, service)
+        if service and all(each.is_registered for each in self._discovery.instances(service)):
+            raise ValueError(
+                f"{service!r} is a registered HTTP service, whose logs microos doesn't collect; "
+                "read them where it runs"
+            )
         if not node:
             return serving
         named = {member.node_id for member in self._kernel.members.all() if member.name == node}

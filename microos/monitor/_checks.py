@@ -69,13 +69,13 @@ class CheckResult(msgspec.Struct, frozen=True):
     name: str
     """The name of the check."""
     node: str
-    """The name of the node that ran the check."""
+    """The name of the node that ran the check, or the ID of a registered instance."""
     state: Literal["unknown", "passing", "warning", "critical"] = "unknown"
     """The state of the check, which is `unknown` until its first result is available."""
     note: str = ""
     """The string that the check returned, or its error message, up to 500 characters."""
     time: float = 0.0
-    """When the latest run started, as Unix time."""
+    """When the latest run started, or a registered instance's state changed, as Unix time."""
     duration: float = 0.0
     """How long the latest run took, in seconds."""
 

@@ -21,6 +21,8 @@ from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import HEALTH, Health
 from microos._kernel.net.diagnostics import LinkUp
 from microos.discovery._discovery import Discovery
+from microos.discovery._registration import Registration
+from microos.discovery._registry import Registry
 from microos.event._log.local import EventLog
 from microos.gossip.members import GossipMember, MemberState
 from microos.kv._kv import Kv
@@ -130,6 +132,18 @@ class Readiness(msgspec.Struct, frozen=True):
     """The part of the summary that is about failing checks."""
 
 
+def _check_result_of(registration: Registration) -> CheckResult:
+    name = "ttl" if registration.ttl else "http"
+    return CheckResult(
+        registration.service,
+        name,
+        node=registration.id,
+        state=registration.state,
+        note=registration.note,
+        time=registration.since,
+    )
+
+
 def _problems_for_readiness(checks: list[CheckResult]) -> dict[str, str]:
     """Return a message for each check that makes the node unready, mapped to the check's note."""
     return {
@@ -152,6 +166,7 @@ class HealthReports:
         self,
         kernel: Kernel,
         discovery: Discovery,
+        registry: Registry,
         inventory: Inventory,
         checks: CheckRunner,
         routing: Routing,
@@ -160,6 +175,7 @@ class HealthReports:
     ) -> None:
         self._kernel = kernel
         self._discovery = discovery
+        self._registry = registry
         self._inventory = inventory
         self._checks = checks
         self._routing = routing
@@ -283,6 +299,9 @@ class HealthReports:
             for result in results
             if service in ("", result.service)
         ]
+        for registration in self._registry.registrations.values():
+            if service in ("", registration.service) and (registration.health or registration.ttl):
+                checks.append(_check_result_of(registration))
         checks.sort(key=lambda result: (result.service, result.name, result.node))
         return ClusterChecks(checks, missing)
 

@@ -73,13 +73,15 @@ def _check_health(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         name = service.service
         if service.critical or service.warning:
             state = "critical" if service.critical else "degraded"
+            is_registered = any(each.is_registered for each in snapshot.instances.get(name, ()))
+            noun = "instance" if is_registered else "node"
             yield Finding(
                 "health_check",
                 "critical" if service.critical else "warning",
                 kind="service",
                 subject=name,
                 problem=f"service {name} is {state} on "
-                f"{pluralize(service.critical or service.warning, 'node')}"
+                f"{pluralize(service.critical or service.warning, noun)}"
                 + _describe_checks(snapshot, name),
                 advice=f"run `microos health {name}`",
             )

@@ -31,7 +31,7 @@ def check_last_resort(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report work that runs on unfit instances, because no better one declares it."""
     unfit: dict[str, dict[str, int]] = {}  # The ranks above 0, by service and node name.
     for instance, rank in snapshot.ranks:
-        if rank:
+        if rank and not instance.is_registered:
             unfit.setdefault(instance.service, {})[instance.name] = rank
     for function, workers in snapshot.tasks.unfit_workers.items():
         if (service := service_of(function)) in unfit:  # A task runner is no instance itself.

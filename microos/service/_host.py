@@ -28,7 +28,7 @@ from microos.monitor._checks import CheckRunner
 from microos.router._middleware import filter_middleware
 from microos.rpc.messages import HandlerResponse
 from microos.service._lifespans import Lifespans
-from microos.service._service import Service, service_records, task_context_of
+from microos.service._service import Service, external_servers, service_records, task_context_of
 from microos.service._serving import (
     EndpointFilter,
     HandlerRunner,
@@ -120,6 +120,8 @@ class ServiceHost:
         """Start the lifespan hooks and announce the services. The kernel must be running."""
         if self._lifespans is not None:
             await self._lifespans.start()
+        for server in external_servers(self.services):
+            self._kernel.members.require_allowed(server.service)
         for record in service_records(self.services):
             announce_record(self._discovery, record)
 

@@ -39,7 +39,6 @@ from microos._base import limits
 from microos._base.arguments import require_count, require_seconds, require_str
 from microos._base.security.access import check_scope_name
 from microos._base.signatures import signature_of
-from microos._base.types import Address
 from microos._base.values import Codec
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.protection import RateLimit
@@ -51,6 +50,7 @@ from microos.discovery._record import (
     Subscription,
     is_internal,
 )
+from microos.discovery._registration import Registration, validate
 from microos.errors import MicroosError
 from microos.event._topic import (
     ATTEMPTS,
@@ -89,8 +89,6 @@ TASK_CONCURRENCY = 64
 TASK_CRASHES = 3
 TASK_INTERRUPTIONS = 5
 
-_NODE_ADDRESS = Address("", 0)
-"""Announced in place of a host and a port by a service that is reached through its own node."""
 
 _EVENTS = "__microos_events__"
 """Gives a handler its service's events, because a task's child process imports only the handler."""
@@ -194,8 +192,8 @@ class Service:
         self._leader_tasks: dict[str, LeaderTask] = {}
         self._resources: list[Resource[Any]] = []
         """The lifespan hooks, in the order in which they start."""
-        self._address = _NODE_ADDRESS
-        """Where callers reach the service. Only `external` sets another address."""
+        self._external: Registration | None = None
+        """The server to register, if `external` created this service."""
 
     @classmethod
     def external(
@@ -209,16 +207,15 @@ class Service:
     ) -> Service:
         """Declare an HTTP service that doesn't use microos, so that every node can discover it.
 
-        While a node is open with this service, `node.discovery.instances(name)` includes an
-        instance with the external server's address and a `url` label. If several nodes declare the
-        same service, each node announces its own instance.
+        The server is registered by the time the node is ready, and is removed once no running node
+        declares it. Nodes that declare the same URL share one instance, except that a loopback URL
+        gives one for each machine. The service can't have handlers or checks of its own.
 
         Args:
             name: The service name.
             url: The base URL, such as `"http://10.0.0.9:8080"`.
-            health: A path under `url` that the node polls every 10 seconds. The health check fails
-                if the request times out after 2 seconds or the response has a status code of 400 or
-                above. By default there is no health check.
+            health: A path under `url` that is checked every 10 seconds, and must respond with a
+                2xx status within a third of that time. By default there is no health check.
             version: The version to announce. Defaults to `"0"`.
             labels: Optional string key-value pairs to announce.
 
@@ -231,18 +228,17 @@ class Service:
 
         Example:
             >>> billing = microos.Service.external("billing", "http://127.0.0.1:8080")
+            >>> await node.wait_ready()
             >>> node.discovery.instances("billing")[0].url
             'http://127.0.0.1:8080'
         """
-        # This module loads an HTTP client, which most applications never need.
-        from microos.service._external import health_check, parse_address
-
         require_str("url", url)
         require_str("health", health)
-        service = cls(name, version=version, labels={**(labels or {}), "url": url})
-        service._address = parse_address(name, url)
-        if health:
-            service.check(health_check(f"{url.rstrip('/')}/{health.lstrip('/')}"))
+        service = cls(name, version=version, labels=labels)
+        path = f"/{health.lstrip('/')}" if health else ""
+        service._external = Registration(name, "", url, version, dict(service.labels), path)
+        validate(service._external)
+        service._is_announced = False
         return service
 
     @overload
@@ -1040,16 +1036,29 @@ def service_records(services: Iterable[Service]) -> tuple[ServiceRecord, ...]:
             ServiceRecord(
                 service.name,
                 service.version,
-                service._address.port,
                 labels=dict(service.labels),
                 endpoints=tuple(endpoint.function for endpoint in listed),
                 schemas={endpoint.function: endpoint.schema for endpoint in listed},
                 subscriptions=tuple(subscription for _, subscription in service._subscribers),
-                host=service._address.host,
                 options=None if service._is_reserved else _announced_options(service),
             )
         )
     return tuple(records)
+
+
+def external_servers(services: Iterable[Service]) -> list[Registration]:
+    """Return what the services from `Service.external` ask to have registered."""
+    requests = []
+    for service in services:
+        if service._external is None:
+            continue
+        if service._endpoints or service._checks or service._leader_tasks:
+            raise ValueError(
+                f"the external service {service.name!r} runs outside this process, so it cannot "
+                "have handlers or checks; move them to a `Service` with another name"
+            )
+        requests.append(service._external)
+    return requests
 
 
 def _announced_options(service: Service) -> dict[str, EndpointOptions]:

@@ -401,7 +401,7 @@ class TaskInspector:
         state: Literal["active", "stopped", "removed"]
         if self._locks.owner(LEADERS, name) is not None:
             state = "active"
-        elif self._discovery.instances(service_of(name)):
+        elif any(not each.is_registered for each in self._discovery.instances(service_of(name))):
             state = "removed"  # The service is running, but its code no longer has this schedule.
         else:
             state = "stopped"

@@ -189,7 +189,8 @@ async def wait_discovered(node: Node, size: int, services: tuple[Service, ...]) 
     """Wait until a node is ready, and has discovered all the others and their services."""
 
     def discovered() -> int:
-        instances = [len(node.discovery.instances(service.name)) for service in services]
+        announced = [service for service in services if service._is_announced]
+        instances = [len(node.discovery.instances(service.name)) for service in announced]
         return min([node.statistics().members_alive, *instances])
 
     await node.wait_ready(TIMEOUT)

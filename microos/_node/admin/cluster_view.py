@@ -167,7 +167,8 @@ class ClusterView:
         """The instances on each node, by node name."""
         for instances in self.services.values():
             for instance in instances:
-                self.served.setdefault(instance.name, []).append(instance)
+                if not instance.is_registered:
+                    self.served.setdefault(instance.name, []).append(instance)
 
     @classmethod
     async def with_traffic(cls, caller: AdminCaller, period: int) -> ClusterView:

@@ -10,7 +10,6 @@ import pytest
 
 import microos
 from microos import blocking
-from microos.testing._daemons import eventually
 
 
 class Billing(BaseHTTPRequestHandler):
@@ -42,14 +41,9 @@ def test_external_service_is_listed_with_its_address_and_health(port: int) -> No
     broken = microos.Service.external("broken", url, health="other")
 
     with blocking.open(billing, broken) as node:
-        checks = eventually(
-            lambda: [c for c in node.monitor.checks().checks if c.state != "unknown"][1:],
-            "both checks have run",
-        )
-        eventually(
-            lambda: [i.health for i in node.discovery.instances("broken")] == ["critical"],
-            "the failed check is announced",
-        )
+        node.wait_ready()
+        checks = node.monitor.checks(service="broken").checks
+        assert [each.health for each in node.discovery.instances("broken")] == ["critical"]
         (found,) = node.discovery.instances("billing")
 
     assert (found.address, found.health) == (f"127.0.0.1:{port}", "passing")
@@ -64,4 +58,4 @@ def test_external_service_needs_an_http_url(url: str) -> None:
 
 
 def test_external_service_without_a_port_uses_the_default_of_its_scheme() -> None:
-    assert microos.Service.external("billing", "https://billing")._address.port == 443
+    assert microos.Service.external("billing", "https://billing")._external.address.port == 443

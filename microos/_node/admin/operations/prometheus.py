@@ -59,14 +59,12 @@ async def targets(node: Node, service: ServiceName = "") -> list[TargetGroup]:
 
 def _group_of(instance: Instance) -> TargetGroup | None:
     """Return an instance's target, or None if its URL isn't a valid HTTP URL."""
-    from microos.service._external import parse_address
+    from microos.discovery._registration import parse_address
 
     try:
         address = parse_address(instance.service, instance.url)
         url = urlsplit(instance.url)
     except ValueError:
-        return None
-    if url.scheme not in ("http", "https"):
         return None
 
     # The scheme, the target and the path make up the URL that Prometheus scrapes.

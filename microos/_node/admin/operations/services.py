@@ -191,7 +191,10 @@ async def contracts(
     """Return each distinct version and contract among the instances of a service."""
     from microos._endpoints.remote import remote
 
-    running = node.discovery.instances(service)
+    listed = node.discovery.instances(service)
+    running = [each for each in listed if not each.is_registered]
+    if listed and not running:
+        raise RejectedError(f"{service} is a registered HTTP service, so it has no contract")
     selected = [each for each in running if version in (None, each.version)]
     if not running:
         raise RejectedError(f"no instance of {service} is running; `microos services` lists all")

@@ -319,14 +319,15 @@ function Instances({ instances, alerts, isFailing }) {
     p50_ms,
     p99_ms,
     handler_p99_ms,
+    is_registered,
   }) => html`
-    <tr class="go">
+    <tr class=${is_registered ? "" : "go"}>
       <td>
         <span class="row">
           <${StatusIcon}
             status=${(state === "alive" && (CHECK_ICONS[health] || levelOf(node))) || state}
           />
-          <a class="cover" href="#/nodes/${node}">${node}</a>
+          ${is_registered ? node : html`<a class="cover" href="#/nodes/${node}">${node}</a>`}
         </span>
       </td>
       <td>${version}</td>

@@ -1,0 +1,83 @@
+"""Keeps a node's `Service.external` declarations registered for as long as the node runs.
+
+There is nothing to do at shutdown, because the keeper drops the declarers that gossip has lost.
+"""
+
+from __future__ import annotations
+
+import trio
+from msgspec.structs import replace
+
+from microos._base.telemetry.log_record import log_event
+from microos._base.telemetry.span_recorder import INTERNAL
+from microos._kernel.kernel import Kernel
+from microos.discovery._registration import Registration, declared_id, declaring_owner
+from microos.discovery._registry import Registry
+from microos.errors import MicroosError
+
+TIMEOUT = 5.0
+
+RETRY_DELAY = 1.0
+
+
+class DeclaredInstance:
+    """One external service of this node."""
+
+    def __init__(self, kernel: Kernel, registry: Registry, request: Registration) -> None:
+        self._kernel = kernel
+        self._registry = registry
+        self._request = request
+        self._declarer = (kernel.node_id, kernel.local.boot)
+        self._changed = trio.Event()
+        self._problem = ""
+
+    def register(self) -> None:
+        self._registry.on_change(lambda _: self._changed.set())
+        self._kernel.readiness.add_condition(self._why_not_ready)
+        self._kernel.tasks.on_serving(self._run)
+
+    def _why_not_ready(self) -> str:
+        current = self._registry.registrations.get(self._request.key)
+        if current and self._declarer in current.declarers and current.state != "unknown":
+            return ""
+        reason = self._problem or "waiting for its registration and its first check"
+        return f"external service {self._request.service!r}: {reason}"
+
+    async def _run(self) -> None:
+        kernel = self._kernel
+        clock = kernel.runtime.clock
+        await kernel.log.caught_up.wait()
+        located = self._registry.locate(self._request)
+        self._request = replace(located, id=declared_id(located), declarers=(self._declarer,))
+        while kernel.members.health.phase != "draining":
+            if self._is_registered():
+                self._changed = trio.Event()
+                await self._changed.wait()
+            else:
+                await self._declare()
+                await clock.sleep_until(clock.now() + RETRY_DELAY)
+
+    def _is_registered(self) -> bool:
+        current = self._registry.registrations.get(self._request.key)
+        if current is None or self._declarer not in current.declarers:
+            return False
+        # The newest declaration decides, so that the version follows a deployment and its rollback.
+        deciding = [each for each in current.declarers if declaring_owner(each[0]) == current.owner]
+        return self._declarer not in deciding[-1:] or current.request() == self._request.request()
+
+    async def _declare(self) -> None:
+        telemetry = self._kernel.telemetry
+        try:
+            with telemetry.recorder.span(INTERNAL, "registry"):
+                await self._registry.declare(self._request, TIMEOUT)
+            self._problem = ""
+        except MicroosError as error:
+            if not self._problem:
+                log_event(
+                    telemetry.emit,
+                    "warning",
+                    "discovery.registration_failed",
+                    instance="/".join(self._request.key),
+                    reason=str(error),
+                )
+            self._problem = str(error)

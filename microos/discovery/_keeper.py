@@ -1,0 +1,331 @@
+"""Judges the health of registered instances, and removes those that have been abandoned.
+
+Each registration has a *keeper*, chosen by rendezvous hashing among the live members that hold the
+log. The keeper runs its check, counts down its TTL, and commits only what has changed. Its timers
+aren't replicated, so a new keeper starts them afresh: that can delay an expiry, but not cause one.
+
+A loopback URL means something else on every machine, so a node on its own machine checks it.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+import trio
+from msgspec.structs import replace
+
+from microos._base.clock import next_second
+from microos._base.codec import Decoder, encode
+from microos._base.hashing import xxh3
+from microos._base.telemetry.log_record import log_event
+from microos._base.telemetry.span_recorder import INTERNAL
+from microos._base.types import NodeId, is_untrusted
+from microos._kernel.calls.incoming import IncomingCall
+from microos._kernel.kernel import Kernel
+from microos.discovery._registration import (
+    Declarer,
+    Registration,
+    RegistrationKey,
+    declaring_owner,
+    machine_at,
+)
+from microos.discovery._registry import RENEW, Registry, rank_nodes
+from microos.discovery._state_machine import (
+    DropDeclarers,
+    HealthVerdict,
+    RegistryStateMachine,
+    RemoveOrphan,
+)
+from microos.errors import MicroosError, UnavailableError
+from microos.gossip.members import MemberState
+
+RECHECK = "microos.registry.recheck"
+"""The endpoint at which another member repeats a check that has failed."""
+
+CHECK_TIMEOUT_MAX = 5.0
+
+COMMIT_TIMEOUT = 5.0
+
+GOSSIP_GRACE = 10.0
+"""Seconds for which a registration may name a process that gossip hasn't reported yet."""
+
+PAUSE_MIN = 2.0
+"""A sweep that is this many seconds late shows that the keeper may have missed renewals."""
+
+_Change = HealthVerdict | RemoveOrphan | DropDeclarers
+
+_decode_revision: Decoder[tuple[RegistrationKey, int]] = Decoder(tuple[RegistrationKey, int])
+_decode_verdict: Decoder[HealthVerdict] = Decoder(HealthVerdict)
+
+
+@dataclass
+class _KeptInstance:
+    """The timers for one revision of a registration, on the node's clock."""
+
+    revision: int
+    renewed_at: float
+    orphaned_at: float
+    """The last time at which the instance didn't look abandoned."""
+    is_committing: bool = False
+
+
+class RegistrationKeeper:
+    """Does this node's share of the work. It runs no task while that share is empty."""
+
+    def __init__(self, kernel: Kernel, registry: Registry) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._registry = registry
+        self._registrations = registry.registrations
+        self._keepers: list[NodeId] = []
+        self._kept: dict[RegistrationKey, _KeptInstance] = {}
+        self._checks: dict[RegistrationKey, tuple[int, trio.CancelScope]] = {}
+        """The revision and the cancel scope of each check that this node runs."""
+        self._is_sweeping = False
+
+    def register(self) -> None:
+        self._registry.on_change(self._assign)
+        self._kernel.members.on_change(self._members_changed)
+        self._kernel.calls.serve(RENEW, self._serve_renewal)
+        self._kernel.calls.serve(RECHECK, self._serve_recheck)
+
+    # Dividing the work.
+
+    def _members_changed(self) -> None:
+        if self._registrations:
+            self._assign([key for key, each in self._registrations.items() if each.machine])
+
+    def _assign(self, keys: Sequence[RegistrationKey]) -> None:
+        """Start or stop working on these registrations, or on all if the keepers have changed."""
+        me = self._kernel.node_id
+        keepers = self._kernel.members.adverts.with_log()
+        if me not in keepers:
+            keepers = []  # Who else does the work is of no interest here.
+        if keepers != self._keepers:
+            self._keepers = keepers
+            keys = [*keys, *self._registrations]
+
+        for key in keys:
+            registration = self._registrations.get(key)
+            is_keeper = me in rank_nodes(key, keepers)[:1]
+            is_checker = is_keeper
+            if registration is not None and registration.machine:
+                is_checker = me in self._nodes_beside(registration)[:1]
+            self._set_kept(key, registration if is_keeper else None)
+            self._set_checked(key, registration if is_checker else None)
+
+    def _nodes_beside(self, registration: Registration) -> list[NodeId]:
+        """Return the live nodes that can check a loopback URL, best first."""
+        live = [each for each in self._kernel.members.all() if each.state <= MemberState.SUSPECT]
+        if registration.declarers:
+            nodes = [
+                each.node_id
+                for each in live
+                if (each.node_id, each.boot) in registration.declarers
+                and declaring_owner(each.node_id) == registration.owner
+            ]
+        else:
+            local = [each for each in live if machine_at(each.address) == registration.machine]
+            # Prefer members, because clients come and go, and their applications may block them.
+            members = [each for each in local if not each.is_client]
+            nodes = [each.node_id for each in members or local if not is_untrusted(each.node_id)]
+        return rank_nodes(registration.key, nodes)
+
+    def _set_kept(self, key: RegistrationKey, registration: Registration | None) -> None:
+        if registration is None:
+            self._kept.pop(key, None)
+        elif key not in self._kept or self._kept[key].revision != registration.revision:
+            now = self._clock.now()
+            self._kept[key] = _KeptInstance(registration.revision, now, now)
+            if not self._is_sweeping:
+                self._is_sweeping = True
+                self._kernel.tasks.on_start(self._keep_sweeping)
+
+    def _set_checked(self, key: RegistrationKey, registration: Registration | None) -> None:
+        if key in self._checks:
+            revision, scope = self._checks[key]
+            if registration is not None and registration.revision == revision:
+                return
+            scope.cancel()
+            del self._checks[key]
+        if registration is not None and registration.health:
+            scope = trio.CancelScope()
+            self._checks[key] = registration.revision, scope
+            self._kernel.tasks.on_start(partial(self._keep_checking, key, scope))
+
+    # Health checks. Each has a task of its own, so that hung instances can't delay the others.
+
+    async def _keep_checking(self, key: RegistrationKey, scope: trio.CancelScope) -> None:
+        with scope:
+            await self._kernel.log.caught_up.wait()
+            while not scope.cancel_called:
+                started_at = self._clock.now()
+                registration = self._registrations[key]
+                verdict = await self._check(registration)
+                if verdict.problem and not registration.machine:
+                    verdict = await self._second_opinion(registration, verdict)
+
+                state = "critical" if verdict.problem else "passing"
+                if state != registration.state or verdict.verified_ip:
+                    await self._commit(verdict)
+
+                # Each instance has its own phase, which spreads the checks over the interval.
+                interval = registration.interval
+                phase = interval * xxh3(encode(key)) / 2**64
+                periods = (started_at - phase + 0.001) // interval
+                await self._clock.sleep_until(phase + (periods + 1) * interval)
+
+    async def _check(self, registration: Registration) -> HealthVerdict:
+        from microos._kernel.net.http_client import HttpRequestError
+
+        deadline = self._clock.now() + _check_timeout(registration)
+        # An untrusted client only checks its own loopback URL, which a member has approved.
+        is_exempt = registration.is_admin or self._kernel.local.is_untrusted
+        allowed = None if is_exempt else self._kernel.settings.discovery.allowed_networks
+        ips = [registration.verified_ip]
+        if not is_exempt:
+            try:
+                ips = await self._registry.verify(registration, deadline)
+            except MicroosError as error:
+                return self._verdict(registration, str(error))
+
+        problems = []
+        for index, ip in enumerate(ips):
+            url = replace(registration, verified_ip=ip).listed_url.rstrip("/") + registration.health
+            timeout = deadline - self._clock.now()
+            if registration.state != "passing":
+                timeout /= len(ips) - index  # A silent address must leave time for the others.
+            try:
+                status = await self._registry.http.request(
+                    "GET", url, allowed=allowed, timeout=round(timeout, 2)
+                )
+            except HttpRequestError as error:
+                problems.append(str(error))
+                continue
+            if 200 <= status < 300:
+                return self._verdict(registration, "", "" if ip == registration.verified_ip else ip)
+            problems.append(f"{url.partition('?')[0]} responded with status {status}")
+        return self._verdict(registration, problems[0])
+
+    async def _second_opinion(
+        self, registration: Registration, failure: HealthVerdict
+    ) -> HealthVerdict:
+        """Let the next keeper overrule a failure, because our own network may be at fault."""
+        body = encode((registration.key, registration.revision))
+        deadline = self._clock.now() + _check_timeout(registration)
+        for other in rank_nodes(registration.key, self._keepers)[1:2]:
+            with suppress(MicroosError):
+                reply = await self._kernel.calls.attempt(other, RECHECK, body, deadline)
+                return _decode_verdict(reply.body)
+        return failure
+
+    async def _serve_recheck(self, call: IncomingCall) -> bytes:
+        key, revision = _decode_revision(call.body)
+        registration = self._registrations.get(key)
+        if registration is None or registration.revision != revision:
+            raise UnavailableError("this node has another revision of the registration")
+        return encode(await self._check(registration))
+
+    def _verdict(self, registration: Registration, problem: str, new_ip: str = "") -> HealthVerdict:
+        time = self._clock.wall()
+        return HealthVerdict(registration.key, registration.revision, problem, new_ip, time)
+
+    # TTLs, declarers and orphans.
+
+    async def _serve_renewal(self, call: IncomingCall) -> bytes:
+        key, revision = _decode_revision(call.body)
+        kept = self._kept.get(key)
+        # An expiry may be on its way to the log, and only a new revision can overrule that.
+        if kept is None or kept.revision != revision or kept.is_committing:
+            raise UnavailableError("this node cannot renew the registration")
+        kept.renewed_at = self._clock.now()
+        return b""
+
+    async def _keep_sweeping(self) -> None:
+        log = self._kernel.log
+        await log.caught_up.wait()
+        while self._kept:
+            due = next_second(self._clock.now())
+            await self._clock.sleep_until(due)
+            now = self._clock.now()
+            if log.is_stale or now > due + PAUSE_MIN:
+                # Renewals may have failed through no fault of the instances.
+                for kept in self._kept.values():
+                    kept.renewed_at = now
+                    kept.orphaned_at = now
+            else:
+                self._sweep(now)
+        self._is_sweeping = False
+
+    def _sweep(self, now: float) -> None:
+        reachable_services = {
+            each.service
+            for each in self._registrations.values()
+            if each.health and each.state == "passing"
+        }
+        for key, kept in self._kept.items():
+            registration = self._registrations[key]
+            # An instance with a TTL returns with its next renewal. Nobody would bring back a
+            # checked one, so we need a sign that the cause isn't an outage of the whole service.
+            is_dispensable = registration.ttl or registration.service in reachable_services
+            if registration.state != "critical" or registration.declarers or not is_dispensable:
+                kept.orphaned_at = now
+            change = None if kept.is_committing else self._due_change(registration, kept, now)
+            if change is not None:
+                kept.is_committing = True
+                self._kernel.tasks.spawn(partial(self._commit_for, kept, change))
+
+    def _due_change(
+        self, registration: Registration, kept: _KeptInstance, now: float
+    ) -> _Change | None:
+        age = now - kept.renewed_at
+        if stopped := self._stopped_declarers(registration, age):
+            return DropDeclarers(registration.key, stopped, self._registry.audit_context(""))
+        if now - kept.orphaned_at > self._kernel.settings.discovery.deregister_after:
+            context = self._registry.audit_context("")
+            return RemoveOrphan(registration.key, registration.revision, context)
+        if registration.state == "critical":
+            return None
+        if registration.ttl and age > registration.ttl:
+            problem = f"not renewed within its TTL of {registration.ttl:g} s"
+            return self._verdict(registration, problem)
+        needs_local_node = registration.machine and registration.health
+        if needs_local_node and age > GOSSIP_GRACE and not self._nodes_beside(registration):
+            problem = f"no trusted node on {registration.machine} can check its loopback URL"
+            return self._verdict(registration, problem)
+        return None
+
+    def _stopped_declarers(self, registration: Registration, age: float) -> tuple[Declarer, ...]:
+        if not registration.declarers:
+            return ()
+        states = {(each.node_id, each.boot): each.state for each in self._kernel.members.all()}
+        presumed = MemberState.DEAD if age > GOSSIP_GRACE else MemberState.ALIVE
+        declarers = registration.declarers
+        stopped = [each for each in declarers if states.get(each, presumed) > MemberState.SUSPECT]
+        return tuple(stopped)
+
+    async def _commit_for(self, kept: _KeptInstance, change: _Change) -> None:
+        await self._commit(change)
+        kept.is_committing = False
+
+    async def _commit(self, change: _Change) -> None:
+        """Try to commit a change. If that fails, the next check or sweep decides afresh."""
+        kernel = self._kernel
+        if kernel.log.is_stale:
+            return  # We may be cut off from the instance as well as from the leader.
+        with suppress(MicroosError), kernel.telemetry.recorder.span(INTERNAL, "registry"):
+            applied = await kernel.log.execute(RegistryStateMachine, change, timeout=COMMIT_TIMEOUT)
+            if applied and isinstance(change, HealthVerdict) and change.problem:
+                log_event(
+                    kernel.telemetry.emit,
+                    "warning",
+                    "discovery.instance_critical",
+                    instance="/".join(change.key),
+                    reason=change.problem,
+                )
+
+
+def _check_timeout(registration: Registration) -> float:
+    """Leave time for a second opinion and a commit within the same interval."""
+    return min(registration.interval / 3, CHECK_TIMEOUT_MAX)
