@@ -4,7 +4,7 @@ request ─▶ trusted node: rights, allowed networks ─▶ log ─▶ every no
                  └─▶ a mere renewal goes to the instance's keeper instead (`_keeper.py`)
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING
 
@@ -55,6 +55,9 @@ _decode_key: Decoder[RegistrationKey] = Decoder(RegistrationKey)
 
 class Registry:
     """The registered instances. Use it only in the node's thread."""
+
+    admit_subscriptions: Callable[[Registration, float], Awaitable[Registration]]
+    """Set by `service/_subscriptions.py`, because events belong to a higher layer."""
 
     def __init__(self, kernel: Kernel, catalog: ServiceCatalog) -> None:
         self._kernel = kernel
@@ -186,6 +189,8 @@ class Registry:
         if not new.is_admin:
             ips = await self.verify(new, deadline)
             new = replace(new, verified_ip=ips[0])
+        if new.subscriptions:
+            new = await self.admit_subscriptions(new, deadline)
 
         old = self.registrations.get(new.key)
         if old is not None and _repeats(new, old) and await self._renew(old, timeout):

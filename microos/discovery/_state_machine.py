@@ -7,8 +7,13 @@ from microos._base import limits
 from microos._base.security.access import ADMIN_READ, AuditContext, Authorizer, current_client
 from microos._base.security.audit import AuditSnapshot, AuditTrail
 from microos._base.types import SessionId, pack_position
-from microos.discovery._registration import Declarer, Registration, RegistrationKey, declaring_owner
-from microos.discovery._registration import require_same_topics
+from microos.discovery._registration import (
+    Declarer,
+    Registration,
+    RegistrationKey,
+    declaring_owner,
+    require_same_topics,
+)
 from microos.errors import ConflictError, LimitError, UnauthorizedError
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import TypedStateMachine

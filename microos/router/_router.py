@@ -12,6 +12,7 @@ Policies apply to endpoint patterns, and the most specific pattern wins:
 from __future__ import annotations
 
 from collections.abc import Container
+
 from microos._base import shared_state
 from microos._base.telemetry.span_recorder import current_span
 from microos._kernel.execution.handle import Handle

@@ -30,7 +30,7 @@ from microos._kernel.kernel import Kernel
 from microos.auth._state_machine import AuthStateMachine
 from microos.discovery._registration import HttpSubscription, Registration, RegistrationKey
 from microos.discovery._registry import Registry
-from microos.errors import UnauthorizedError
+from microos.errors import UnauthorizedError, UnavailableError
 from microos.event._groups.subscriber import GroupConsumer
 from microos.event._parts import EventParts
 from microos.event._topic import (
@@ -79,7 +79,7 @@ class HttpSubscriptions:
 
         return WebhookSender(self._kernel, self._router, self._authorize)
 
-    async def _admit(self, request: Registration, timeout: float) -> Registration:
+    async def _admit(self, request: Registration, deadline: float) -> Registration:
         """Authorize the current actor's subscriptions, and create their groups."""
         who = actor.get()
         identity = None if who is None else who.identity
@@ -90,14 +90,17 @@ class HttpSubscriptions:
             self._authorize(request, subscription)
 
         # Creating a group now fixes its start, even if its first instance is slow to get healthy.
-        with on_behalf_of(None):
+        with on_behalf_of(None), self._kernel.runtime.clock.timeout_at(deadline):
             for subscription in request.subscriptions:
                 declared = _declare(request.service, [subscription])
                 forwarder = self._sender.forwarder(request.service)
                 consumer, *_ = self._events.build_consumers(declared, forwarder)
-                with self._events.read_timeout("subscribe", timeout):
-                    await consumer.reserve_group()
-        return request
+                await consumer.reserve_group()
+            return request
+        raise UnavailableError(
+            f"the consumer groups of {request.service!r} weren't created in time; register again",
+            reason="deadline",
+        )
 
     def _authorize(self, registration: Registration, subscription: HttpSubscription) -> Actor:
         """Return a registration's owner, or raise `UnauthorizedError` if it may not subscribe."""

@@ -25,7 +25,7 @@ from microos._base.values.codec import UNTYPED
 from microos._kernel.execution.batches import BatchRunnerFactory, NodeBatchRunner
 from microos._kernel.kernel import Kernel
 from microos._kernel.net.http_client import HttpClient, HttpConnectError, HttpRequestError
-from microos.discovery._registration import HttpSubscription, Registration, signing_key
+from microos.discovery._registration import HttpSubscription, Registration, machine_at, signing_key
 from microos.errors import RemoteError, UnauthorizedError, UnavailableError
 from microos.event._cloud_events import EVENT, to_json
 from microos.event._record import EventRecord, StoredEvent, decode_event, decode_record
@@ -35,8 +35,9 @@ from microos.router._router import Router
 
 Recipient = tuple[Registration, HttpSubscription]
 
-WAIT = 1.0
-"""Seconds that an attempt waits for capacity or a usable instance, before it is put back."""
+CAPACITY_WAIT = 30.0
+INSTANCE_WAIT = 1.0
+"""Seconds that an attempt waits for its turn, and for a usable instance, before it is put back."""
 
 WARNING_INTERVAL = 60.0
 
@@ -81,14 +82,14 @@ class WebhookSender:
         if registration.state != "passing":
             return False
         if registration.machine:  # Anywhere else, its loopback URL would reach another server.
-            return registration.machine == self.kernel.local.address.host
+            return registration.machine == machine_at(self.kernel.local.address)
         return self.kernel.log.is_local
 
 
 class WebhookForwarder:
     """The `EventForwarder` of one consumer group."""
 
-    timeout = limits.WEBHOOK_TIMEOUT_MAX + 3 * WAIT  # Each request has a shorter one of its own.
+    timeout = limits.WEBHOOK_TIMEOUT_MAX + 2 * CAPACITY_WAIT  # A request times out before this.
     value_type: Any = Any
     batch_runner: BatchRunnerFactory = NodeBatchRunner
 
@@ -114,10 +115,9 @@ class WebhookForwarder:
                 usable[registration.node] = recipient
 
     async def forward(self, stored: StoredEvent, span_fields: Mapping[str, Any]) -> bool:
-        give_up_at = self._clock.now() + WAIT
         try:
             async with AsyncExitStack() as held:
-                with self._clock.timeout_at(give_up_at) as waiting:
+                with self._clock.timeout_at(self._clock.now() + CAPACITY_WAIT) as waiting:
                     for semaphore in self._semaphores:
                         await held.enter_async_context(semaphore)
                 if not waiting.cancelled_caught:
@@ -127,7 +127,7 @@ class WebhookForwarder:
             self._warn(span_fields["group"], str(error))
         except UnavailableError:
             # Without this wait, the consumer would cycle through its whole buffer every second.
-            await self._clock.sleep_until(give_up_at)
+            await self._clock.sleep_until(self._clock.now() + INSTANCE_WAIT)
         return False
 
     async def _deliver(self, stored: StoredEvent, span_fields: Mapping[str, Any]) -> None:

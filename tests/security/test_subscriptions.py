@@ -10,7 +10,6 @@ import trio
 from microos import Service
 from microos._base import limits
 from microos.errors import ConflictError, RejectedError, UnauthorizedError
-from tests.support import scenarios
 from tests.support.scenarios.policies import SETTINGS
 from tests.support.scenarios.webhooks import received, register, subscriptions
 from tests.support.simulator.http_server import ReceivedRequest, SimulatedHttpServer, set_addresses
@@ -66,7 +65,9 @@ def test_events_wait_whenever_the_owner_may_not_receive_them() -> None:
         for change in ({"disabled": True}, {"scopes": [READ, "orders"]}):
             await node.auth.accounts.update("ann", **change)
             assert await is_withheld(str(change))
-            await node.auth.accounts.update("ann", disabled=False, scopes=[REGISTER, READ, "orders"])
+            await node.auth.accounts.update(
+                "ann", disabled=False, scopes=[REGISTER, READ, "orders"]
+            )
             await cluster.wait_until(lambda change=change: str(change) in received(server))
 
         set_addresses(cluster, "points", "10.8.0.1")

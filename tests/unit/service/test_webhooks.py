@@ -37,7 +37,9 @@ def certificate_and_key() -> bytes:
     names = x509.SubjectAlternativeName([x509.DNSName("localhost")])
     certificate = builder.add_extension(names, critical=False).sign(key, hashes.SHA256())
     pem = serialization.Encoding.PEM
-    private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    private = key.private_bytes(
+        pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
     return certificate.public_bytes(pem) + private
 
 
@@ -80,11 +82,13 @@ def test_a_verified_server_receives_signed_cloud_events(
         (daemon,) = nodes.form(1)
 
         def register(host: str) -> None:
-            daemon.command(
+            command = (
+                *(sys.executable, "-m", "microos", "--node", daemon.address, "--cluster", CLUSTER),
                 *("register", "points", f"https://{host}:{port}/v1/", "--id", "a", "--ttl", "1h"),
                 *("--subscription", json.dumps(subscription)),
                 *("--secret-file", str(tmp_path / "secret")),
             )
+            subprocess.run(command, check=True, timeout=TIMEOUT)
 
         with blocking.open(settings=settings, seeds=nodes.seeds) as node:
             node.wait_ready()
@@ -92,10 +96,12 @@ def test_a_verified_server_receives_signed_cloud_events(
             with microos.span("checkout"):
                 trace_id = microos.trace.headers()["traceparent"].split("-")[1]
                 id = node.events.topic("order.placed", date).publish(date(2026, 3, 1), key="ann")
-            eventually(lambda: "untrusted certificate" in daemon.output(), "the server is rejected")
+            eventually(
+                lambda: "untrusted certificate" in daemon.log_text(), "the server is rejected"
+            )
             assert requests == []
 
-            daemon.command("deregister", "points", "a")
+            daemon.ask("deregister", service="points", id="a")
             eventually(lambda: not node.events.groups()[0].consumers, "the consumers have left")
             register("localhost")
             eventually(lambda: requests, "the event arrives")

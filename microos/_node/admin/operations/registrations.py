@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 import json
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -55,7 +55,9 @@ async def register(
     health: Annotated[str, CliSyntax(metavar="PATH")] = "",
     interval: Ttl = 10.0,
     ttl: Ttl | None = None,
-    subscriptions: Annotated[tuple[HttpSubscription, ...], CliSyntax("--subscription", "JSON", json.loads)] = (),
+    subscriptions: Annotated[
+        tuple[HttpSubscription, ...], CliSyntax("--subscription", "JSON", json.loads)
+    ] = (),
     secret: Annotated[str, CliSyntax("--secret-file", "FILE", _read_secret)] = "",
     timeout: float,
 ) -> RegisteredInstance:
