@@ -50,7 +50,7 @@ def test_events_wait_whenever_the_owner_may_not_receive_them() -> None:
         await subscribe(subscriptions=subscriptions(attempts=1))
         await node.events.topic("order.secret", str).publish("secret", key="k")
         await node.events.topic("order.placed", str).publish("first", key="k")
-        await cluster.wait_until(lambda: received(server) == ["first"])
+        await cluster.wait_until(lambda: received(server) == ["first"], within=30)
 
         async def is_withheld(value: str) -> bool:
             await node.events.topic("order.placed", str).publish(value, key="k")
@@ -60,7 +60,7 @@ def test_events_wait_whenever_the_owner_may_not_receive_them() -> None:
         rule = await node.auth.policy.deny("event.read/*", priority=1)
         assert await is_withheld("denied")
         await node.auth.policy.remove(rule.number)
-        await cluster.wait_until(lambda: "denied" in received(server))
+        await cluster.wait_until(lambda: "denied" in received(server), within=30)
 
         for change in ({"disabled": True}, {"scopes": [READ, "orders"]}):
             await node.auth.accounts.update("ann", **change)
@@ -68,7 +68,7 @@ def test_events_wait_whenever_the_owner_may_not_receive_them() -> None:
             await node.auth.accounts.update(
                 "ann", disabled=False, scopes=[REGISTER, READ, "orders"]
             )
-            await cluster.wait_until(lambda change=change: str(change) in received(server))
+            await cluster.wait_until(lambda change=change: str(change) in received(server), within=30)
 
         set_addresses(cluster, "points", "10.8.0.1")
         assert await is_withheld("rebound")
@@ -94,9 +94,9 @@ def test_a_subscription_cannot_take_or_alter_the_group_of_others() -> None:
         # The service that a group is named after takes it back, without the squatter's offsets.
         await subscribe(subscriptions=subscriptions(group="mailer.send"))
         await cluster[0].events.topic("order.placed", int).publish(1)
-        await cluster.wait_until(lambda: received(server) == [1])
+        await cluster.wait_until(lambda: received(server) == [1], within=30)
         await cluster.open(1)
-        await cluster.wait_until(lambda: mailed == [1])
+        await cluster.wait_until(lambda: mailed == [1], within=30)
         with pytest.raises(UnauthorizedError, match="another service"):
             await subscribe(subscriptions=subscriptions(group="mailer.send"))
 
@@ -114,7 +114,7 @@ def test_a_subscription_cannot_take_or_alter_the_group_of_others() -> None:
 
         await subscribe(subscriptions=subscriptions(topics=["refund"]))  # It is the only instance.
         await cluster[0].events.topic("refund", int).publish(2)
-        await cluster.wait_until(lambda: 2 in received(server))
+        await cluster.wait_until(lambda: 2 in received(server), within=30)
 
     run_cluster(scenario, 2, first=1, seeds=1, services=lambda number: [mailer] * number)
 

@@ -30,7 +30,7 @@ def test_events_keep_their_order_and_attempts_while_instances_and_members_fail(s
         await register(cluster, server, id="a", subscriptions=one_attempt)
         await publish()
         await server.start()
-        await cluster.wait_until(lambda: len(received(server)) == 20)
+        await cluster.wait_until(lambda: len(received(server)) == 20, within=30)
         await cluster.sleep(1)
         assert [len(group.consumers) for group in await events.groups()] == [3]
 
@@ -49,7 +49,7 @@ def test_events_keep_their_order_and_attempts_while_instances_and_members_fail(s
         await publish()
         assert [(len(group.consumers), group.lag) for group in await events.groups()] == [(0, 20)]
         await register(cluster, server, id="b", subscriptions=one_attempt)
-        await cluster.wait_until(lambda: len(received(server)) == 60)
+        await cluster.wait_until(lambda: len(received(server)) == 60, within=30)
 
         for key in range(10):
             assert [each for each in received(server) if each % 10 == key] == [*range(key, 60, 10)]
@@ -74,13 +74,13 @@ def test_a_failing_event_blocks_its_key_until_it_is_a_dead_letter() -> None:
         await register(cluster, server, subscriptions=subscriptions(attempts=2))
         for value in ("poison", "next"):
             await events.topic("order.placed", str).publish(value, key="ann", id=f"é {value}")
-        await cluster.wait_until(lambda: "next" in received(server))
+        await cluster.wait_until(lambda: "next" in received(server), within=30)
         await cluster.sleep(1)
 
         (letter,) = await events.dead_letters("points")
         assert letter.error == "POST /events on instance 10.9.0.1:8080 returned status 307"
         await events.retry("order.placed")
-        await cluster.wait_until(lambda: received(server) == ["poison", "poison", "next", "poison"])
+        await cluster.wait_until(lambda: received(server) == ["poison", "poison", "next", "poison"], within=30)
         ids = [each.headers["webhook-id"] for each in server.requests if each.body]
         assert ids[0] == ids[1] == ids[3] != ids[2]
 
@@ -104,7 +104,7 @@ def test_deliveries_roll_back_a_canary_and_spare_instances_that_did_not_subscrib
         for number in range(200):
             await node.events.topic("order.placed", int).publish(number)
             await cluster.sleep(0.05)
-        await cluster.wait_until(lambda: len(received(stable)) == 200)
+        await cluster.wait_until(lambda: len(received(stable)) == 200, within=30)
 
         assert node.routes.all()["points"]["2"] == 0
         assert received(other) == []
@@ -123,7 +123,7 @@ def test_a_member_that_cannot_reach_the_service_hands_its_partitions_over() -> N
 
         for count in range(1, 9):  # One event at a time, so no streak of failing keys builds up.
             await cluster[0].events.topic("order.placed", int).publish(count, key=str(count))
-            await cluster.wait_until(lambda count=count: len(received(server)) == count)
+            await cluster.wait_until(lambda count=count: len(received(server)) == count, within=30)
 
         assert {line.node for line in cluster.logged("event.consumer_ejected")} == {"n1"}
 

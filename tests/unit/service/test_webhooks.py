@@ -83,9 +83,10 @@ def test_a_verified_server_receives_signed_cloud_events(
 
         def register(host: str) -> None:
             command = (
-                *(sys.executable, "-m", "microos", "--node", daemon.address, "--cluster", CLUSTER),
+                Path(sys.executable).with_name("microos"),
                 *("register", "points", f"https://{host}:{port}/v1/", "--id", "a", "--ttl", "1h"),
                 *("--subscription", json.dumps(subscription)),
+                *("--node", daemon.address, "--cluster", CLUSTER),
                 *("--secret-file", str(tmp_path / "secret")),
             )
             subprocess.run(command, check=True, timeout=TIMEOUT)
