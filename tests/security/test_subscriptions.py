@@ -59,7 +59,7 @@ def test_events_wait_whenever_the_owner_may_not_receive_them() -> None:
 
         rule = await node.auth.policy.deny("event.read/*", priority=1)
         assert await is_withheld("denied")
-        await node.auth.policy.remove(rule.number)
+        await node.auth.policy.remove_rule(rule.number)
         await cluster.wait_until(lambda: "denied" in received(server), within=30)
 
         for change in ({"disabled": True}, {"scopes": [READ, "orders"]}):

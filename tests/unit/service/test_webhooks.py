@@ -87,7 +87,7 @@ def test_a_verified_server_receives_signed_cloud_events(
                 *("register", "points", f"https://{host}:{port}/v1/", "--id", "a", "--ttl", "1h"),
                 *("--subscription", json.dumps(subscription)),
                 *("--node", daemon.address, "--cluster", CLUSTER),
-                *("--secret-file", str(tmp_path / "secret")),
+                *("--webhook-secret-file", str(tmp_path / "secret")),
             )
             subprocess.run(command, check=True, timeout=TIMEOUT)
 

@@ -58,7 +58,7 @@ async def register(
     subscriptions: Annotated[
         tuple[HttpSubscription, ...], CliSyntax("--subscription", "JSON", json.loads)
     ] = (),
-    secret: Annotated[str, CliSyntax("--secret-file", "FILE", _read_secret)] = "",
+    secret: Annotated[str, CliSyntax("--webhook-secret-file", "FILE", _read_secret)] = "",
     timeout: float,
 ) -> RegisteredInstance:
     """Register an instance of an HTTP service.
