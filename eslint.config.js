@@ -17,6 +17,11 @@ export default defineConfig([
     },
   },
   {
+    files: ["**/*.mjs"],
+    extends: [js.configs.recommended],
+    languageOptions: { globals: globals.node },
+  },
+  {
     files: ["**/*.css"],
     language: "css/css",
     extends: [css.configs.recommended],

@@ -46,7 +46,7 @@ from microos._base.limits import KIB
 from microos._base.networks import client_of
 from microos._base.security.web_request import peer_of
 from microos._base.telemetry.span_recorder import current_span, internal_work
-from microos._node.admin.operations import operations
+from microos._node.admin.operations import operations, traefik
 from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._node.web.endpoint import (
@@ -59,7 +59,13 @@ from microos._node.web.endpoint import (
     StreamReader,
     bindings,
 )
-from microos._node.web.guard import authenticate, check_scope, handle_of_node, log_in_owner
+from microos._node.web.guard import (
+    authenticate,
+    basic_login,
+    check_scope,
+    handle_of_node,
+    log_in_owner,
+)
 from microos._node.web.pages import Console
 from microos._node.web.responses import (
     HEADERS,
@@ -146,11 +152,12 @@ def create_app(node: Any = None) -> Starlette:
 
     monitoring = _MonitoringApp(get_node)
     api = Router(_AdminApi(get_node).routes(), redirect_slashes=False)
+    logins = OAuthApp(get_node)
     return Starlette(
         routes=[
             *monitoring.routes(),
-            Mount("/api/v1", GuardMiddleware(api, get_node)),
-            *OAuthApp(get_node).routes(),
+            Mount("/api/v1", GuardMiddleware(api, get_node, logins)),
+            *logins.routes(),
             *_ConsoleApp(get_node).routes(),
         ],
         middleware=[Middleware(_hide_from_application_telemetry)],
@@ -346,6 +353,17 @@ class OAuthApp:
         except MicroosError as error:
             return _failure(error)
 
+    async def log_in(self, request: Request, name: str, secret: str) -> str:
+        """Return an access token for a service account, under the token endpoint's limits."""
+        address = peer_of((await self._as_sent_by_client(request)).scope)
+
+        def issue() -> str:
+            token = self._get_node().auth.issue(name, secret, address=address, user=False)
+            return str(token.access_token)
+
+        with self._counting_as_pending(client_of(address)):
+            return await self._threads.run(issue)
+
     async def _as_sent_by_client(self, request: Request) -> Request:
         """Return the request with the client and scheme that the trusted proxies report."""
         if "x-forwarded-for" not in request.headers:
@@ -370,14 +388,15 @@ class OAuthApp:
 class GuardMiddleware:
     """ASGI middleware that rejects every unauthenticated request (`_node/web/guard.py`)."""
 
-    def __init__(self, app: ASGIApp, get_node: Callable[[], Any]) -> None:
+    def __init__(self, app: ASGIApp, get_node: Callable[[], Any], logins: OAuthApp) -> None:
         self._app = app
+        self._logins = logins
         self._get_node = get_node
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Authenticate a request, and pass it on with its token stored in the scope."""
         try:
-            scope[TOKEN_SCOPE_KEY] = await run_in_threadpool(authenticate, scope, self._get_node)
+            scope[TOKEN_SCOPE_KEY] = await self._authenticate(scope)
         except (MicroosError, RuntimeError, ImportError) as error:
             response = self._rejection(error)
             await response(scope, receive, send)
@@ -391,6 +410,16 @@ class GuardMiddleware:
         # Reads count as internal work, which hides them from trace searches.
         with internal_work() if scope.get("method") == "GET" else nullcontext():
             await self._app(scope, receive, send)
+
+    async def _authenticate(self, scope: Scope) -> str:
+        try:
+            return await run_in_threadpool(authenticate, scope, self._get_node)
+        except UnauthorizedError:
+            # Traefik can't renew a token, so its one path also takes an account's name and secret.
+            login = basic_login(scope)
+            if login is None or scope["path"] != scope["root_path"] + traefik.PATH:
+                raise
+        return await self._logins.log_in(Request(scope), *login)
 
     @staticmethod
     def _rejection(error: Exception) -> Response:

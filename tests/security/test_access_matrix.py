@@ -520,7 +520,7 @@ SCOPE_ONLY = """
     metrics metrics.cluster history db db.traffic db.deregister event.delete_group event.retention
     config.validate dashboard.cluster dashboard.overview dashboard.metrics
     dashboard.changes dashboard.service_map dashboard.findings dashboard.application_metrics kv.move
-    dashboard.services dashboard.service dashboard.nodes dashboard.raft
+    dashboard.services dashboard.service dashboard.nodes dashboard.raft traefik
     forget.service forget.node forget.history forget.events prometheus.targets
 """.split()  # noqa: SIM905
 """Admin operations that return no application data. Only their scope and their rule are checked."""

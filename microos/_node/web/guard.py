@@ -24,7 +24,6 @@ to every port on the host.
 from __future__ import annotations
 
 from base64 import b64decode
-from binascii import Error
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from hmac import compare_digest
@@ -199,11 +198,19 @@ def _credentials_of(scope: Mapping[str, Any]) -> tuple[str, bytes]:
         scheme, _, token = values[0].partition(b" ")
         if scheme.lower() == b"bearer":
             return "bearer", token
-        if scheme.lower() == b"basic":
-            with suppress(Error):
-                _, _, password = b64decode(token, validate=True).partition(b":")
-                return "basic", password
+        if login := basic_login(scope):
+            return "basic", login[1].encode()
     return "", b""
+
+
+def basic_login(scope: Mapping[str, Any]) -> tuple[str, str] | None:
+    """Return the name and the password of a request with Basic authentication."""
+    scheme, _, encoded = b",".join(_header_values(scope, b"authorization")).partition(b" ")
+    if scheme.lower() == b"basic":
+        with suppress(ValueError):
+            name, _, password = b64decode(encoded, validate=True).decode().partition(":")
+            return name, password
+    return None
 
 
 def _is_loopback(host: str) -> bool:

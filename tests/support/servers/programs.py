@@ -23,7 +23,10 @@ def extend_path() -> None:
     programs = [
         *(chromium, SERVERS / "usr/bin", SERVERS / "usr/sbin"),
         *(SERVERS / "node_modules/.bin", node),
-        *(SERVERS / name / "bin" for name in ("kubernetes-helm", "docker-compose", "actionlint")),
+        *(
+            SERVERS / name / "bin"
+            for name in ("kubernetes-helm", "docker-compose", "actionlint", "traefik")
+        ),
         *(*SERVERS.glob(postgresql), *Path("/").glob(postgresql)),
     ]
     _prepend("PATH", programs)

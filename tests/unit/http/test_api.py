@@ -288,6 +288,8 @@ def test_responses_match_the_documented_schema(
 
             targets = client.get("/microos/api/v1/prometheus/targets").json()
             unchecked.discard(validate(document, "/prometheus/targets", targets))
+            proxied = client.get("/microos/api/v1/traefik").json()
+            unchecked.discard(validate(document, "/traefik", proxied))
             assert targets == []
             node.events.topic("order.cancelled").publish(5)
             (letter,) = eventually(lambda: get("/groups/refunds/dead-letters"), "it has failed")

@@ -26,6 +26,7 @@ from microos._node.admin.operations import (  # noqa: F401
     services,
     tasks,
     telemetry,
+    traefik,
 )
 from microos._node.admin.registry import DECLARED, AdminOperation
 
