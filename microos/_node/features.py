@@ -214,7 +214,7 @@ def build_features(
     )
 
     # Telemetry.
-    metric_reporter = MetricReporter(kernel, buckets, service_names)
+    metric_reporter = MetricReporter(kernel, buckets, catalog, service_names)
     metrics = Metrics(kernel, metric_reporter)
     primary_service = service_names[0] if service_names else ""
     traces = Traces(kernel, buckets, settings.trace, kernel.name, primary_service, exporters)

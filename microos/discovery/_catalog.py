@@ -395,6 +395,7 @@ def _registered_listing(registration: Registration) -> _Listing:
         endpoints=(),
         state="alive",
         health="passing" if registration.state == "passing" else "critical",
+        zone=labels.get("zone", ""),
     )
     return _Listing(instance, ServiceRecord(service, registration.version, labels=labels))
 

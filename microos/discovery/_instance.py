@@ -44,7 +44,7 @@ class Instance(msgspec.Struct, frozen=True):
     health: Health = "passing"
     """The worst status among the instance's health checks, or `critical` if it is unreachable."""
     zone: str = ""
-    """The zone of the instance's node, from its `ring.zone` setting."""
+    """The `ring.zone` setting of the instance's node, or a registered instance's `zone` label."""
 
     @property
     def url(self) -> str:

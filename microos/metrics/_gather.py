@@ -32,6 +32,7 @@ from microos.metrics._ledger import (
     InstanceTotals,
     LedgerSnapshot,
     MetricLedger,
+    current_callees,
     instances_by_reporter,
 )
 from microos.metrics._reports import (
@@ -49,7 +50,6 @@ from microos.metrics._reports import (
     from_families,
     sum_metrics,
 )
-from microos.metrics._traffic import current_callees
 
 SCRAPED = "scraped"
 """The key under which the hashes of the series that Prometheus has seen are stored."""
@@ -188,7 +188,7 @@ class MetricGathering:
             LedgerSnapshot(self._snapshot.directory, dict(self._snapshot.counts)),
             reports,
             silent=absent + frozen,
-            callees=current_callees(members, self._clock.now()),
+            callees=current_callees(self._kernel, self._ledger.catalog),
             is_ledger_current=is_ledger_current,
         )
         instances: list[InstanceMetrics] = await self._kernel.runtime.work(combiner.combine)

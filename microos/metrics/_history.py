@@ -35,6 +35,7 @@ from microos.errors import MicroosError, RejectedError
 from microos.gossip.members import GossipMember
 from microos.kv._buckets import Buckets
 from microos.metrics._archive import HistoryArchive
+from microos.metrics._ledger import current_callees
 from microos.metrics._traffic import (
     ARCHIVED_KINDS,
     HISTORY,
@@ -51,7 +52,6 @@ from microos.metrics._traffic import (
     NodeTraffic,
     TrafficHistory,
     application_of,
-    current_callees,
     decode_batches,
     decode_point,
     service_of,
@@ -328,19 +328,19 @@ class History(Handle):
             durations = metrics.get(f"microos_{kind}_duration_seconds")
             if durations is not None:
                 self._take_calls(kind, durations, into=point)
-        self._forget_former_callees(now)
+        self._forget_former_callees()
 
         self._points.point_at(midpoint).add(point)
         self._add_to_batch(start_of(midpoint, LENGTHS[0]), point)
 
-    def _forget_former_callees(self, now: float) -> None:
+    def _forget_former_callees(self) -> None:
         """Remove the series of the attempts that were sent to nodes that are long gone.
 
         Every recycled worker has a new name, so they would otherwise pile up forever.
         """
         attempts = self._kernel.telemetry.metrics.by_name.get("microos_attempt_duration_seconds")
         if attempts is not None and attempts.has_series:
-            callees = current_callees(self._kernel.members.all(), now)
+            callees = current_callees(self._kernel, self._catalog)
             attempts.prune(partial(_is_former_callee, callees))
 
     def _take_calls(self, kind: CallKind, durations: Any, *, into: HistoryPoint) -> None:

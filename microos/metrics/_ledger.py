@@ -30,6 +30,7 @@ from microos._base.codec import Decoder, encode_in_order
 from microos._base.telemetry.metric import OVERFLOW
 from microos._base.types import BootId, NodeId
 from microos._kernel.kernel import Kernel
+from microos.discovery._catalog import ServiceCatalog
 from microos.errors import MicroosError
 from microos.gossip.members import GossipMember, MemberState
 from microos.kv._bucket import Bucket
@@ -43,7 +44,6 @@ from microos.metrics._reports import (
     lost_to_reset,
     sum_metrics,
 )
-from microos.metrics._traffic import current_callees
 
 BUCKET = "microos.metrics"
 
@@ -64,6 +64,9 @@ IDLE_GROUPS_MAX = 100
 
 ENTRIES_MAX = 3
 """The number of processes without a final report whose counts an instance keeps apart."""
+
+CALLEE_TTL = 300.0
+"""Seconds for which the attempts sent to an instance are still exported after it has gone."""
 
 _ATTEMPTS = "microos_attempt_duration_seconds histogram"
 
@@ -261,13 +264,29 @@ def instances_by_reporter(directory: InstanceDirectory) -> dict[str, str]:
     }
 
 
+def current_callees(kernel: Kernel, catalog: ServiceCatalog) -> set[str]:
+    """Return the values of `callee_instance` to keep. Every recycled worker has a new name."""
+    clock = kernel.runtime.clock
+    names = {OVERFLOW}
+    for member in kernel.members.all():
+        if member.state <= MemberState.SUSPECT or clock.now() < member.since + CALLEE_TTL:
+            names.add(member.name)
+
+    cutoff = clock.wall() - CALLEE_TTL
+    instances = [each.before for each in catalog.history if each.before and each.time > cutoff]
+    for listed in catalog.snapshot.values():
+        instances += listed
+    return names | {each.name for each in instances if each.is_registered}
+
+
 class MetricLedger:
     """Reads and writes the instances, and remembers them for when the ring is unavailable."""
 
-    def __init__(self, kernel: Kernel, bucket: Bucket[bytes]) -> None:
+    def __init__(self, kernel: Kernel, bucket: Bucket[bytes], catalog: ServiceCatalog) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self.bucket = bucket
+        self.catalog = catalog
         self.latest = LedgerSnapshot()
         self._codecs: dict[str, _TotalsCodec] = {}
         """One for each instance of `latest`, so a node that is never scraped retains nothing."""
@@ -354,7 +373,7 @@ class MetricLedger:
             replace(report, metrics=downscale(cumulative(report.metrics), STORED_FACTOR))
             for report in reports
         ]
-        callees = current_callees(self._kernel.members.all(), self._clock.now())
+        callees = current_callees(self._kernel, self.catalog)
         codec = self._codecs.get(instance) or _TotalsCodec()
         last_attempt = InstanceTotals()
 

@@ -32,6 +32,7 @@ from microos._kernel.calls.broadcast import (
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.consensus.ask_member.failover import ask_member, is_denial
 from microos._kernel.kernel import Kernel
+from microos.discovery._catalog import ServiceCatalog
 from microos.errors import MicroosError, UnavailableError
 from microos.gossip.members import GossipMember
 from microos.kv._buckets import Buckets
@@ -110,11 +111,12 @@ class MetricReporter:
         self,
         kernel: Kernel,
         buckets: Buckets,
+        catalog: ServiceCatalog,
         services: Sequence[str],
     ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._ledger = MetricLedger(kernel, buckets.internal(BUCKET, bytes))
+        self._ledger = MetricLedger(kernel, buckets.internal(BUCKET, bytes), catalog)
         self._services = tuple(services)
         if not services and kernel.local.service:
             self._services = (kernel.local.service,)

@@ -21,9 +21,8 @@ import msgspec
 from microos._base.codec import Decoder, encode_in_order
 from microos._base.telemetry.distribution import Distribution
 from microos._base.telemetry.durations import FACTOR
-from microos._base.telemetry.metric import OVERFLOW
 from microos._base.types import NodeId
-from microos.gossip.members import GossipMember, MemberState
+from microos.gossip.members import GossipMember
 
 HISTORY = "microos.history"
 """The internal endpoint that responds to a `HistoryQuery` with a `NodeTraffic`."""
@@ -57,9 +56,6 @@ ARCHIVED_KINDS: tuple[CallKind, ...] = ("rpc", "attempt", "http", "kv", "commit"
 
 BATCH_AGE_MAX = 300
 """Seconds after which a batch is discarded, so that the archive can forget that it has seen it."""
-
-CALLEE_TTL = 300.0
-"""Seconds for which the attempts sent to a node are still exported after it has left or died."""
 
 K = TypeVar("K", bound=Hashable)
 
@@ -483,12 +479,6 @@ def service_total(parts: Mapping[str, CallStatistics]) -> CallStatistics:
             total.add(calls)
     total.add(sent if sent.count >= served.count else served)
     return total
-
-
-def current_callees(members: Iterable[GossipMember], now: float) -> set[str]:
-    """Return the values of `callee_instance` to keep. Every recycled worker has a new name."""
-    recent = (m for m in members if m.state <= MemberState.SUSPECT or now < m.since + CALLEE_TTL)
-    return {OVERFLOW, *(member.name for member in recent)}
 
 
 def start_of(time: float, length: int) -> int:

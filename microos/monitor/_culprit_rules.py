@@ -12,7 +12,14 @@ from msgspec.structs import replace
 
 from microos.discovery._instance import Instance
 from microos.metrics._traffic import CallStatistics, service_of, service_total
-from microos.monitor._findings import LEVELS, Finding, FindingLink, format_names, subject_link
+from microos.monitor._findings import (
+    LEVELS,
+    Finding,
+    FindingLink,
+    format_names,
+    instance_link,
+    subject_link,
+)
 from microos.monitor._recent_calls import WINDOW_MAX, Series
 from microos.monitor._snapshot import ClusterSnapshot
 from microos.router._outliers import Ejection
@@ -117,8 +124,11 @@ def _ejection_finding(
 
 def _links(instances: Sequence[Instance]) -> tuple[FindingLink, ...]:
     # The console marks the instances that a finding links to.
-    nodes = [replace(subject_link("node", each.name), label=each.name) for each in instances]
-    return subject_link("service", instances[0].service), *nodes
+    links = [subject_link("service", instances[0].service)]
+    for each in instances:
+        link = instance_link(each.service, each.name, is_registered=each.is_registered)
+        links.append(replace(link, label=each.name))
+    return tuple(links)
 
 
 def _calls_to(endpoint: str) -> str:

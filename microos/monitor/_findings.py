@@ -81,6 +81,14 @@ def subject_link(kind: SubjectKind, subject: str) -> FindingLink:
     }[kind]
 
 
+def instance_link(service: str, name: str, *, is_registered: bool) -> FindingLink:
+    """Return the link to an instance's node or, if it has none, to its service's page."""
+    if not is_registered:
+        return subject_link("node", name)
+    page = subject_link("service", service).href
+    return FindingLink("Instance", f"{page}?instance={quote(name, safe='')}")
+
+
 def format_names(names: Iterable[str]) -> str:
     """Join names with commas, abbreviating a long list to "a, b, c, N others"."""
     names = list(names)

@@ -9,8 +9,16 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from microos._base.types import region_of
+from microos.discovery._instance import Instance
 from microos.metrics._traffic import CallStatistics, service_of, service_total
-from microos.monitor._findings import Finding, FindingLink, format_names, pluralize, subject_link
+from microos.monitor._findings import (
+    Finding,
+    FindingLink,
+    format_names,
+    instance_link,
+    pluralize,
+    subject_link,
+)
 from microos.monitor._recent_calls import WINDOW_MAX, Series, latest
 from microos.monitor._snapshot import RECENT_WINDOW, ClusterSnapshot, NodeSnapshot
 
@@ -226,6 +234,11 @@ def _is_slow(calls: CallStatistics, limit: float) -> bool:
     return calls.durations.quantile(0.5) > limit
 
 
+def _registered(service: str, snapshot: ClusterSnapshot) -> dict[str, Instance]:
+    """Return a service's instances that have no node, by name."""
+    return {each.name: each for each in snapshot.instances.get(service, ()) if each.is_registered}
+
+
 def _check_slow_instances(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Compare each instance's typical call with the slow calls of its siblings.
 
@@ -234,11 +247,12 @@ def _check_slow_instances(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """
     live = {node.name: node for node in snapshot.nodes if node.state != "dead"}
     for (service, _), instances in _sibling_groups(live, snapshot).items():
+        registered = _registered(service, snapshot)
         tails = _tail_latencies(instances, snapshot.time)
         for name, series in instances.items():
             # A cold process is slow, and so was its predecessor of the same name as it shut down.
             # Callers then avoid the instance, so those few calls would decide for up to a minute.
-            warm_at = live[name].ready_since + WARM_UP_TIME
+            warm_at = 0.0 if name in registered else live[name].ready_since + WARM_UP_TIME
             judged = {begin: point for begin, point in series.items() if begin >= warm_at}
             calls = latest(judged, snapshot.time, SLOW_CALLS_MIN)
             sibling_tails = [tail for other, tail in tails.items() if other != name]
@@ -249,21 +263,26 @@ def _check_slow_instances(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             limit = max(snapshot.thresholds.slow_factor * sibling_tail, sibling_tail + SLOW_MARGIN)
             if median > limit:
                 since = _since(judged, partial(_is_slow, limit=limit))
-                yield _slow_instance_finding(service, name, median, sibling_tail, since)
+                link = instance_link(service, name, is_registered=name in registered)
+                yield _slow_instance_finding(service, name, median, sibling_tail, since, link)
 
 
 def _sibling_groups(
     live: dict[str, NodeSnapshot], snapshot: ClusterSnapshot
 ) -> dict[tuple[str, str], dict[str, Series]]:
     """Return the attempts sent to each live instance, by service and region, then by node name."""
-    registered = {each.service for each in snapshot.services}
+    registered = {each.service: _registered(each.service, snapshot) for each in snapshot.services}
     groups: dict[tuple[str, str], dict[str, Series]] = {}
     for instance, series in sorted(snapshot.calls.instances.items()):
         service, _, name = instance.partition("@")
-        if name in live and service in registered:
+        if name in registered.get(service, ()):
+            zone = registered[service][name].zone
+        elif name in live and service in registered:
             zone = live[name].advert.zone
-            region = region_of(zone) if "/" in zone else ""
-            groups.setdefault((service, region), {})[name] = series
+        else:
+            continue
+        region = region_of(zone) if "/" in zone else ""
+        groups.setdefault((service, region), {})[name] = series
     return groups
 
 
@@ -280,7 +299,7 @@ def _tail_latencies(instances: dict[str, Series], now: float) -> dict[str, float
 
 
 def _slow_instance_finding(
-    service: str, node: str, median: float, sibling_tail: float, since: float
+    service: str, node: str, median: float, sibling_tail: float, since: float, link: FindingLink
 ) -> Finding:
     median_ms = 1000 * median
     filters = f"service={quote(service)}&node={quote(node)}&min_ms={median_ms / 2:.0f}"
@@ -296,7 +315,7 @@ def _slow_instance_finding(
         ),
         advice=f"check the CPU, the logs and the dependencies of {node}, or restart it",
         since=since,
-        links=(traces, subject_link("service", service), subject_link("node", node)),
+        links=(traces, subject_link("service", service), link),
     )
 
 
@@ -310,6 +329,11 @@ class _OpenCircuit(NamedTuple):
 def _open_circuits(snapshot: ClusterSnapshot) -> dict[str, list[_OpenCircuit]]:
     """Return the open circuits to the live instances of each known service."""
     names = {node.node_id: node.name for node in snapshot.nodes if node.state != "dead"}
+    for instances in snapshot.instances.values():
+        for each in instances:
+            # Like a dead node, an instance that fails its check has a finding already.
+            if each.is_registered and each.health != "critical":
+                names[each.node] = each.name
     circuits: dict[str, list[_OpenCircuit]] = {each.service: [] for each in snapshot.services}
     for caller in snapshot.nodes:
         for endpoint, node_id, age in caller.symptoms.circuits:
@@ -326,6 +350,8 @@ def _check_circuits(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         endpoints = sorted({circuit.endpoint for circuit in circuits})
         instances = sorted({circuit.instance for circuit in circuits})
         callers = sorted({circuit.caller for circuit in circuits})
+        is_registered = instances[0] in _registered(service, snapshot)
+        link = instance_link(service, instances[0], is_registered=is_registered)
         yield Finding(
             "open_circuit",
             "warning",
@@ -340,7 +366,7 @@ def _check_circuits(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 "closes once trial calls succeed"
             ),
             since=snapshot.time - max(circuit.age for circuit in circuits),
-            links=(subject_link("service", service), subject_link("node", instances[0])),
+            links=(subject_link("service", service), link),
         )
 
 

@@ -29,7 +29,13 @@ from microos._base.telemetry.durations import (
 )
 from microos._base.telemetry.span_recorder import RecordedSpan
 from microos.discovery._instance import Instance
-from microos.errors import MicroosError, RejectedError, RemoteError, UnavailableError, UncertainError
+from microos.errors import (
+    MicroosError,
+    RejectedError,
+    RemoteError,
+    UnavailableError,
+    UncertainError,
+)
 from microos.router._explain import rank
 from microos.router._pick import Candidate
 from microos.router._routing import Routing

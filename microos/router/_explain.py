@@ -61,7 +61,7 @@ class RankedInstance(msgspec.Struct, frozen=True):
     """
 
     node: str
-    """The name of the instance's node."""
+    """The name of the instance's node, or the ID of a registered instance."""
     version: str
     """The version that the instance announces."""
     zone: str

@@ -20,6 +20,7 @@ from microos._kernel.execution.portal.proxy import Adapter, SameLoopAdapter, ada
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.ring_membership import advert_of
 from microos.discovery._discovery import Discovery, endpoint_options
+from microos.discovery._instance import Instance
 from microos.errors import LimitError
 from microos.gossip.members import MemberState
 from microos.router._call import CallDispatcher, DispatchContext
@@ -120,6 +121,7 @@ class Routing:
         # Register this after service discovery's callback, because it reads the catalog that the
         # discovery callback updates.
         kernel.members.on_change(self._update_members)
+        discovery._catalog.on_change(self._update_registered)
 
     def set_policy(self, pattern: str, policy: Policy) -> None:
         """Set the policy for a valid pattern, as described in `Router.apply`."""
@@ -259,12 +261,23 @@ class Routing:
 
     # Services and endpoints.
 
-    def _update_members(self) -> None:
-        """Refresh every service's instances after a membership change."""
+    def _remember_services(self) -> None:
         for name in self._discovery.services():
             self._seen_services[name] = None
         while len(self._seen_services) > limits.ROUTER_SERVICES:
             del self._seen_services[next(iter(self._seen_services))]
+
+    def _update_registered(self, name: str, before: tuple[Instance, ...]) -> None:
+        """Refresh a service with registered instances, which change while the members don't."""
+        if any(each.is_registered for each in (*before, *self._discovery.instances(name))):
+            if name not in self._seen_services:
+                self._remember_services()
+            if name in self._services:
+                self._update(self._services[name])
+
+    def _update_members(self) -> None:
+        """Refresh every service's instances after a membership change."""
+        self._remember_services()
         # Assume that every live node is a caller. Simulations show that even a tenfold overestimate
         # doesn't degrade load balancing.
         alive = [

@@ -183,7 +183,7 @@ class RoutedService:
         self.balancer.callers = callers
 
         # This compares with the previous instances, so it must come before they are replaced.
-        recovered = self._reachable_again(instances)
+        recovered = [each.node for each in instances if self._starts_afresh(each)]
         self.instances = {each.node: each for each in instances}
         self.unhealthy = {each.node: each.health for each in instances if each.health != "passing"}
         self.oldest_version = oldest_version({each.version for each in instances})
@@ -194,16 +194,21 @@ class RoutedService:
         suspects = {each.node for each in instances if each.state != "alive"} | failing.keys()
         removed = self.balancer.sync([(each.node, each.node in suspects) for each in instances])
 
-        # Failures from the time when an instance was unreachable no longer reflect its health, so
+        # Failures from before an instance's recovery no longer reflect its health, so
         # the balancer forgets them, and the endpoints discard its circuits as if it had left.
         self.balancer.reset_failures(recovered)
         for endpoint in self.endpoints.values():
             endpoint.sync([*removed, *recovered])
 
-    def _reachable_again(self, instances: Sequence[Instance]) -> list[str]:
-        """Return the nodes of the given instances that were unreachable, but no longer are."""
-        unreachable = {node for node, each in self.instances.items() if not each.reachable}
-        return [each.node for each in instances if each.reachable and each.node in unreachable]
+    def _starts_afresh(self, instance: Instance) -> bool:
+        """Return whether an instance is reachable again, or another server has taken its ID."""
+        before = self.instances.get(instance.node)
+        if before is None or before is instance:
+            return False
+        if instance.is_registered:
+            is_back = before.health == "critical" and instance.health == "passing"
+            return is_back or (before.url, before.version) != (instance.url, instance.version)
+        return instance.reachable and not before.reachable
 
     def matching_split(self, metadata: Mapping[str, str]) -> TrafficSplit | None:
         """Return the traffic split that applies to calls with this metadata, if any."""

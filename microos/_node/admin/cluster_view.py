@@ -167,7 +167,8 @@ class ClusterView:
         """The instances on each node, by node name."""
         for instances in self.services.values():
             for instance in instances:
-                self.served.setdefault(instance.name, []).append(instance)
+                if not instance.is_registered:
+                    self.served.setdefault(instance.name, []).append(instance)
 
     @classmethod
     async def with_traffic(cls, caller: AdminCaller, period: int) -> ClusterView:
@@ -216,7 +217,8 @@ class ClusterView:
 
     def findings_about(self, service: str) -> list[Finding]:
         """Return the findings about a service, and about the nodes that it runs on."""
-        nodes = (("node", instance.name) for instance in self.services.get(service, ()))
+        instances = self.services.get(service, ())
+        nodes = (("node", each.name) for each in instances if not each.is_registered)
         subjects = {("service", service), *nodes}
         return [each for each in self.findings if (each.kind, each.subject) in subjects]
 

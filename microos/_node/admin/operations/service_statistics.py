@@ -262,6 +262,8 @@ class InstanceTraffic(CallRates):
     """The worst state among the instance's health checks."""
     handler_p99_ms: float | None = None
     """The latency of the handlers alone, without the time that calls wait before they start."""
+    is_registered: bool = False
+    """Whether `node` is the ID of a registered instance, which has no node."""
 
 
 class EndpointTraffic(CallHistory):
@@ -337,7 +339,7 @@ def _instance_traffic(traffic: TrafficSummary, instance: Instance) -> InstanceTr
     key = (instance.service, instance.name)
     attempts = traffic.instances.get(key, traffic.idle)
     handlers = traffic.handlers.get(key, traffic.idle)
-    report = traffic.reports.nodes.get(instance.name)
+    report = None if instance.is_registered else traffic.reports.nodes.get(instance.name)
     return InstanceTraffic(
         *rates_of(attempts),
         node=instance.name,
@@ -347,6 +349,7 @@ def _instance_traffic(traffic: TrafficSummary, instance: Instance) -> InstanceTr
         in_flight=report.running.get(instance.service, 0) if report else None,
         health=instance.health,
         handler_p99_ms=handlers.quantile(0.99),
+        is_registered=instance.is_registered,
     )
 
 

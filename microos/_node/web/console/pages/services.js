@@ -305,11 +305,16 @@ function Endpoints({ endpoints, onTry }) {
 }
 
 // Failed attempts are only highlighted if calls fail too, since retries may hide them from callers.
-function Instances({ instances, alerts, isFailing }) {
+function Instances({ service, instances, alerts, isFailing }) {
+  const isAbout = (node, href) =>
+    href === `#/nodes/${node}` || href.endsWith(`?instance=${encodeURIComponent(node)}`);
   const levelOf = (node) =>
-    alerts.find(({ links }) => links.some(({ href }) => href === `#/nodes/${node}`))?.level;
+    alerts.find(({ links }) => links.some(({ href }) => isAbout(node, href)))?.level;
+  const pageOf = (node, isRegistered) =>
+    isRegistered ? `#/traces?service=${service}&node=${node}` : `#/nodes/${node}`;
   const renderInstance = ({
     node,
+    is_registered,
     state,
     health,
     version,
@@ -326,7 +331,7 @@ function Instances({ instances, alerts, isFailing }) {
           <${StatusIcon}
             status=${(state === "alive" && (CHECK_ICONS[health] || levelOf(node))) || state}
           />
-          <a class="cover" href="#/nodes/${node}">${node}</a>
+          <a class="cover" href=${pageOf(node, is_registered)}>${node}</a>
         </span>
       </td>
       <td>${version}</td>
@@ -379,6 +384,7 @@ function ServiceDetail({ name }) {
     <${Endpoints} endpoints=${service.endpoints} onTry=${setEndpoint} />
     <${Routes} routes=${service.routes} />
     <${Instances}
+      service=${name}
       instances=${service.instances}
       alerts=${service.alerts}
       isFailing=${Boolean(errorLevel(service.error_rate))}
