@@ -16,7 +16,8 @@ from types import TracebackType
 from typing import Any, Self
 from urllib.parse import urlsplit
 
-from microos._base.telemetry.span_recorder import request_headers
+from microos._base.telemetry.span_recorder import current_span, request_headers
+from microos._base.telemetry.trace_context import extract_parent, select_trace_headers
 from microos.errors import MicroosError
 from microos.http._addresses import InstanceAddress, check_path
 from microos.router._choice import SelectedInstance, record_status
@@ -103,9 +104,12 @@ class HttpCall:
             self._notes[CHALLENGED_BY] = self._choice.instance.name
 
     def __enter__(self) -> None:
-        self._choice.__enter__()
-        span = self._choice._span
-        assert span is not None
+        parent = None
+        if current_span() is None:  # The request may belong to another tracer's trace.
+            # Requests also accepts bytes as values.
+            own = [(str(name), str(value)) for name, value in self._request.headers.items()]
+            parent = extract_parent(select_trace_headers(own))
+        span = self._choice._begin_attempt(parent)
         # These are fields, because the span's name becomes a label of the metrics.
         span["method"] = self._request.method
         span["path"] = self._url.path.partition(";")[0][:PATH_MAX]  # A session ID may follow.

@@ -28,6 +28,7 @@ from microos._base.telemetry.durations import (
     outcome_of_status,
 )
 from microos._base.telemetry.span_recorder import RecordedSpan
+from microos._base.telemetry.trace_context import RemoteParent
 from microos.discovery._instance import Instance
 from microos.errors import (
     MicroosError,
@@ -122,9 +123,13 @@ class SelectedInstance:
 
     def __enter__(self) -> Instance:
         """Start timing the request, and return the instance."""
+        self._begin_attempt()
+        return self.instance
+
+    def _begin_attempt(self, parent: RemoteParent | None = None) -> RecordedSpan:
         endpoint = self._endpoint
         if self._span is None:
-            self._span = self._routing.begin_call(endpoint)
+            self._span = self._routing.begin_call(endpoint, parent)
         now = self._since = self._clock.now()
         with shared_state.lock:
             # Recheck the instance, because it may have left the cluster since it was selected, or
@@ -132,7 +137,7 @@ class SelectedInstance:
             if endpoint.may_call(self._candidate, now):
                 self._attempt = endpoint.begin(self._candidate, now, self._key, self._selector)
         self._block.enter_context(self._span.attempt_as_current(self._number))
-        return self.instance
+        return self._span
 
     def fail(self, error: str, *, upstream: bool = False) -> None:
         """Mark the request as failed. Use this if it fails without raising an exception.

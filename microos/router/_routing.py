@@ -12,6 +12,7 @@ from typing import Any
 from microos._base import limits, shared_state
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.span_recorder import RecordedSpan
+from microos._base.telemetry.trace_context import RemoteParent
 from microos._base.types import is_in_region
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.calls.outgoing import CallerStreams
@@ -181,10 +182,15 @@ class Routing:
             path.parts[self] = dispatcher
         return dispatcher.call(*call)
 
-    def begin_call(self, endpoint: RoutedEndpoint) -> RecordedSpan:
+    def begin_call(
+        self, endpoint: RoutedEndpoint, parent: RemoteParent | None = None
+    ) -> RecordedSpan:
         """Count a call that doesn't use RPC, and return its span. Any thread may call this."""
         endpoint.calls += 1
-        return self._shared.recorder.span("call", endpoint.name, durations=self._shared.durations)
+        shared = self._shared
+        if parent is None:
+            return shared.recorder.span("call", endpoint.name, durations=shared.durations)
+        return shared.recorder.received("call", endpoint.name, parent, durations=shared.durations)
 
     def statistics(self) -> RouterStatistics:
         """Return statistics for the endpoints that this node has called, and their instances."""

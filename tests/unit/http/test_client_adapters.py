@@ -7,9 +7,11 @@ import json
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from io import BytesIO
 from threading import Thread
 from types import SimpleNamespace
 from typing import Any
+from urllib.parse import parse_qsl, urlsplit
 
 import httpx
 import pytest
@@ -18,9 +20,11 @@ import requests
 import microos
 from microos import testing
 from microos.errors import NoMemberError
+from microos.http._addresses import InstanceAddress
 from microos.http._attempts import is_service
 from microos.http._httpx import HttpxTransport
 from microos.http._requests import RequestsAdapter
+from microos.router import Policy, RoundRobin
 from microos.trace import headers
 from tests.support.processes import free_port
 
@@ -49,10 +53,20 @@ def server(name: str, status: int = 200) -> Iterator[int]:
                 "path": self.path,
                 "host": self.headers["host"],
                 "trace": self.headers.get("traceparent", ""),
+                "headers": [(key.lower(), value) for key, value in self.headers.items()],
                 "body": self.rfile.read(size).decode(),
             }
             body = json.dumps(seen).encode()
-            self.send_response(status)
+            # The query chooses the response's status and headers.
+            wanted = dict(parse_qsl(self.path.partition("?")[2]))
+            if (
+                f'nonce="{name}"' not in self.headers.get("authorization", "")
+                and "digest" in wanted
+            ):
+                wanted = {"status": "401", "www-authenticate": f'Digest realm="r", nonce="{name}"'}
+            self.send_response(int(wanted.pop("status", status)))
+            for header in wanted.items():
+                self.send_header(*header)
             self.send_header("content-length", str(len(body)))
             self.end_headers()
             self.wfile.write(body)
@@ -63,7 +77,7 @@ def server(name: str, status: int = 200) -> Iterator[int]:
             pass
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as running:
-        thread = Thread(target=running.serve_forever)
+        thread = Thread(target=running.serve_forever, args=[0.01])
         thread.start()
         try:
             yield running.server_port
@@ -96,7 +110,7 @@ def announce(nodes: list[Any], ports: list[int]) -> None:
 
 
 def with_httpx(node: Any) -> Any:
-    return httpx.Client(transport=HttpxTransport(node))
+    return httpx.Client(transport=HttpxTransport(node), follow_redirects=True)
 
 
 def with_requests(node: Any) -> Any:
@@ -124,7 +138,12 @@ def test_a_client_finds_a_service_and_retries_idempotent_requests_elsewhere(
         assert seen["path"] == "/v1/pay?id=1"
         assert seen["host"] == f"127.0.0.1:{ports[0]}"
         assert seen["body"] == "sum=5"
-        assert seen["trace"] == trace
+        spans = {each.id: each for each in nodes[0].traces.read(trace.split("-")[1]).spans}
+        attempt = spans[seen["trace"].split("-")[2]]
+        assert (attempt.kind, attempt.fields) == ("attempt", {"node": "n0"})
+        assert spans[attempt.parent].fields == {"method": "PUT", "path": "/pay", "status": 200}
+        assert sum(each.kind == "call" for each in spans.values()) == 30
+        assert "id=1" not in repr(spans)
         testing.eventually(
             lambda: nodes[0].router.statistics().endpoints[0].success == 30, "all are counted"
         )
@@ -138,7 +157,7 @@ def test_a_client_finds_a_service_and_retries_idempotent_requests_elsewhere(
         testing.eventually(avoids_the_others, "both failing instances are avoided")
         (statistics,) = nodes[0].router.statistics().endpoints
         assert statistics.endpoint == "billing.*"
-        assert statistics.retries == statistics.error > 0
+        assert statistics.retries > statistics.error == 0
         # Suspicion and circuit breakers keep the other instances out, so few requests reach them.
         assert statistics.retries < 10
 
@@ -160,6 +179,100 @@ def test_a_client_finds_a_service_and_retries_idempotent_requests_elsewhere(
         assert client.get(f"http://127.0.0.1:{ports[0]}/x").json()["path"] == "/x"
         with pytest.raises(NoMemberError, match="'biling'"):
             client.get("http://biling/")
+        assert nodes[0].router.statistics().endpoints[0].error == 1
+
+
+@pytest.mark.parametrize("open_client", [with_httpx, with_requests])
+def test_only_redirects_within_a_service_keep_credentials(
+    open_client: Callable[[Any], Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("http_proxy", f"http://user:password@127.0.0.1:{free_port()}")
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    parent = {"traceparent": f"00-{'1' * 32}-{'2' * 16}-00", "baggage": "user=ann"}
+    private = {"authorization", "cookie", "baggage"}
+
+    def follow(location: str) -> tuple[str, str, set[str]]:
+        cookie = "session=1; Path=/v1; Domain=127.0.0.1"
+        query = {"status": 307, "location": location, "set-cookie": cookie}
+        with microos.span("pay", parent=parent):
+            response = client.get("http://billing/a", params=query, headers={"Authorization": "a"})
+        assert str(response.history[0].url).startswith("http://billing/a?")
+        seen = response.json()
+        assert "proxy-authorization" not in dict(seen["headers"])
+        return str(response.url), seen["path"], private & dict(seen["headers"]).keys()
+
+    with (
+        testing.nodes(1) as [node],
+        open_client(node) as client,
+        server("own") as port,
+        server("other") as other_port,
+    ):
+        announce([node], [port])
+        node.discovery.announce("ads", port=other_port)
+        own = f"//127.0.0.1:{port}"
+
+        for each in ("b", "/v1/b", f"{own}/v1/b", f"http:{own}/v1/b", "https://billing/b"):
+            assert follow(each) == ("http://billing/b", "/v1/b", private), each
+        assert follow("http://ads/b") == ("http://ads/b", "/b", set())
+
+        monkeypatch.delenv("http_proxy")
+        assert follow("/v10") == (f"http:{own}/v10", "/v10", set())
+        assert follow("../b") == (f"http:{own}/b", "/b", set())
+        assert follow(f"http://127.0.0.1:{other_port}/v1/b")[2] == set()
+        for path in ("%2e%2e%2fadmin", "..%5cadmin", "..;/admin"):
+            with pytest.raises(ValueError, match="base path"):
+                client.get(f"http://billing/{path}")
+
+
+@pytest.mark.parametrize(
+    "location", ["http://a.example:443/v1/", "https://a.example/v1/../b", "https://a.example@b/v1/"]
+)
+def test_a_location_that_only_resembles_the_instance_is_not_routed(location: str) -> None:
+    address = InstanceAddress(urlsplit("http://billing/"), "https://a.example/v1")
+
+    assert address.translate_location(location) == location
+
+
+@pytest.mark.parametrize(
+    ("open_client", "body", "digest"),
+    [
+        (with_httpx, "content", httpx.DigestAuth),
+        (with_requests, "data", requests.auth.HTTPDigestAuth),
+    ],
+)
+def test_a_request_only_moves_to_another_instance_if_that_is_safe(
+    open_client: Callable[[Any], Any], body: str, digest: Any
+) -> None:
+    with (
+        testing.nodes(3) as nodes,
+        open_client(nodes[0]) as client,
+        server("a") as first,
+        server("b") as second,
+    ):
+        announce(nodes, [first, second, free_port()])
+        router = nodes[0].router
+        router.apply("*", Policy(pick=RoundRobin()))
+
+        def survives_a_refusal() -> bool:
+            response = client.post("http://billing/", **{body: BytesIO(b"file")})
+            assert response.json()["body"] == "file"
+            return bool(router.statistics().endpoints[0].retries)
+
+        testing.eventually(survives_a_refusal, "a connection has been refused")
+        assert client.get("http://billing/?digest=1", auth=digest("ann", "x")).status_code == 200
+        # A second attempt would find the file at its end.
+        response = client.put("http://billing/?status=502", **{body: BytesIO(b"file")}, timeout=30)
+        assert response.json()["body"] == "file"
+
+
+def test_a_request_keeps_its_repeated_headers_and_its_own_trace() -> None:
+    sent = [("tag", "a"), ("tag", "b"), ("traceparent", f"00-{'1' * 32}-{'2' * 16}-01")]
+    with testing.nodes(1) as [node], with_httpx(node) as client, server("") as port:
+        announce([node], [port])
+        seen = client.get("http://billing/", headers=sent).json()
+
+    assert [value for name, value in seen["headers"] if name == "tag"] == ["a", "b"]
+    assert seen["trace"].split("-")[1] == "1" * 32
 
 
 @pytest.mark.parametrize(("status", "opens"), [(502, False), (503, True), (504, False)])

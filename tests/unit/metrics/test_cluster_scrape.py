@@ -15,7 +15,7 @@ from microos import Node
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._kernel.storage.memory import MemoryDisk
 from microos.errors import NoQuorumError
-from microos.metrics import Counter, Gauge, Histogram, _ledger, _traffic
+from microos.metrics import Counter, Gauge, Histogram, _ledger
 from microos.metrics._metrics import CHECKPOINT_INTERVAL
 from microos.metrics._prometheus import render_cluster
 from microos.metrics._reports import MetricPurpose, MetricRequest
@@ -292,7 +292,7 @@ def test_a_frozen_worker_is_recognized_however_often_its_instance_is_recycled(
 
 def test_departed_nodes_do_not_add_series_indefinitely(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_ledger, "IDLE_GROUPS_MAX", 2)
-    monkeypatch.setattr(_traffic, "CALLEE_TTL", 5.0)
+    monkeypatch.setattr("microos.metrics._ledger.CALLEE_TTL", 5.0)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

@@ -46,7 +46,8 @@ def ledger(clock: Any) -> MetricLedger:
         runtime=SimpleNamespace(clock=clock), members=SimpleNamespace(all=tuple)
     )
     bucket: Any = MemoryBucket()
-    return MetricLedger(kernel, bucket)
+    catalog: Any = SimpleNamespace(history=(), snapshot={})
+    return MetricLedger(kernel, bucket, catalog)
 
 
 def report(worker: str, orders: float, *, is_final: bool = False) -> MetricReport:

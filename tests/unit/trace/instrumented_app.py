@@ -27,6 +27,7 @@ from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, DEFAULT_ON
 
 import microos
 import microos.blocking
+from microos.http import HttpxTransport, RequestsAdapter
 from microos.testing import eventually
 
 PATIENCE = 120.0
@@ -120,6 +121,17 @@ def main() -> None:
 
     ids["request"] = request()
     propagated = [each for each in received if each != "export"]
+
+    node.discovery.announce("billing", labels={"url": url})
+    session = requests.Session()
+    session.mount("http://", RequestsAdapter(node))
+    with microos.span("routed"):
+        session.get("http://billing/200")
+        httpx.Client(transport=HttpxTransport(node)).get("http://billing/200")
+    parents = [each for each in received if each != "export"][-2:]
+    routed = node.traces.read(parents[0].split("-")[1]).spans
+    assert sorted(each.kind for each in routed) == ["attempt", "attempt", "call", "call", "span"]
+    assert {f"00-{s.trace}-{s.id}-00" for s in routed if s.kind == "attempt"} == set(parents)
 
     provider = TracerProvider()
     exporter = InMemorySpanExporter()
