@@ -80,12 +80,12 @@ class TrafficSummary:
 
         self.kinds = {kind: traffic.of_kind(kind) for kind in ("rpc", "kv", "commit")}
         """The cluster's totals of RPC calls, KV operations and Raft commits."""
-        self.services = traffic.group_by(traffic_keys.by_service)
-        """The calls and HTTP requests to each service, keyed by its name."""
         self.routes = traffic.group_by(traffic_keys.by_route)
         """The HTTP requests, keyed by `APPLICATION METHOD ROUTE`."""
         self.endpoints = traffic.group_by(traffic_keys.by_endpoint)
         """The calls to each endpoint, keyed by `SERVICE.FUNCTION`."""
+        self.services = traffic.by_service(self.endpoints | self.routes)
+        """The calls and HTTP requests to each service, keyed by its name."""
         self.instances = traffic.group_by(traffic_keys.by_instance)
         """The attempts sent to each instance, keyed by service and node name.
 
@@ -217,7 +217,8 @@ class ClusterView:
 
     def findings_about(self, service: str) -> list[Finding]:
         """Return the findings about a service, and about the nodes that it runs on."""
-        nodes = (("node", instance.name) for instance in self.services.get(service, ()))
+        instances = self.services.get(service, ())
+        nodes = (("node", each.name) for each in instances if not each.is_registered)
         subjects = {("service", service), *nodes}
         return [each for each in self.findings if (each.kind, each.subject) in subjects]
 

@@ -263,7 +263,7 @@ class InstanceTraffic(CallRates):
     handler_p99_ms: float | None = None
     """The latency of the handlers alone, without the time that calls wait before they start."""
     is_registered: bool = False
-    """Whether `node` is the ID of a registered HTTP server, rather than a node's name."""
+    """Whether `node` is the ID of a registered instance, which has no node."""
 
 
 class EndpointTraffic(CallHistory):
