@@ -184,7 +184,7 @@ def build_features(
     # Registered HTTP services.
     RegistrationKeeper(kernel, registry).register()
     for server in external_servers(services):
-        DeclaredInstance(kernel, registry, server).register()
+        DeclaredInstance(kernel, registry, server).register(catalog)
 
     # Buckets, which live in the ring, in the Raft log or on an external engine.
     buckets, kv = _build_store(kernel)

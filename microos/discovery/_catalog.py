@@ -27,7 +27,7 @@ from microos._kernel.membership.ring_membership import advert_of
 from microos._kernel.statistics import QueueStatistics
 from microos.discovery._instance import Instance, InstanceChange, changes_between
 from microos.discovery._record import EndpointOptions, ServiceRecord, decode_record, is_internal
-from microos.discovery._registration import Registration, RegistrationKey, parse_address
+from microos.discovery._registration import Registration, RegistrationKey
 from microos.discovery._self_preservation import SelfPreservation
 from microos.errors import LimitError, RemoteProtocolError
 from microos.gossip.members import GossipMember, MemberState
@@ -72,6 +72,8 @@ class ServiceCatalog:
 
         self.own: dict[str, ServiceRecord] = {}
         """The services that this node announces, by name."""
+        self.declared: dict[str, list[Callable[[], None]]] = {}
+        """The functions that withdraw this node's external services, by name."""
         self._services_by_member: dict[str, _MemberServices] = {}
         """The services of each listed member as of the last rebuild, by node ID."""
         self._decoded_records: dict[bytes, tuple[ServiceRecord, ...]] = {}
@@ -384,13 +386,14 @@ def _instance(member: GossipMember, service: ServiceRecord, health: HealthAdvert
 def _registered_listing(registration: Registration) -> _Listing:
     service = registration.service
     url = registration.listed_url
+    address = registration.address
     labels = {**registration.labels, "url": url}
     instance = Instance(
         service=service,
         version=registration.version,
         node=registration.node,
         name=registration.id,
-        address=str(parse_address(service, url)),
+        address=str(Address(registration.verified_ip or address.host, address.port)),
         labels=MappingProxyType(labels),
         endpoints=(),
         state="alive",

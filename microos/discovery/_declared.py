@@ -11,8 +11,10 @@ from msgspec.structs import replace
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import INTERNAL
 from microos._kernel.kernel import Kernel
+from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._registration import Registration, declared_id, declaring_owner
 from microos.discovery._registry import Registry
+from microos.discovery._state_machine import DropDeclarers, RegistryStateMachine
 from microos.errors import MicroosError
 
 TIMEOUT = 5.0
@@ -30,13 +32,21 @@ class DeclaredInstance:
         self._declarer = (kernel.node_id, kernel.local.boot)
         self._changed = trio.Event()
         self._problem = ""
+        self._is_withdrawn = False
 
-    def register(self) -> None:
+    def register(self, catalog: ServiceCatalog) -> None:
+        catalog.declared.setdefault(self._request.service, []).append(self._withdraw)
         self._registry.on_change(lambda _: self._changed.set())
         self._kernel.readiness.add_condition(self._why_not_ready)
         self._kernel.tasks.on_serving(self._run)
 
+    def _withdraw(self) -> None:
+        self._is_withdrawn = True
+        self._changed.set()
+
     def _why_not_ready(self) -> str:
+        if self._is_withdrawn:
+            return ""
         current = self._registry.registrations.get(self._request.key)
         if current and self._declarer in current.declarers and current.state != "unknown":
             return ""
@@ -50,26 +60,36 @@ class DeclaredInstance:
         located = self._registry.locate(self._request)
         self._request = replace(located, id=declared_id(located), declarers=(self._declarer,))
         while kernel.members.health.phase != "draining":
-            if self._is_registered():
+            if self._is_up_to_date():
                 self._changed = trio.Event()
                 await self._changed.wait()
             else:
-                await self._declare()
+                await self._try_update()
                 await clock.sleep_until(clock.now() + RETRY_DELAY)
 
-    def _is_registered(self) -> bool:
+    def _is_up_to_date(self) -> bool:
         current = self._registry.registrations.get(self._request.key)
         if current is None or self._declarer not in current.declarers:
+            return self._is_withdrawn
+        if self._is_withdrawn:
             return False
         # The newest declaration decides, so that the version follows a deployment and its rollback.
         deciding = [each for each in current.declarers if declaring_owner(each[0]) == current.owner]
         return self._declarer not in deciding[-1:] or current.request() == self._request.request()
 
-    async def _declare(self) -> None:
+    async def _update(self) -> None:
+        if self._is_withdrawn:
+            context = self._registry.audit_context("")
+            command = DropDeclarers(self._request.key, (self._declarer,), context)
+            await self._kernel.log.execute(RegistryStateMachine, command, timeout=TIMEOUT)
+        else:
+            await self._registry.declare(self._request, TIMEOUT)
+
+    async def _try_update(self) -> None:
         telemetry = self._kernel.telemetry
         try:
             with telemetry.recorder.span(INTERNAL, "registry"):
-                await self._registry.declare(self._request, TIMEOUT)
+                await self._update()
             self._problem = ""
         except MicroosError as error:
             if not self._problem:

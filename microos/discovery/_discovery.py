@@ -216,6 +216,8 @@ class Discovery(Handle):
         Args:
             service: The service name.
         """
+        for withdraw in self._catalog.declared.pop(service, ()):
+            withdraw()
         if service in self._catalog.own:
             remaining = dict(self._catalog.own)
             del remaining[service]

@@ -1,14 +1,28 @@
 """State machine 15, the registrations. Checks and renewals only reach it if they change one."""
 
+from typing import Annotated
+
 import msgspec
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.security.access import ADMIN_READ, AuditContext, Authorizer, current_client
+from microos._base.security.access import (
+    ADMIN_READ,
+    AuditContext,
+    Authorizer,
+    current_client,
+    is_client_name,
+)
 from microos._base.security.audit import AuditSnapshot, AuditTrail
 from microos._base.types import SessionId, pack_position
-from microos.discovery._registration import Declarer, Registration, RegistrationKey, declaring_owner
-from microos.errors import ConflictError, LimitError, UnauthorizedError
+from microos.discovery._registration import (
+    Declarer,
+    Registration,
+    RegistrationKey,
+    declaring_owner,
+    parse_address,
+)
+from microos.errors import ConflictError, LimitError, RejectedError, UnauthorizedError
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import TypedStateMachine
 
@@ -40,7 +54,7 @@ class HealthVerdict(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Why the instance is critical, or an empty string if it passes."""
     verified_ip: str
     """The address to list from now on, or an empty string to keep the current one."""
-    time: float
+    time: Annotated[float, msgspec.Meta(ge=0.0, le=1e11)]
 
 
 class RemoveOrphan(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -107,13 +121,18 @@ class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistryState]):
         return False
 
     def authorize(self, command: Command, access: Authorizer) -> None:
-        # Only the client can check a server on its own loopback interface. For everything else it
+        # Only the client can check a server on its own loopback interface. To register anything, it
         # asks a member, which vouches for the owner and the address.
         if isinstance(command, HealthVerdict) and command.key in self.registrations:
             target = self.registrations[command.key]
             is_own = target.owner == declaring_owner(current_client())
             is_current = command.revision <= target.revision
             if is_own and is_current and target.machine and not command.verified_ip:
+                return
+        elif isinstance(command, DropDeclarers):
+            node_ids = [node_id for node_id, _ in command.declarers]
+            is_anonymous = not command.context.by and is_client_name(command.context.node)
+            if node_ids == [current_client()] and is_anonymous:
                 return
         super().authorize(command, access)
 
@@ -144,6 +163,10 @@ class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistryState]):
 
     def _register(self, command: Register, old: Registration | None, position: int) -> None:
         new = command.registration
+        try:
+            parse_address(new.service, new.url)
+        except ValueError:  # Every node's catalog would fail on it.
+            raise RejectedError("the registration's URL is malformed") from None
         if old is not None and old.declarers and new.declarers:
             others = [each for each in old.declarers if each[0] != new.declarers[0][0]]
             # Another machine's declaration of the same URL shares the instance, but can't alter it.
@@ -157,7 +180,7 @@ class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistryState]):
         time = command.context.time / 1000
         if not new.health:
             new = replace(new, state="passing", note="", since=time)
-        elif old is not None and (old.listed_url, old.health) == (new.listed_url, new.health):
+        elif old is not None and _target_of(old) == _target_of(new):
             new = replace(new, state=old.state, note=old.note, since=old.since)
         else:
             new = replace(new, state="unknown", note="", since=time)
@@ -181,6 +204,8 @@ class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistryState]):
 
     def _drop_declarers(self, command: DropDeclarers, old: Registration, position: int) -> None:
         remaining = tuple([each for each in old.declarers if each not in command.declarers])
+        if remaining == old.declarers:
+            return
         # Other machines must not inherit the owner's rights, so they have to register afresh.
         if any(declaring_owner(node_id) == old.owner for node_id, _ in remaining):
             self.registrations[old.key] = replace(old, declarers=remaining)
@@ -190,6 +215,11 @@ class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistryState]):
     def _remove(self, old: Registration, context: AuditContext, position: int, why: str) -> None:
         del self.registrations[old.key]
         self.audit.append(context.record(position, "deregister instance", "/".join(old.key), why))
+
+
+def _target_of(registration: Registration) -> tuple[str, ...]:
+    """Return what must stay the same for the last verdict to remain valid."""
+    return registration.url, registration.health, registration.verified_ip, registration.machine
 
 
 def _judged(old: Registration, verdict: HealthVerdict) -> Registration:

@@ -243,7 +243,10 @@ def admit_service(services: dict[str, ExpectedService], new: ExpectedService) ->
 
 def machine_of(instances: Sequence[Instance]) -> str:
     """Return the untrusted machine that runs all of the instances, or an empty string."""
-    machines = {registered_id(each.node) if is_untrusted(each.node) else "" for each in instances}
+    nodes = [each.node for each in instances if not each.is_registered]
+    if instances and not nodes:
+        return "registered"  # They share one machine's quota, so that they can't displace others.
+    machines = {registered_id(each) if is_untrusted(each) else "" for each in nodes}
     return min(machines) if len(machines) == 1 else ""
 
 

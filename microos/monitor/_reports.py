@@ -299,9 +299,11 @@ class HealthReports:
             for result in results
             if service in ("", result.service)
         ]
-        for registration in self._registry.registrations.values():
-            if service in ("", registration.service) and (registration.health or registration.ttl):
-                checks.append(_check_result_of(registration))
+        checks += [
+            _check_result_of(each)
+            for each in self._registry.registrations.values()
+            if service in ("", each.service) and (each.health or each.ttl)
+        ]
         checks.sort(key=lambda result: (result.service, result.name, result.node))
         return ClusterChecks(checks, missing)
 

@@ -63,6 +63,8 @@ from microos.auth._messages import (
     UpdateAccount,
 )
 from microos.auth._state_machine import AuthStateMachine
+from microos.discovery._registration import Registration
+from microos.discovery._state_machine import DropDeclarers, HealthVerdict, RegistryStateMachine
 from microos.errors import ConflictError, MicroosError, RejectedError, UnauthorizedError
 from microos.event._groups.commands import CommitOffsets, DeleteGroup, JoinGroup, ReportFailures
 from microos.event._groups.state_machine import GroupStateMachine
@@ -490,6 +492,10 @@ RAW_REQUESTS: list[Attempt] = [
     lambda node: submit(node, InventoryStateMachine, UpdateInventory()),
     lambda node: submit(node, InventoryStateMachine, ForgetOutage("service", "shop")),
     lambda node: submit(node, InventoryStateMachine, ForgetHistory()),
+    lambda node: submit(node, RegistryStateMachine, HealthVerdict(("shop", "a"), 1, "", "", 1.0)),
+    lambda node: submit(node, RegistryStateMachine, DropDeclarers(("shop", "a"), (), AUDIT)),
+    lambda node: request(node, "microos.registry.register", Registration("shop", "a", "http://a")),
+    lambda node: request(node, "microos.registry.deregister", ["shop", "a"]),
     lambda node: submit(node, DurableNames, DeclareDurableBucket("other")),
     lambda node: submit(node, DurableStateMachine, DurableIncrement(DURABLE_KEY, 1, 0, True)),
     lambda node: submit(
@@ -521,7 +527,7 @@ SCOPE_ONLY = """
     config.validate dashboard.cluster dashboard.overview dashboard.metrics
     dashboard.changes dashboard.service_map dashboard.findings dashboard.application_metrics kv.move
     dashboard.services dashboard.service dashboard.nodes dashboard.raft traefik
-    forget.service forget.node forget.history forget.events prometheus.targets
+    forget.service forget.node forget.history forget.events prometheus.targets register deregister
 """.split()  # noqa: SIM905
 """Admin operations that return no application data. Only their scope and their rule are checked."""
 

@@ -24,7 +24,16 @@ from microos._base.codec import encode
 from microos._base.hlc import HybridClock
 from microos._base.security.access import ADMIN, Actor, AuditContext, Identity, on_behalf_of
 from microos._base.security.policy import Rule
-from microos._base.types import Address, BootId, Index, NodeId, SessionId, Term, registered_id
+from microos._base.types import (
+    Address,
+    BootId,
+    Index,
+    NodeId,
+    SessionId,
+    Term,
+    pack_position,
+    registered_id,
+)
 from microos._kernel.membership.health import HealthAdvert
 from microos._kernel.membership.ring_ownership import OwnershipStateMachine
 from microos._kernel.membership.roster import AnnounceClient, ClientRoster
@@ -32,7 +41,9 @@ from microos.auth import _messages as auth
 from microos.auth._state_machine import AuthStateMachine
 from microos.config._messages import DeleteDocument, PatchDocument, PutDocument
 from microos.config._state_machine import ConfigStateMachine
+from microos.discovery import _state_machine as registrations
 from microos.discovery._record import Subscription
+from microos.discovery._registration import Registration
 from microos.errors import LimitError, UnauthorizedError
 from microos.event._groups import commands as group
 from microos.event._groups.state_machine import GroupStateMachine
@@ -104,6 +115,7 @@ class Log:
             *(self.tasks, self.locks, self.auth, ConfigStateMachine(), EventStateMachine()),
             *(GroupStateMachine(), kv.DurableStateMachine(), kv.DurableNames(), ClientRoster()),
             *(OwnershipStateMachine(), inventory.InventoryStateMachine(), TaskAuditStateMachine()),
+            registrations.RegistryStateMachine(),
         ]
         self._owners = {kind: each for each in state_machines for kind in commands_of(each)}
         self.state = CompositeStateMachine(1, state_machines)
@@ -313,6 +325,18 @@ def long_records(log: Log, n: int) -> list[Any]:
     return [audited, *forgotten, DecommissionOwners(owners)]
 
 
+def many_registrations(log: Log, n: int) -> list[Any]:
+    declarers = ((NodeId("node"), BOOT),)
+    for id in names(n):
+        declared = Registration("shop", id, "http://a", declarers=declarers)
+        log.apply(registrations.Register(declared, BY))
+    revision = pack_position(1, log.state.applied)
+    return [
+        registrations.HealthVerdict(declared.key, revision, "down", "", 0.0),
+        registrations.DropDeclarers(declared.key, declarers, BY),
+    ]
+
+
 def full_tables(log: Log, n: int) -> list[Any]:
     """These small commands may make one pass over a table whose size has a limit of its own."""
     many_accounts(log, n)
@@ -339,6 +363,7 @@ CASES: list[Case] = [
     *(many_services, many_dependencies, long_chain, backlog, greedy_worker, many_workers),
     *(declined_by_many_workers, many_schedules, many_locks, large_config, many_chunks),
     *(many_groups, many_keys, many_accounts, many_clients, long_records, full_tables),
+    many_registrations,
 ]
 
 

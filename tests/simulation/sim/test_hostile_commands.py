@@ -17,6 +17,7 @@ from microos.auth import _messages as accounts
 from microos.auth._state_machine import AuthStateMachine
 from microos.config import _messages as config
 from microos.config._state_machine import ConfigStateMachine
+from microos.discovery import _state_machine as registrations
 from microos.event._groups import commands as groups
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log import state_machine as events
@@ -55,6 +56,7 @@ COMMANDS: dict[int, Any] = {
     12: inventory.Command,
     13: TaskCommand,
     14: AuditTaskAction,
+    15: registrations.Command,
 }
 """The command type of each state machine, by its number."""
 
@@ -76,6 +78,7 @@ def new_state_machines() -> CompositeStateMachine:
             inventory.InventoryStateMachine(),
             tasks.TaskStateMachine(),
             TaskAuditStateMachine(),
+            registrations.RegistryStateMachine(),
         ),
     )
 
@@ -212,6 +215,22 @@ def test_no_command_crashes_the_task_state_machines(seed: int) -> None:
     choices = [(number, COMMANDS[number]) for number in (0, 0, 13, 13, 13, 14)]
     choices += [(13, TaskBatch)] * 8
     apply_at_random(rng, state_machines, task_generator(rng, state_machines), choices)
+
+
+@pytest.mark.fuzz
+@pytest.mark.seeds(2)
+def test_no_command_crashes_the_registrations(seed: int) -> None:
+    rng = random.Random(seed)
+    state_machines = new_state_machines()
+    fields = {
+        "service": lambda: "s",
+        "id": lambda: rng.choice("ab"),
+        "key": lambda: ("s", rng.choice("ab")),
+        "url": lambda: rng.choice(["http://a", "http://["]),
+        "revision": lambda: pack_position(1, state_machines.applied),
+    }
+    fuzzer = MessageFuzzer(rng, lambda: [*state_machines.sessions(), *range(4)], fields)
+    apply_at_random(rng, state_machines, fuzzer, [(n, COMMANDS[n]) for n in (0, 15, 15)])
 
 
 def apply_at_random(

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable
 
 import pytest
+from microos.service._external import health_check
 
 from microos import Service, Settings
 from microos._base.telemetry.log_record import record
@@ -20,7 +21,6 @@ from microos.kv._engines.client import open_bucket_backend
 from microos.log._formats import ConsoleFormatter, EcsFormatter
 from microos.log._recent import line_of
 from microos.metrics import OtlpExporter
-from microos.service._external import health_check
 
 
 @pytest.mark.parametrize(

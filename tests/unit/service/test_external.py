@@ -4,12 +4,18 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
+import httpx
 import pytest
 
 import microos
 from microos import blocking
+from microos._base.limits import KEY_SIZE
+from microos._base.security.keyring import format_key
+from tests.support.processes import CLUSTER, Processes, eventually, free_port
 
 
 class Billing(BaseHTTPRequestHandler):
@@ -49,6 +55,36 @@ def test_external_service_is_listed_with_its_address_and_health(port: int) -> No
     assert (found.address, found.health) == (f"127.0.0.1:{port}", "passing")
     assert dict(found.labels) == {"url": url, "zone": "a"}
     assert checks[0].note == f"{url}other responded with status 503"
+
+
+@pytest.mark.proc
+def test_the_command_line_and_the_http_api_register_instances(port: int, tmp_path: Path) -> None:
+    url, api = f"http://localhost:{port}/v1", f"127.0.0.1:{free_port()}"
+    secret = format_key(bytes(range(KEY_SIZE)))
+    settings = microos.Settings.local(cluster=CLUSTER, secret=secret)
+    networks = {"MICROOS_DISCOVERY__ALLOWED_NETWORKS": "127.0.0.1,::1"}
+    with Processes(tmp_path, MICROOS_SECRET=secret, **networks) as nodes:
+        (daemon,) = nodes.form(1, "--http", api, "--service", f"billing={url},/healthz")
+        with blocking.open(settings=settings, seeds=nodes.seeds, client=True) as node:
+
+            def passing() -> list[str]:
+                instances = node.discovery.instances("billing")
+                return sorted(each.version for each in instances if each.health == "passing")
+
+            password = node.auth.accounts.create("ann", scopes=["microos:register:billing"])
+            headers = {"authorization": f"Bearer {node.auth.issue('ann', password).access_token}"}
+            path = f"http://{api}/api/v1/services/billing/instances/a"
+            send = partial(httpx.request, url=path, headers=headers, timeout=30.0)
+            body = {"url": url, "version": "1", "health": "/healthz"}
+            assert send("PUT", json={**body, "ttl": 30}).status_code == 400
+            assert send("PUT", json={**body, "url": "http://10.0.0.1"}).status_code == 403
+            assert send("PUT", json=body).status_code == 200
+            daemon.cli("register", "billing", url, "--version", "2", "--ttl", "10m")
+            eventually(lambda: passing() == ["0", "1", "2"], "all three instances pass")
+
+            assert [send("DELETE").status_code for _ in range(2)] == [200, 404]
+            daemon.cli("deregister", "billing", f"localhost:{port}")
+            eventually(lambda: passing() == ["0"], "two instances are gone")
 
 
 @pytest.mark.parametrize("url", ["10.0.0.9:8080", "ftp://a", "http://", "http://a:x", "http://[a"])

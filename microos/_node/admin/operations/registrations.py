@@ -23,7 +23,7 @@ class RegisteredInstance(Struct):
 
 
 def _scope_for_service(arguments: Arguments) -> str:
-    return f"{REGISTER_PREFIX}{arguments.get('service')}"
+    return f"{REGISTER_PREFIX}{arguments.get('service', 'SERVICE')}"
 
 
 @operation(

@@ -20,6 +20,7 @@ from microos.auth._state_machine import AuthStateMachine
 from microos.config._messages import DocumentChanged
 from microos.config._state_machine import NUMBER as CONFIG
 from microos.config._state_machine import ConfigStateMachine
+from microos.discovery._state_machine import RegistryStateMachine
 from microos.errors import StorageError
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log.state_machine import EventStateMachine
@@ -92,6 +93,7 @@ class NodesChecker(LogChecker):
             DurableNames(),
             DataLossStateMachine(),
             InventoryStateMachine(),
+            RegistryStateMachine(),
             tasks,
             TaskAuditStateMachine(),
         )
