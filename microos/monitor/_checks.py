@@ -78,6 +78,8 @@ class CheckResult(msgspec.Struct, frozen=True):
     """When the latest run started, or a registered instance's state changed, as Unix time."""
     duration: float = 0.0
     """How long the latest run took, in seconds."""
+    is_registered: bool = False
+    """Whether this is the check of a registered instance, rather than a node's."""
 
 
 class CheckRunner:

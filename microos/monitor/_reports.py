@@ -141,6 +141,7 @@ def _check_result_of(registration: Registration) -> CheckResult:
         state=registration.state,
         note=registration.note,
         time=registration.since,
+        is_registered=True,
     )
 
 

@@ -100,12 +100,12 @@ def test_neither_a_cut_off_keeper_nor_a_stale_verdict_takes_a_healthy_instance_o
         stale = HealthVerdict(old.key, old.revision, "refused", "", 1.0)
         assert not await cluster[0]._kernel.log.execute(RegistryStateMachine, stale, timeout=5.0)
         written = last_change(cluster)
-        cluster.network.cut(f"n{keeper_of(cluster, 'a')}", "http-10.9.0.1")
+        cluster._rules.cut(f"n{keeper_of(cluster, 'a')}", "http-10.9.0.1")
         await cluster.sleep(4 * INTERVAL)
         assert last_change(cluster) == written
 
         for number in range(3):
-            cluster.network.cut(f"n{number}", "http-10.9.0.1")
+            cluster._rules.cut(f"n{number}", "http-10.9.0.1")
         await expect(cluster, 2 * INTERVAL, a="critical")
 
     run_cluster(scenario, 3)

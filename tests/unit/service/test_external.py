@@ -15,6 +15,7 @@ import microos
 from microos import blocking
 from microos._base.limits import KEY_SIZE
 from microos._base.security.keyring import format_key
+from tests.support import terminal
 from tests.support.processes import CLUSTER, Processes, eventually, free_port
 
 
@@ -79,11 +80,12 @@ def test_the_command_line_and_the_http_api_register_instances(port: int, tmp_pat
             assert send("PUT", json={**body, "ttl": 30}).status_code == 400
             assert send("PUT", json={**body, "url": "http://10.0.0.1"}).status_code == 403
             assert send("PUT", json=body).status_code == 200
-            daemon.cli("register", "billing", url, "--version", "2", "--ttl", "10m")
+            cli = partial(terminal.microos, MICROOS_DATA_DIR=daemon.data)
+            cli("register", "billing", url, "--version", "2", "--ttl", "10m")
             eventually(lambda: passing() == ["0", "1", "2"], "all three instances pass")
 
             assert [send("DELETE").status_code for _ in range(2)] == [200, 404]
-            daemon.cli("deregister", "billing", f"localhost:{port}")
+            cli("deregister", "billing", f"localhost:{port}")
             eventually(lambda: passing() == ["0"], "two instances are gone")
 
 

@@ -40,7 +40,7 @@ export function ForgetButton({ kind, name }) {
 }
 
 export function FailingChecks({ checks }) {
-  const renderCheck = ({ service, name, node, state, note, time }) => html`
+  const renderCheck = ({ service, name, node, state, note, time, is_registered }) => html`
     <tr key="${service} ${name} ${node}">
       <td>
         <span class="row">
@@ -48,7 +48,15 @@ export function FailingChecks({ checks }) {
           <span class="mono strong" style="overflow-wrap:anywhere">${service}.${name}</span>
         </span>
       </td>
-      <td class="mid"><${NodeLink} name=${node} /></td>
+      <td class="mid">
+        ${
+          is_registered
+            ? node
+            : html`
+                <${NodeLink} name=${node} />
+              `
+        }
+      </td>
       <td class="mono" style="white-space:pre-wrap;overflow-wrap:anywhere">${note}</td>
       <td class="n mid dim">${formatAge(time * 1000)}</td>
     </tr>
