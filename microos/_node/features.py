@@ -185,7 +185,7 @@ def build_features(
     # Registered HTTP services.
     RegistrationKeeper(kernel, registry).register()
     for server in external_servers(services):
-        DeclaredInstance(kernel, registry, server).register()
+        DeclaredInstance(kernel, registry, server).register(catalog)
 
     # Buckets, which live in the ring, in the Raft log or on an external engine.
     buckets, kv = _build_store(kernel)
@@ -225,7 +225,7 @@ def build_features(
     )
 
     # Telemetry.
-    metric_reporter = MetricReporter(kernel, buckets, service_names)
+    metric_reporter = MetricReporter(kernel, buckets, catalog, service_names)
     metrics = Metrics(kernel, metric_reporter)
     primary_service = service_names[0] if service_names else ""
     traces = Traces(kernel, buckets, settings.trace, kernel.name, primary_service, exporters)

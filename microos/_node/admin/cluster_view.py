@@ -217,7 +217,8 @@ class ClusterView:
 
     def findings_about(self, service: str) -> list[Finding]:
         """Return the findings about a service, and about the nodes that it runs on."""
-        nodes = (("node", instance.name) for instance in self.services.get(service, ()))
+        instances = self.services.get(service, ())
+        nodes = (("node", each.name) for each in instances if not each.is_registered)
         subjects = {("service", service), *nodes}
         return [each for each in self.findings if (each.kind, each.subject) in subjects]
 

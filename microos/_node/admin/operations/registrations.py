@@ -33,7 +33,7 @@ def _read_secret(path: str) -> str:
 
 
 def _scope_for_service(arguments: Arguments) -> str:
-    return f"{REGISTER_PREFIX}{arguments.get('service')}"
+    return f"{REGISTER_PREFIX}{arguments.get('service', 'SERVICE')}"
 
 
 @operation(
