@@ -68,7 +68,9 @@ def test_events_wait_whenever_the_owner_may_not_receive_them() -> None:
             await node.auth.accounts.update(
                 "ann", disabled=False, scopes=[REGISTER, READ, "orders"]
             )
-            await cluster.wait_until(lambda change=change: str(change) in received(server), within=30)
+            await cluster.wait_until(
+                lambda change=change: str(change) in received(server), within=30
+            )
 
         set_addresses(cluster, "points", "10.8.0.1")
         assert await is_withheld("rebound")

@@ -80,7 +80,9 @@ def test_a_failing_event_blocks_its_key_until_it_is_a_dead_letter() -> None:
         (letter,) = await events.dead_letters("points")
         assert letter.error == "POST /events on instance 10.9.0.1:8080 returned status 307"
         await events.retry("order.placed")
-        await cluster.wait_until(lambda: received(server) == ["poison", "poison", "next", "poison"], within=30)
+        await cluster.wait_until(
+            lambda: received(server) == ["poison", "poison", "next", "poison"], within=30
+        )
         ids = [each.headers["webhook-id"] for each in server.requests if each.body]
         assert ids[0] == ids[1] == ids[3] != ids[2]
 

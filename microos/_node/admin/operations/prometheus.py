@@ -6,6 +6,7 @@ Source: https://prometheus.io/docs/prometheus/latest/http_sd/
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
@@ -14,6 +15,7 @@ from msgspec import Struct
 from microos._node.admin.parameters import ServiceName
 from microos._node.admin.registry import http_operation
 from microos._node.internals import features_of
+from microos.discovery._registration import parse_address
 from microos.errors import UnavailableError
 
 if TYPE_CHECKING:
@@ -39,34 +41,35 @@ async def targets(node: Node, service: ServiceName = "") -> list[TargetGroup]:
     Args:
         service: Only return this service's servers.
     """
-    # Prometheus keeps its previous targets after an error, but would adopt an incomplete list.
-    if not node.statistics().ready or node.discovery.is_stale:
-        raise UnavailableError(
-            f"node {node.name!r} is not in contact with most of the cluster, so its list of "
-            "services may be incomplete; ask another node"
-        )
     groups: dict[tuple[str, str, str], TargetGroup] = {}
-    for instance in features_of(node).catalog.servers():
-        if service not in ("", instance.service):
-            continue
-        group = _group_of(instance)
-        if group is not None:
+    for instance in http_servers(node):
+        if service in ("", instance.service):
+            group = _group_of(instance)
             # Every worker of a server announces the same address, which is scraped only once.
             key = instance.service, group.targets[0], group.labels["__metrics_path__"]
             groups.setdefault(key, group)
     return [groups[key] for key in sorted(groups)]
 
 
-def _group_of(instance: Instance) -> TargetGroup | None:
-    """Return an instance's target, or None if its URL isn't a valid HTTP URL."""
-    from microos.discovery._registration import parse_address
+def http_servers(node: Node) -> list[Instance]:
+    """Return the instances that have a valid HTTP URL, for a program that polls for them."""
+    # Such a program keeps its previous list after an error, but would adopt an incomplete one.
+    if not node.statistics().ready or node.discovery.is_stale:
+        raise UnavailableError(
+            f"node {node.name!r} is not in contact with most of the cluster, so its list of "
+            "services may be incomplete; ask another node"
+        )
+    servers = []
+    for instance in features_of(node).catalog.servers():
+        with suppress(ValueError):
+            parse_address(instance.service, instance.url)
+            servers.append(instance)
+    return servers
 
-    try:
-        address = parse_address(instance.service, instance.url)
-        url = urlsplit(instance.url)
-    except ValueError:
-        return None
 
+def _group_of(instance: Instance) -> TargetGroup:
+    address = parse_address(instance.service, instance.url)
+    url = urlsplit(instance.url)
     # The scheme, the target and the path make up the URL that Prometheus scrapes.
     path = instance.labels.get("metrics_path") or f"{url.path.rstrip('/')}/metrics"
     return TargetGroup(
