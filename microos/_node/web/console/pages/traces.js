@@ -42,10 +42,11 @@ function withDisplayFields(span) {
   // A name with a space, such as "GET /logo.png", isn't an endpoint.
   const dot = span.name.includes(" ") ? -1 : span.name.lastIndexOf(".");
   const service = span.name.slice(0, Math.max(0, dot)) || span.service || span.node;
+  const { method, path } = (span.kind === "call" && span.fields) || {};
   return {
     ...span,
     service,
-    endpoint: span.name.slice(dot + 1),
+    endpoint: method ? `${method} ${path}` : span.name.slice(dot + 1),
     title: dot < 0 ? `${service} ${span.name}` : span.name,
     time: Math.floor(1000 * span.time),
     duration_ms: 1000 * span.duration,
