@@ -1,4 +1,4 @@
-"""What Traefik is told, and who may ask. `system/console/test_http_services.py` runs Traefik."""
+"""What Traefik is told, and who may ask. `test_node_behind_traefik.py` runs the real one."""
 
 from __future__ import annotations
 
