@@ -91,10 +91,14 @@ class Deployment:
     def request(self, method: str, id: str, body: Any = None, *, daemon: int = 0) -> None:
         url = f"{self.apis[daemon]}/services/points/instances/{id}"
         headers = {"Authorization": f"Bearer {self._token}"}
-        eventually(
-            lambda: self.http.request(method, url, json=body, headers=headers).status_code < 500,
-            f"{method} {url} is answered",
-        )
+
+        def is_answered() -> bool:
+            response = self.http.request(method, url, json=body, headers=headers)
+            # A repeated DELETE may find that its first attempt has succeeded.
+            assert not response.is_client_error or response.status_code == 404, response.text
+            return not response.is_server_error
+
+        eventually(is_answered, f"{method} {url} is answered")
 
     def start_points(
         self, id: str, version: str, daemon: int, **variables: str
