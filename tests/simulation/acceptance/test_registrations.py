@@ -12,7 +12,7 @@ from microos import Service, Settings
 from microos._node.internals import features_of
 from microos.discovery._registry import rank_nodes
 from microos.discovery._state_machine import NUMBER, HealthVerdict, RegistryStateMachine
-from microos.errors import ConflictError, MicroosError, RejectedError
+from microos.errors import ConflictError, MicroosError, RejectedError, UnavailableError
 from tests.support.simulator.http_server import ReceivedRequest, SimulatedHttpServer
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -157,6 +157,7 @@ def test_orphans_are_removed_but_a_service_survives_an_outage_a_restart_and_a_re
         await register(cluster, "b", "http://10.9.0.2:8080")
         await cluster.ask(0, "register", service="points", id="c", url="http://10.9.0.3", ttl=1.0)
         await cluster.sleep(25.0)
+        cluster.crash(0)
         cluster.restart(0)
         await cluster.ready()
         await expect(cluster, 1.0, a="critical", b="critical")
@@ -227,11 +228,14 @@ def test_a_registered_instance_gets_none_of_the_work_of_a_node() -> None:
             await cluster.ask(0, "register", service=service, url="http://10.9.0.1", ttl=60.0)
         endpoint = microos.remote("points.balance", returns=int)
         assert [await cluster[0].call(endpoint) for _ in range(20)] == [7] * 20
-        assert [each.node for each in cluster[0].router.explain("points.balance")] == ["n1"]
         assert len(await cluster.ask(0, "contracts", service="points")) == 1
         with pytest.raises(RejectedError, match="has no contract"):
             await cluster.ask(0, "contracts", service="other")
         detail = await cluster.ask(0, "dashboard.service", name="points")
         assert [each["is_registered"] for each in detail["instances"]] == [False, True]
+
+        await cluster.stop(1)
+        with pytest.raises(UnavailableError):
+            await cluster[0].call(endpoint)
 
     run_cluster(scenario, 2, services=lambda number: [points] * number)

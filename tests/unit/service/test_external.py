@@ -63,7 +63,7 @@ def test_the_command_line_and_the_http_api_register_instances(port: int, tmp_pat
     url, api = f"http://localhost:{port}/v1", f"127.0.0.1:{free_port()}"
     secret = format_key(bytes(range(KEY_SIZE)))
     settings = microos.Settings.local(cluster=CLUSTER, secret=secret)
-    networks = {"MICROOS_DISCOVERY__ALLOWED_NETWORKS": "127.0.0.1,::1"}
+    networks = {"MICROOS_DISCOVERY_ALLOWED_NETWORKS": "127.0.0.1,::1"}
     with Processes(tmp_path, MICROOS_SECRET=secret, **networks) as nodes:
         (daemon,) = nodes.form(1, "--http", api, "--service", f"billing={url},/healthz")
         with blocking.open(settings=settings, seeds=nodes.seeds, client=True) as node:
