@@ -21,6 +21,7 @@ from microos.discovery._registration import (
     RegistrationKey,
     declaring_owner,
     parse_address,
+    require_same_topics,
 )
 from microos.errors import ConflictError, LimitError, RejectedError, UnauthorizedError
 from microos.raft.entry import CommandStamp
@@ -176,6 +177,8 @@ class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistryState]):
             _require_owner(old, new.owner, is_admin=new.is_admin)
         if old is None or old.owner != new.owner:
             self._require_room(new.owner, is_addition=old is None)
+        if new.subscriptions:
+            require_same_topics(new, self.registrations.values())
 
         time = command.context.time / 1000
         if not new.health:
@@ -250,7 +253,7 @@ def _require_undeclared(old: Registration) -> None:
 
 def _visible_to(client_id: str, registration: Registration, shows_notes: bool) -> Registration:
     """Return what an untrusted client needs to call an instance, or to keep its own registered."""
-    public = replace(registration, subscriptions=(), secret="")
+    public = replace(registration, subscriptions=(), secret="", owner_scopes=None)
     if registration.owner == declaring_owner(client_id):
         return public
     path, _, _ = public.health.partition("?")  # The query may hold a credential.

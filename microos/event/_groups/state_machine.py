@@ -97,6 +97,7 @@ class _ConsumerState(msgspec.Struct, array_like=True):
     """The sequence number of the consumer's last offset commit."""
     is_stopping: bool = False
     fitness: ConsumerFitness = ConsumerFitness()
+    is_forwarding: bool = False
 
 
 class ConsumerGroup(msgspec.Struct, array_like=True):
@@ -122,6 +123,10 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     """
     is_orphan: bool = False
     """Whether its last holder was revoked, and nobody has joined it since."""
+
+    def is_charged_to(self, machine_id: str, service: str) -> bool:
+        """Return whether the group counts toward the limits of a service or its machine, if any."""
+        return self.service == service or (machine_id != "" and machine_id in self.holders)
 
     def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
         """Return a filter for this group's events, restricted to the `partitions` bit mask."""
@@ -245,9 +250,11 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         if group is None:
             group = self._create(body, machine_id)
         self._check_join(group, body)
+        if body.only_reserves:
+            return
         state = group.consumer(consumer)
         if state is None:  # A consumer may repeat its command.
-            state = _ConsumerState(body.node, body.client_id)
+            state = _ConsumerState(body.node, body.client_id, is_forwarding=body.is_forwarding)
             group.consumers.append((consumer, state))
         state.fitness = body.fitness
         if group.is_untrusted and machine_id not in group.holders:
@@ -258,7 +265,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
 
     def _create(self, body: JoinGroup, machine_id: str) -> ConsumerGroup:
         """Create a group without consumers. `machine_id` is empty if the creator is trusted."""
-        if machine_id:
+        if machine_id or body.is_forwarding:
             self._check_client_quota(body, machine_id)
         if len(self.groups) >= limits.EVENT_GROUPS_MAX:
             raise LimitError(
@@ -278,7 +285,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             partitions=partitions,
             platform_after=body.platform_after,
             service=body.service,
-            is_untrusted=bool(body.client_id),
+            is_untrusted=bool(body.client_id) or body.is_forwarding,
             since=body.since,
         )
         self.groups[body.group] = group
@@ -290,13 +297,17 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         """Raise an error if a group can't accept a consumer."""
         # Services may share a group only if both its creator and this consumer are trusted.
         # `authorize` can't decide this, because it may run before the group has been created.
-        involves_untrusted = group.is_untrusted or body.client_id != ""
+        involves_untrusted = group.is_untrusted or body.client_id != "" or body.is_forwarding
         if group.service != body.service and involves_untrusted:
             raise UnauthorizedError(
                 f"consumer group {body.group!r} belongs to another service; use a different group "
                 "name, or delete the group with `microos event delete-group`"
             )
-        if group.consumers and set(group.patterns) != set(body.patterns):
+        # Forwarders leave by themselves once a registration has changed their topics.
+        has_fixed_topics = any(
+            not (body.only_reserves and state.is_forwarding) for _, state in group.consumers
+        )
+        if has_fixed_topics and set(group.patterns) != set(body.patterns):
             # Each event is delivered to only one consumer in the group, so it would be lost if that
             # consumer weren't subscribed to the event's topic.
             raise ConflictError(
@@ -334,7 +345,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         if group is None:
             if len(self.groups) < limits.EVENT_GROUPS_MAX:
                 return None
-            if body.client_id:
+            if body.client_id or body.is_forwarding:
                 # Don't delete anything for a join that will be rejected.
                 self._check_client_quota(body, registered_id(body.client_id))
             # The order of the groups may differ between replicas, but their names don't.
@@ -355,7 +366,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         for group in self.groups.values():
             if not group.is_untrusted or group.is_orphan:
                 continue
-            if machine_id in group.holders or group.service == body.service:
+            if group.is_charged_to(machine_id, body.service):
                 held += 1
         if held >= limits.CLIENT_GROUPS_MAX:
             raise LimitError(
@@ -374,8 +385,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         held = {
             name: sum(map(wildcard_segments, group.patterns))
             for name, group in self.groups.items()
-            if not group.is_orphan
-            and (machine_id in group.holders or group.service == join.service)
+            if not group.is_orphan and group.is_charged_to(machine_id, join.service)
         }
         growth = wanted - held.get(join.group, 0)
         if growth > 0 and sum(held.values()) + growth > limits.CLIENT_WILDCARD_SEGMENTS_MAX:
@@ -666,6 +676,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         access.require_own_name(resource, join.node)
         if join.client_id != current_client() or not access.runs(join.service):
             access.reject(resource, "the consumer is attributed to another node or service")
+        if join.is_forwarding or join.only_reserves:
+            access.reject(resource, "only trusted nodes consume for registered services")
 
     def _require_room_for_consumer(self, join: JoinGroup) -> None:
         machine_id = registered_id(join.client_id)
