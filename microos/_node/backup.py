@@ -4,10 +4,10 @@
     restore   file ─▶ the next epoch of a running cluster
 
 A backup contains the config with its history and audit trail, accounts, policy rules, durable
-buckets and tasks, and optionally the durable events and consumer offsets. Sessions, locks and the
-ring belong to running processes, so they aren't backed up and are unaffected by a restore. A
-restore starts an epoch higher than the one recorded in the backup, so that new fencing tokens are
-greater than any issued by the original cluster.
+buckets, tasks and registrations, and optionally the durable events and consumer offsets. Sessions,
+locks and the ring belong to running processes, so they aren't backed up and are unaffected by a
+restore. A restore starts an epoch higher than the one recorded in the backup, so that new fencing
+tokens are greater than any issued by the original cluster.
 
 The file uses the checksummed snapshot format (`_kernel/storage/snapshot.py`). Its first chunk is a
 `BackupHeader`, followed by the state machines' chunks and then any `EventFile`s.
@@ -34,6 +34,7 @@ from microos._kernel.storage.snapshot import MAGIC, decode_snapshot, encode_snap
 from microos.auth import _state_machine as accounts
 from microos.auth._rejections import RejectionAuditor
 from microos.config import _state_machine as config
+from microos.discovery import _state_machine as registrations
 from microos.errors import (
     LimitError,
     RejectedError,
@@ -50,7 +51,12 @@ from microos.raft.entry import SnapshotMark
 from microos.task._audit import TaskAuditStateMachine
 from microos.task._state_machine import TaskStateMachine
 
-STATE_MACHINES = (config.NUMBER, accounts.NUMBER, TaskAuditStateMachine.number)
+STATE_MACHINES = (
+    config.NUMBER,
+    accounts.NUMBER,
+    registrations.NUMBER,
+    TaskAuditStateMachine.number,
+)
 BUCKET_STATE_MACHINES = (
     durable_state_machine.KEYS_STATE_MACHINE,
     durable_state_machine.NAMES_STATE_MACHINE,

@@ -396,16 +396,23 @@ class RoutedEndpoint:
         """
         all_candidates = self.service.balancer.candidates
         instances = self.service.instances
-        eligible = [each for each in all_candidates if each.node_id not in self._unimplemented]
+        possible = [each for each in all_candidates if self._may_serve(instances[each.node_id])]
+        eligible = [each for each in possible if each.node_id not in self._unimplemented]
         announcing = [
             each for each in eligible if self.function in instances[each.node_id].endpoints
         ]
-        candidates = announcing or eligible
-        if not candidates:
-            return all_candidates  # All have rejected the endpoint, which `is_missing` detects.
+        # If all have rejected the endpoint, they remain candidates, and `is_missing` detects that.
+        candidates = announcing or eligible or possible
         if len(candidates) == len(all_candidates):
             return all_candidates  # The balancer's fast path recognizes its own tuple by identity.
         return tuple(candidates)
+
+    def _may_serve(self, instance: Instance) -> bool:
+        """Keep registered servers away from RPC, and from everything unless they are passing.
+
+        A critical one is no last resort, because its address may belong to a stranger by now.
+        """
+        return not instance.is_registered or (self.function == "*" and instance.health == "passing")
 
     def sync(self, removed: Sequence[str]) -> None:
         """Refresh the candidates after the service's instances have changed.
@@ -744,6 +751,14 @@ class RoutedEndpoint:
         return others or candidates
 
     def _no_instance_error(self) -> NoMemberError:
+        if self.service.instances:  # `_may_serve` has ruled them all out.
+            name = self.service.name
+            problem = "are all critical" if self.function == "*" else "serve no RPC endpoints"
+            return NoMemberError(
+                f"service {name!r} has only registered HTTP instances, which {problem}; "
+                f"run `microos health {name}`",
+                reason="none_usable",
+            )
         if self.service.was_known:
             return NoMemberError(
                 f"service {self.service.name!r} has no live instances: all nodes that hosted it "

@@ -23,7 +23,7 @@ from microos._node.node import Node
 from microos._node.startup.open import open as open_in_trio
 from microos._node.startup.open import opener
 from microos.auth._new_secret import generate_secret
-from microos.service._service import Service, declared_functions
+from microos.service._service import Service, declared_functions, service_records
 from microos.settings import Settings
 from microos.settings._settings import uses_tokens
 from microos.testing._accounts import AccountAccess, Accounts, Policy, catch_up, set_up_accounts
@@ -189,7 +189,7 @@ async def wait_discovered(node: Node, size: int, services: tuple[Service, ...]) 
     """Wait until a node is ready, and has discovered all the others and their services."""
 
     def discovered() -> int:
-        announced = [service for service in services if service._is_announced]
+        announced = service_records(services)
         instances = [len(node.discovery.instances(service.name)) for service in announced]
         return min([node.statistics().members_alive, *instances])
 

@@ -663,7 +663,7 @@ class Matrix:
         await node.config.set("other", 1, namespace=SECRET)
         await node.auth.accounts.create(SECRET)
         for name, marks in (("ann", []), ("no-data", ["no-data"]), ("no-admin", ["no-admin"])):
-            scopes = [*PLATFORM_SCOPES, "data", *marks]
+            scopes = [*PLATFORM_SCOPES, "microos:register:SERVICE", "data", *marks]
             self._secrets[name] = await node.auth.accounts.create(name, scopes=scopes)
         policy = node.auth.policy
         await policy.allow("*/*", scope="data")

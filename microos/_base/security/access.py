@@ -333,7 +333,7 @@ def acts_for_operator() -> bool:
     identity = current_identity()
     if identity is None or identity.holder or identity.audience:
         return False
-    may_register = any(scope.startswith(REGISTER_PREFIX) for scope in identity.scopes)
+    may_register = any(scope.startswith(REGISTER_PREFIX) for scope in sorted(identity.scopes))
     return may_register or not identity.scopes.isdisjoint(_PLATFORM_SCOPE_SET)
 
 

@@ -63,7 +63,7 @@ def test_the_command_line_and_the_http_api_register_instances(port: int, tmp_pat
     url, api = f"http://localhost:{port}/v1", f"127.0.0.1:{free_port()}"
     secret = format_key(bytes(range(KEY_SIZE)))
     settings = microos.Settings.local(cluster=CLUSTER, secret=secret)
-    networks = {"MICROOS_DISCOVERY_ALLOWED_NETWORKS": "127.0.0.1,::1"}
+    networks = {"MICROOS_DISCOVERY__ALLOWED_NETWORKS": "127.0.0.1,::1"}
     with Processes(tmp_path, MICROOS_SECRET=secret, **networks) as nodes:
         (daemon,) = nodes.form(1, "--http", api, "--service", f"billing={url},/healthz")
         with blocking.open(settings=settings, seeds=nodes.seeds, client=True) as node:
@@ -77,7 +77,7 @@ def test_the_command_line_and_the_http_api_register_instances(port: int, tmp_pat
             path = f"http://{api}/api/v1/services/billing/instances/a"
             send = partial(httpx.request, url=path, headers=headers, timeout=30.0)
             body = {"url": url, "version": "1", "health": "/healthz"}
-            assert send("PUT", json={**body, "ttl": 30}).status_code == 400
+            assert send("PUT", json={**body, "ttl": 30}).status_code == 422
             assert send("PUT", json={**body, "url": "http://10.0.0.1"}).status_code == 403
             assert send("PUT", json=body).status_code == 200
             cli = partial(terminal.microos, MICROOS_DATA_DIR=daemon.data)

@@ -48,7 +48,7 @@ async def hang(request: ReceivedRequest) -> int:
     await trio.sleep_forever()
 
 
-@pytest.mark.guarantee("registered-instances")
+@pytest.mark.guarantee("registered-instances", "Checks")
 def test_failed_instances_leave_the_rotation_within_two_intervals_whoever_checks_them() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -113,7 +113,7 @@ def test_neither_a_cut_off_keeper_nor_a_stale_verdict_takes_a_healthy_instance_o
 
 @pytest.mark.slow
 @pytest.mark.seeds(2)
-@pytest.mark.guarantee("registered-instances")
+@pytest.mark.guarantee("registered-instances", "TTLs")
 def test_a_ttl_only_expires_when_the_renewals_stop(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -235,7 +235,12 @@ def test_a_registered_instance_gets_none_of_the_work_of_a_node() -> None:
         assert [each["is_registered"] for each in detail["instances"]] == [False, True]
 
         await cluster.stop(1)
-        with pytest.raises(UnavailableError):
+        with pytest.raises(UnavailableError, match="serve no RPC endpoints"):
             await cluster[0].call(endpoint)
+
+        await register(cluster, "a", "http://10.9.0.2", service="unchecked")
+        with pytest.raises(UnavailableError, match="are all critical"):
+            async with cluster[0].router.select("unchecked"):
+                pass
 
     run_cluster(scenario, 2, services=lambda number: [points] * number)
