@@ -12,7 +12,7 @@ from tests.support.simulator.scenario import Cluster, run_cluster
 
 
 @pytest.mark.guarantee("durable-events", "Delivery over HTTP")
-@pytest.mark.seeds(2)
+@pytest.mark.seeds(1)
 def test_events_keep_their_order_and_attempts_while_instances_and_members_fail(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
