@@ -15,6 +15,7 @@ import httpx
 import pytest
 
 import microos.blocking
+import microos.trace
 from microos.errors import MicroosError
 from tests.support.environments import clean_environment
 from tests.support.example_shop import SHOP
@@ -55,15 +56,16 @@ class Deployment:
         client = microos.blocking.open(settings=settings, seeds=self.daemons.seeds, client=True)
         self.node = stack.enter_context(client)
         self.node.wait_ready(TIMEOUT)
-        self._token = self.token("points", "microos:register:points")
+        self._token = self.token("points", "microos:register:points", "microos:event:read")
 
-        self._start(
-            clean_environment("docs/guides/http-services.md").bin / "microos",
-            *("run", "shop.rewards:service", "shop.orders:service", "shop.stock:service"),
-            *("--client", "--cluster", CLUSTER, "--join", ",".join(self.daemons.seeds)),
-            PYTHONPATH=str(SHOP),
-            **SECRET,
-        )
+        for names in (["rewards"], ["orders", "stock"]):
+            self._start(
+                clean_environment("docs/guides/http-services.md").bin / "microos",
+                *("run", *(f"shop.{name}:service" for name in names)),
+                *("--client", "--cluster", CLUSTER, "--join", ",".join(self.daemons.seeds)),
+                PYTHONPATH=str(SHOP),
+                **SECRET,
+            )
         secret = self._account("traefik", "microos:service:read")
         front_door = f"127.0.0.1:{free_port()}"
         self.front_door = f"http://{front_door}"
@@ -81,11 +83,11 @@ class Deployment:
         self._stack.callback(process.kill)
         return process
 
-    def _account(self, name: str, scope: str) -> str:
-        return self.node.auth.accounts.create(name, scopes=[scope], timeout=TIMEOUT)
+    def _account(self, name: str, *scopes: str) -> str:
+        return self.node.auth.accounts.create(name, scopes=scopes, timeout=TIMEOUT)
 
-    def token(self, name: str, scope: str) -> str:
-        secret = self._account(name, scope)
+    def token(self, name: str, *scopes: str) -> str:
+        secret = self._account(name, *scopes)
         return eventually(lambda: self.node.auth.issue(name, secret), "it logs in").access_token
 
     def request(self, method: str, id: str, body: Any = None, *, daemon: int = 0) -> None:
@@ -159,6 +161,7 @@ def test_a_service_in_node_loses_no_event_to_a_kill_or_a_broken_version(shop: De
     first = shop.start_points("a", "1.0", daemon=2)
     second = shop.start_points("b", "1.0", daemon=2)
     eventually(lambda: shop.healthy() == {"a", "b"}, "both instances pass their checks")
+    eventually(lambda: {"rewards", "stock"} <= {*shop.node.discovery.services()}, "Python is up")
     eventually(lambda: shop.call("stock.fill", "pen", 1000, 100), "the shop is stocked")
     shop.order(10)
     shop.wait_for_answers(10)
@@ -202,20 +205,27 @@ def check_the_console(shop: Deployment) -> None:
         with microos.span("visit") as span:
             span.keep()
             assert shop.call("rewards.tier", "ann") == "basic"
-        return span.trace_id
+            return microos.trace.headers()["traceparent"].split("-")[1]
 
     trace_id = eventually(traced_call, "Python calls Node")
     expect.set_options(timeout=1000 * TIMEOUT)
     url = f"{shop.console}/#token={shop.token('viewer', 'microos:admin:read')}"
     with running_browser() as browser, opened(browser, url) as page:
+        page.add_locator_handler(
+            page.get_by_role("button", name="Show all"), lambda button: button.click()
+        )
         show(page, "overview")
         # Pointing at a service dims all that have no edge to it.
         points = page.locator(".map a[href='#/services/points']")
         expect(page.locator(".map a[aria-label*='consumed by points']")).to_be_visible()
         page.screenshot(path="/tmp/map.png")
-        points.focus()
-        expect(page.locator(".map a.off[href='#/services/stock']")).to_be_visible()
-        expect(page.locator(".map a:not(.off)[href='#/services/rewards']")).to_be_visible()
+
+        def has_edge_from_rewards() -> bool:
+            points.hover()
+            is_dimming = page.locator(".map a.off[href='#/services/stock']").count()
+            return bool(is_dimming and page.locator(".map a:not(.off)[href$='/rewards']").count())
+
+        eventually(has_edge_from_rewards, "the map has the edge")
 
         page.evaluate("id => { location.hash = '#/traces/' + id }", trace_id)
         expect(page.locator(".waterfall")).to_contain_text("rewards.tier")
