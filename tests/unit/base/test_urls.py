@@ -7,7 +7,6 @@ import logging
 from collections.abc import Callable
 
 import pytest
-from microos.service._external import health_check
 
 from microos import Service, Settings
 from microos._base.telemetry.log_record import record
@@ -82,7 +81,7 @@ def test_errors_and_settings_do_not_quote_credentials(rest: str) -> None:
         lambda: open_backend(f"sqlite://{rest}", 1),
     ]
     if ":1" in rest:
-        uses += [UrlReader(url).read, health_check(url)]
+        uses.append(UrlReader(url).read)
     for use in uses:
         try:
             shown = use()

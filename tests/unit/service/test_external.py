@@ -80,7 +80,7 @@ def test_the_command_line_and_the_http_api_register_instances(port: int, tmp_pat
             assert send("PUT", json={**body, "ttl": 30}).status_code == 422
             assert send("PUT", json={**body, "url": "http://10.0.0.1"}).status_code == 403
             assert send("PUT", json=body).status_code == 200
-            cli = partial(terminal.microos, MICROOS_DATA_DIR=daemon.data)
+            cli = partial(terminal.microos, MICROOS_DATA_DIR=str(daemon.data))
             cli("register", "billing", url, "--version", "2", "--ttl", "10m")
             eventually(lambda: passing() == ["0", "1", "2"], "all three instances pass")
 
