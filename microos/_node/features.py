@@ -158,6 +158,7 @@ def build_features(
         always_spread=always_spread_endpoints(services),
         adapter=front_ends.application,
     )
+    catalog.on_change(routing.update_registered)
     router = Router(routing)
     calls = CallStarter(kernel, discovery, routing, middleware)
 

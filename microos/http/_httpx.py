@@ -1,7 +1,6 @@
 """Service discovery and load balancing for httpx.
 
-`_attempts.py` implements the retry rules, and `_requests.py` is the equivalent adapter for the
-`requests` library.
+`router/_http_call.py` has the rules, which the adapter for Requests (`_requests.py`) shares.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from typing import Any
 
 import httpx
 
-from microos.http._attempts import HttpCall, is_service
+from microos.router._http_call import HttpCall, is_service
 
 
 class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):

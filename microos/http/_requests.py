@@ -1,6 +1,6 @@
 """Service discovery and load balancing for the `requests` library.
 
-`_attempts.py` implements the retry rules, and `_httpx.py` is the equivalent transport for httpx.
+`router/_http_call.py` has the rules, which the transport for httpx (`_httpx.py`) shares.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from requests.adapters import BaseAdapter, HTTPAdapter
 from requests.cookies import extract_cookies_to_jar
 from urllib3.exceptions import NewConnectionError
 
-from microos.http._addresses import InstanceAddress
-from microos.http._attempts import HttpCall, is_service
+from microos.router._http_address import InstanceAddress
+from microos.router._http_call import HttpCall, is_service
 
 
 class RequestsAdapter(BaseAdapter):

@@ -122,7 +122,6 @@ class Routing:
         # Register this after service discovery's callback, because it reads the catalog that the
         # discovery callback updates.
         kernel.members.on_change(self._update_members)
-        discovery._catalog.on_change(self._update_registered)
 
     def set_policy(self, pattern: str, policy: Policy) -> None:
         """Set the policy for a valid pattern, as described in `Router.apply`."""
@@ -273,7 +272,7 @@ class Routing:
         while len(self._seen_services) > limits.ROUTER_SERVICES:
             del self._seen_services[next(iter(self._seen_services))]
 
-    def _update_registered(self, name: str, before: tuple[Instance, ...]) -> None:
+    def update_registered(self, name: str, before: tuple[Instance, ...]) -> None:
         """Refresh a service with registered instances, which change while the members don't."""
         if any(each.is_registered for each in (*before, *self._discovery.instances(name))):
             if name not in self._seen_services:

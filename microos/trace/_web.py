@@ -23,7 +23,7 @@ from microos._base import limits
 from microos._base.security.web_request import WebRequest, current_request, serving_request
 from microos._base.telemetry.durations import SERVER_ERROR
 from microos._base.telemetry.log_record import safe_str
-from microos._base.telemetry.span_recorder import SERVER, _current, current_recorder
+from microos._base.telemetry.span_recorder import PATH_MAX, SERVER, _current, current_recorder
 from microos._base.telemetry.trace_context import (
     TRACE_HEADERS,
     RemoteParent,
@@ -46,9 +46,6 @@ METHODS = frozenset(HTTPMethod.__members__)
 
 NO_RESPONSE = 0
 """The status of a request that has had no response, as when its client abandons it."""
-
-PATH_MAX = 200
-"""A span's `path` field is truncated to this many characters."""
 
 
 def wsgi_parent(environment: Mapping[str, Any]) -> RemoteParent | None:

@@ -20,11 +20,11 @@ import requests
 import microos
 from microos import testing
 from microos.errors import NoMemberError
-from microos.http._addresses import InstanceAddress
-from microos.http._attempts import is_service
 from microos.http._httpx import HttpxTransport
 from microos.http._requests import RequestsAdapter
 from microos.router import Policy, RoundRobin
+from microos.router._http_address import InstanceAddress
+from microos.router._http_call import is_service
 from microos.trace import headers
 from tests.support.processes import free_port
 

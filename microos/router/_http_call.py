@@ -16,13 +16,12 @@ from types import TracebackType
 from typing import Any, Self
 from urllib.parse import urlsplit
 
-from microos._base.telemetry.span_recorder import current_span, request_headers
+from microos._base.telemetry.span_recorder import PATH_MAX, current_span, request_headers
 from microos._base.telemetry.trace_context import extract_parent, select_trace_headers
 from microos.errors import MicroosError
-from microos.http._addresses import InstanceAddress, check_path
 from microos.router._choice import SelectedInstance, record_status
+from microos.router._http_address import InstanceAddress, check_path
 from microos.router._selection import ANY, InstanceSelector
-from microos.trace._web import PATH_MAX
 
 IDEMPOTENT = ("GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE")
 
