@@ -40,7 +40,7 @@ SECTIONS = {
     "log": {"Write": "level"},
     "policy": {"Read": "list explain denials", "Write": "allow deny remove mode"},
     "ring": {"Read": "show", "Write": "force-remove"},
-    "task": {"Read": "list show schedules", "Write": "cancel retry delete bulk"},
+    "task": {"Read": "list show schedules", "Write": "enqueue cancel retry delete bulk"},
     "token": {"Token": "issue show revoke", "Key": "rotate"},
 }
 """For each group, the headings of its help and the commands listed under each heading."""

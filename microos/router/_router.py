@@ -121,7 +121,6 @@ class Router(Handle):
         selector: InstanceSelector | None = None,
         among: Container[str] | None = None,
     ) -> SelectedInstance:
-        """Like `select`. `among` has the node IDs that can take an event, which may also wait."""
         endpoint = self._routing.endpoint(f"{service}.*")
         span = current_span()
         tags = {} if span is None else self._routing.tags.of(span.trace, metadata={})
@@ -173,6 +172,11 @@ class Router(Handle):
     def statistics(self) -> RouterStatistics:
         """Return statistics for the endpoints that this node has called, and their instances."""
         return self._routing.statistics()
+
+
+def select_among(router: Router, service: str, node_ids: Container[str]) -> SelectedInstance:
+    """Choose one of these instances, or raise `UnavailableError` without counting a failed call."""
+    return router._select(service, among=node_ids)
 
 
 def _charge_retry(endpoint: RoutedEndpoint, attempts: int, now: float) -> None:

@@ -141,7 +141,7 @@ class HttpSubscriptions:
                 self._changed = trio.Event()
                 self._reconcile()
                 await self._wait_for_change()
-            await trio.sleep_forever()  # The last deliveries still use the client.
+            await trio.Event().wait()  # The last deliveries still use the client.
         finally:
             self._sender.client.close()
 

@@ -31,7 +31,7 @@ from microos.event._cloud_events import EVENT, to_json
 from microos.event._record import EventRecord, StoredEvent, decode_event, decode_record
 from microos.event._topic import may_read
 from microos.router._choice import SelectedInstance, record_status
-from microos.router._router import Router
+from microos.router._router import Router, select_among
 
 Recipient = tuple[Registration, HttpSubscription]
 
@@ -140,7 +140,7 @@ class WebhookForwarder:
         span = recorder.handler(f"{self._service}.webhook", record.span, {}, None)
         span.fields = span_fields
         with span.as_current():  # A traffic split may depend on the publisher's trace.
-            choice = self._sender.router._select(self._service, among=readers)
+            choice = select_among(self._sender.router, self._service, readers)
         with span:
             await self._post(choice, readers[choice.instance.node], stored)
 

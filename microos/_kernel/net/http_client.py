@@ -15,7 +15,7 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
-import ssl
+import ssl  # det: only real servers speak HTTPS
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol, cast
@@ -326,7 +326,7 @@ class _HttpConnection:
             while (event := self._protocol.next_event()) is h11.NEED_DATA and self._bytes_left:
                 data = await self._stream.receive_some(self._bytes_left)
                 self._bytes_left -= len(data)
-                self._protocol.receive_data(data)
+                self._protocol.receive_data(bytes(data))
             if event is not h11.NEED_DATA:
                 return event
         except h11.RemoteProtocolError:

@@ -22,7 +22,7 @@ from microos._node.admin.output import (
     table,
     to_jsonable,
 )
-from microos._node.admin.parameters import WAIT_MAX, CliSyntax, Json
+from microos._node.admin.parameters import WAIT_MAX, CliSyntax, Json, parse_endpoint
 from microos._node.admin.registry import GROUPS, AdminCaller, Arguments, http_operation, operation
 from microos._node.internals import features_of
 from microos.errors import ConflictError, LimitError, OverloadedError, RejectedError, UncertainError
@@ -65,7 +65,7 @@ class EnqueuedTask(Struct):
 @operation("task.enqueue", scope=WRITE, http="POST /tasks", show="{id}")
 async def enqueue(
     node: Node,
-    name: Annotated[TaskName, Meta(pattern=r"^.+\..+$")],
+    name: TaskName,
     arguments: Json = None,
     *,
     delay: Annotated[float, Meta(ge=0, le=WAIT_MAX)] = 0.0,
@@ -84,11 +84,12 @@ async def enqueue(
         allow_unknown: Accept a function that has neither a running worker nor stored tasks.
 
     Examples:
-        microos task enqueue mailer.send_mail '["o-1"]'
-        microos task enqueue mailer.send_mail '{"order": "o-1"}' --delay 1h --idempotency-key o-1
+        microos task enqueue mailer.send_mail '["o-1"]' --idempotency-key o-1
+        microos task enqueue mailer.send_mail '{"order": "o-1"}' --delay 1h
     """
     from microos.task._tasks import enqueue_json
 
+    parse_endpoint(name)
     if not isinstance(arguments, list | dict | None):
         raise RejectedError("a task's arguments must be a JSON array or object")
     inspector = features_of(node).task_inspector

@@ -20,7 +20,7 @@ from microos._kernel.execution.batches import BatchJob
 from microos._kernel.execution.portal.portal import REJECTED, interruption_error
 from microos.event._groups import delivery
 from microos.event._groups.attempts import Attempt
-from microos.event._messages.transient import MessageBus
+from microos.event._messages.transient import MessageBus, MessageSubscriber
 from tests.support.app import SETTINGS
 
 
@@ -163,9 +163,9 @@ def test_a_job_that_is_cancelled_ends_only_with_the_thread_that_it_was_awaiting(
 def test_an_attempt_checks_its_session_and_starts_its_timeout_when_its_turn_comes(
     is_session_lost: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Attempt, "_incoming_call", lambda attempt: attempt.deadline)
+    monkeypatch.setattr(Attempt, "_incoming_call", lambda attempt, _: attempt.deadline)
     handler = AsyncMock()
-    runner = Mock(subscriber=Mock(handler=handler, timeout=4.0), now=lambda: 3.0)
+    runner = Mock(subscriber=Mock(MessageSubscriber, handler=handler, timeout=4.0), now=lambda: 3.0)
     runner.session.peek_lost.return_value = "expired" if is_session_lost else ""
     attempt = Attempt(runner, Mock(), Mock(), deadline=4.0)
 
