@@ -11,7 +11,7 @@ from microos import Service
 from microos._base import limits
 from microos.errors import ConflictError, RejectedError, UnauthorizedError
 from tests.support.scenarios.policies import SETTINGS
-from tests.support.scenarios.webhooks import received, register, subscriptions
+from tests.support.scenarios.webhooks import received, register, subscriptions, wait_received
 from tests.support.simulator.http_server import ReceivedRequest, SimulatedHttpServer, set_addresses
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -68,9 +68,7 @@ def test_events_wait_whenever_the_owner_may_not_receive_them() -> None:
             await node.auth.accounts.update(
                 "ann", disabled=False, scopes=[REGISTER, READ, "orders"]
             )
-            await cluster.wait_until(
-                lambda change=change: str(change) in received(server), within=30
-            )
+            await wait_received(cluster, server, str(change))
 
         set_addresses(cluster, "points", "10.8.0.1")
         assert await is_withheld("rebound")

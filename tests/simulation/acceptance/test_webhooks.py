@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.support.scenarios.webhooks import received, register, subscriptions
+from tests.support.scenarios.webhooks import received, register, subscriptions, wait_received
 from tests.support.simulator.http_server import ReceivedRequest, SimulatedHttpServer
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -62,7 +62,10 @@ def test_events_keep_their_order_and_attempts_while_instances_and_members_fail(s
 
 def test_a_failing_event_blocks_its_key_until_it_is_a_dead_letter() -> None:
     async def scenario(cluster: Cluster) -> None:
-        failures = [500, b"HTTP/1.1 307 private\r\nlocation: /private\r\n\r\nprivate"]
+        failures: list[int | bytes] = [
+            500,
+            b"HTTP/1.1 307 private\r\nlocation: /private\r\n\r\nprivate",
+        ]
 
         async def respond(request: ReceivedRequest) -> int | bytes:
             is_poison = request.body and json.loads(request.body)["data"] == "poison"
@@ -125,7 +128,7 @@ def test_a_member_that_cannot_reach_the_service_hands_its_partitions_over() -> N
 
         for count in range(1, 9):  # One event at a time, so no streak of failing keys builds up.
             await cluster[0].events.topic("order.placed", int).publish(count, key=str(count))
-            await cluster.wait_until(lambda count=count: len(received(server)) == count, within=30)
+            await wait_received(cluster, server, count)
 
         assert {line.node for line in cluster.logged("event.consumer_ejected")} == {"n1"}
 

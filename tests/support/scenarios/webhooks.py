@@ -18,7 +18,7 @@ def subscriptions(**changes: Any) -> list[dict[str, Any]]:
 
 
 async def register(cluster: Cluster, server: SimulatedHttpServer, **changes: Any) -> None:
-    arguments = {
+    arguments: dict[str, Any] = {
         "service": "points",
         "url": server.url,
         "health": "/healthz",
@@ -27,6 +27,10 @@ async def register(cluster: Cluster, server: SimulatedHttpServer, **changes: Any
         "secret": SECRET,
     }
     await cluster.ask(0, "register", **arguments | changes)
+
+
+async def wait_received(cluster: Cluster, server: SimulatedHttpServer, value: object) -> None:
+    await cluster.wait_until(lambda: value in received(server), within=30)
 
 
 def received(server: SimulatedHttpServer) -> list[Any]:
