@@ -18,7 +18,7 @@ No header can grant additional access. The token is sent in the `Authorization` 
 servers don't log, and never in a URL's path or query. `Basic` authentication is also accepted,
 because browsers and curl use it to send the credentials embedded in the URL that `microos console
 --api` prints. Browsers restrict those credentials to the URL's port, whereas a cookie would be sent
-to every port on the host.
+to every port on the host. Traefik's path also takes an account's secret (`http/_application.py`).
 """
 
 from __future__ import annotations

@@ -218,7 +218,6 @@ def check_the_console(shop: Deployment) -> None:
         # Pointing at a service dims all that have no edge to it.
         points = page.locator(".map a[href='#/services/points']")
         expect(page.locator(".map a[aria-label*='consumed by points']")).to_be_visible()
-        page.screenshot(path="/tmp/map.png")
 
         def has_edge_from_rewards() -> bool:
             points.hover()
@@ -228,6 +227,5 @@ def check_the_console(shop: Deployment) -> None:
         eventually(has_edge_from_rewards, "the map has the edge")
 
         page.evaluate("id => { location.hash = '#/traces/' + id }", trace_id)
-        expect(page.locator(".waterfall")).to_contain_text("rewards.tier")
-        expect(page.locator(".waterfall")).to_contain_text("points")
-        page.screenshot(path="/tmp/trace.png")
+        expect(page.locator(".waterfall")).to_contain_text("rewards tier handler")
+        expect(page.locator(".waterfall")).to_contain_text("points GET /customers/ann call")
