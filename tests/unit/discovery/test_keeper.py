@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import Any
 
 import pytest
 import trio
@@ -23,7 +24,7 @@ CLIENT_RING = Settings.local(ring={"participate": False}).ring
 
 
 async def register(cluster: Cluster, id: str, url: str, service: str = "points") -> None:
-    check = {"health": f"/{id}", "interval": INTERVAL}
+    check: dict[str, Any] = {"health": f"/{id}", "interval": INTERVAL}
     await cluster.ask(0, "register", service=service, id=id, url=url, **check)
 
 
@@ -36,12 +37,12 @@ async def expect(cluster: Cluster, within: float, **health: str) -> None:
 
 
 def keeper_of(cluster: Cluster, id: str) -> int:
-    ids = [node.id for node in cluster.nodes]
+    ids = [node._kernel.node_id for node in cluster.nodes]
     return ids.index(rank_nodes(("points", id), ids)[0])
 
 
 def last_change(cluster: Cluster) -> int:
-    return cluster[cluster.leader()]._kernel.log.group.state_machines.changed_at[NUMBER]
+    return cluster[cluster.leader()]._kernel.log.require_member().state_machines.changed_at[NUMBER]
 
 
 async def hang(request: ReceivedRequest) -> int:
@@ -60,7 +61,7 @@ def test_failed_instances_leave_the_rotation_within_two_intervals_whoever_checks
         await register(cluster, "last", last.url)
         await expect(cluster, 1.0, **dict.fromkeys(ids, "passing"), last="passing")
         created = [each for each in cluster[0].discovery.history() if each.kind == "created"]
-        assert {each.after.health for each in created} == {"critical"}
+        assert {each.after.health for each in created if each.after} == {"critical"}
 
         written = last_change(cluster)
         many.requests.clear()
@@ -121,7 +122,12 @@ def test_a_ttl_only_expires_when_the_renewals_stop(seed: int) -> None:
         entry = (keeper + 1) % 3
 
         async def renew_for(seconds: int) -> None:
-            request = {"service": "points", "id": "a", "url": "http://10.9.0.1", "ttl": 4.0}
+            request: dict[str, Any] = {
+                "service": "points",
+                "id": "a",
+                "url": "http://10.9.0.1",
+                "ttl": 4.0,
+            }
             for _ in range(seconds):
                 with suppress(MicroosError):
                     await cluster.ask(entry, "register", timeout=1.0, **request)
@@ -240,7 +246,6 @@ def test_a_registered_instance_gets_none_of_the_work_of_a_node() -> None:
 
         await register(cluster, "a", "http://10.9.0.2", service="unchecked")
         with pytest.raises(UnavailableError, match="are all critical"):
-            async with cluster[0].router.select("unchecked"):
-                pass
+            cluster[0].router.select("unchecked")
 
     run_cluster(scenario, 2, services=lambda number: [points] * number)

@@ -80,7 +80,16 @@ def test_the_command_line_and_the_http_api_register_instances(port: int, tmp_pat
             assert send("PUT", json={**body, "ttl": 30}).status_code == 422
             assert send("PUT", json={**body, "url": "http://10.0.0.1"}).status_code == 403
             assert send("PUT", json=body).status_code == 200
-            cli = partial(terminal.microos, MICROOS_DATA_DIR=str(daemon.data))
+
+            def cli(*arguments: str) -> None:
+                ended = terminal.microos(
+                    *arguments,
+                    MICROOS_SECRET=secret,
+                    MICROOS_CLUSTER=CLUSTER,
+                    MICROOS_DATA_DIR=str(daemon.data),
+                )
+                assert ended.returncode == 0, ended.stderr
+
             cli("register", "billing", url, "--version", "2", "--ttl", "10m")
             eventually(lambda: passing() == ["0", "1", "2"], "all three instances pass")
 
@@ -96,4 +105,5 @@ def test_external_service_needs_an_http_url(url: str) -> None:
 
 
 def test_external_service_without_a_port_uses_the_default_of_its_scheme() -> None:
-    assert microos.Service.external("billing", "https://billing")._external.address.port == 443
+    server = microos.Service.external("billing", "https://billing")._external
+    assert server is not None and server.address.port == 443
