@@ -93,7 +93,8 @@ def test_the_command_line_and_the_http_api_register_instances(port: int, tmp_pat
             cli("register", "billing", url, "--version", "2", "--ttl", "10m")
             eventually(lambda: passing() == ["0", "1", "2"], "all three instances pass")
 
-            assert [send("DELETE").status_code for _ in range(2)] == [200, 404]
+            removed = [send("DELETE").json()["data"] for _ in range(2)]
+            assert removed == [{"service": "billing", "id": "a"}, None]
             cli("deregister", "billing", f"localhost:{port}")
             eventually(lambda: passing() == ["0"], "two instances are gone")
 
