@@ -75,7 +75,7 @@ class SimulatedHttpServer:
 
 def set_addresses(cluster: Cluster, name: str, *ips: str) -> None:
     """Make a host name resolve to these addresses."""
-    cluster._hub.names[name] = list(ips)
+    cluster._hub.names[name] = ips
 
 
 async def _receive(stream: ByteStream) -> ReceivedRequest | None:

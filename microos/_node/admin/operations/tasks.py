@@ -115,7 +115,7 @@ async def enqueue(
             raise UncertainError(
                 f"task {name} may or may not have been enqueued; repeating the request is safe "
                 "only if it has an idempotency key",
-                **error.facts,
+                id=error.facts.get("id"),
             ) from error
     return EnqueuedTask(handle.id, handle.created)
 
