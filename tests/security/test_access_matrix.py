@@ -429,6 +429,9 @@ RESOURCES = [
             lambda node: node.metrics.cluster("microos_ready"),
             lambda node: node.call(microos.remote("microos.statistics", returns=Any), node="n0"),
             lambda node: node.call(microos.remote("microos.describe", returns=Any), node="n0"),
+            lambda node: node.call(
+                microos.remote("microos.contract", returns=str), "shop", node=f"n{HOLDER}"
+            ),
         ],
         {"health": {}},
         is_data=False,
@@ -527,7 +530,7 @@ SCOPE_ONLY = """
     metrics metrics.cluster history db db.traffic db.deregister event.delete_group event.retention
     config.validate dashboard.cluster dashboard.overview dashboard.metrics
     dashboard.changes dashboard.service_map dashboard.findings dashboard.application_metrics kv.move
-    dashboard.services dashboard.service dashboard.nodes dashboard.raft traefik
+    dashboard.services dashboard.service dashboard.nodes dashboard.raft traefik contracts
     forget.service forget.node forget.history forget.events prometheus.targets register deregister
 """.split()  # noqa: SIM905
 """Admin operations that return no application data. Only their scope and their rule are checked."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from typing import Any
 
 import pytest
 import trio
@@ -284,7 +285,8 @@ def test_a_namespace_merges_secrets_and_never_falls_back_because_of_a_denial() -
             assert (await config.read_latest("bank")).value == {"user": "shop", "key": "test"}
         assert (await live.read_latest("bank.key")).value == "live"
         client.value("bank.user", str)
-        client.value("bank.host", str | None)
+        optional: Any = str | None
+        client.value("bank.host", optional)
         assert [error.path for error in await client.check("bank", {"host": 1})] == ["bank.host"]
 
         async with client.watch("bank.key") as keys:
