@@ -75,7 +75,10 @@ class DeclaredInstance:
             return False
         # The newest declaration decides, so that the version follows a deployment and its rollback.
         deciding = [each for each in current.declarers if declaring_owner(each[0]) == current.owner]
-        return self._declarer not in deciding[-1:] or current.request() == self._request.request()
+        return (
+            self._declarer not in deciding[-1:]
+            or current.as_requested() == self._request.as_requested()
+        )
 
     async def _update(self) -> None:
         if self._is_withdrawn:

@@ -65,7 +65,7 @@ class _KeptInstance:
 
     revision: int
     renewed_at: float
-    orphaned_at: float
+    wanted_at: float
     """The last time at which the instance didn't look abandoned."""
     is_committing: bool = False
 
@@ -173,10 +173,18 @@ class RegistrationKeeper:
                 # Each instance has its own phase, which spreads the checks over the interval.
                 interval = registration.interval
                 phase = interval * xxh3(encode(key)) / 2**64
+                # The extra millisecond keeps a rounding error from repeating a period.
                 periods = (started_at - phase + 0.001) // interval
                 await self._clock.sleep_until(phase + (periods + 1) * interval)
 
     async def _check(self, registration: Registration) -> HealthVerdict:
+        try:
+            return await self._request_health(registration)
+        except Exception as error:
+            # A registration is durable, so raising would stop each keeper in turn, again and again.
+            return self._verdict(registration, f"the check raised {type(error).__name__}")
+
+    async def _request_health(self, registration: Registration) -> HealthVerdict:
         from microos._kernel.net.http_client import HttpRequestError
 
         deadline = self._clock.now() + _check_timeout(registration)
@@ -253,7 +261,7 @@ class RegistrationKeeper:
                 # Renewals may have failed through no fault of the instances.
                 for kept in self._kept.values():
                     kept.renewed_at = now
-                    kept.orphaned_at = now
+                    kept.wanted_at = now
             else:
                 self._sweep(now)
         self._is_sweeping = False
@@ -270,7 +278,7 @@ class RegistrationKeeper:
             # checked one, so we need a sign that the cause isn't an outage of the whole service.
             is_dispensable = registration.ttl or registration.service in reachable_services
             if registration.state != "critical" or registration.declarers or not is_dispensable:
-                kept.orphaned_at = now
+                kept.wanted_at = now
             change = None if kept.is_committing else self._due_change(registration, kept, now)
             if change is not None:
                 kept.is_committing = True
@@ -282,7 +290,7 @@ class RegistrationKeeper:
         age = now - kept.renewed_at
         if stopped := self._stopped_declarers(registration, age):
             return DropDeclarers(registration.key, stopped, self._registry.audit_context(""))
-        if now - kept.orphaned_at > self._kernel.settings.discovery.deregister_after:
+        if now - kept.wanted_at > self._kernel.settings.discovery.deregister_after:
             context = self._registry.audit_context("")
             return RemoveOrphan(registration.key, registration.revision, context)
         if registration.state == "critical":

@@ -32,6 +32,9 @@ PORTS = {"http": 80, "https": 443}
 
 DEFAULT_INTERVAL = 10.0
 
+_PATH = re.compile(r"/[\w!$-/:;=?@~]*", re.ASCII)
+"""The characters that RFC 3986 allows in a path and its query."""
+
 RegistrationKey = tuple[str, str]
 """A service's name and an instance's ID."""
 
@@ -116,10 +119,21 @@ class Registration(msgspec.Struct, frozen=True, omit_defaults=True):
             return self.url
         return f"http://{Address(self.verified_ip, self.address.port)}{parts.path}"
 
-    def request(self) -> "Registration":
+    def as_requested(self) -> "Registration":
         """Return only the fields that the registrant has chosen."""
-        vouched = replace(self, owner="", is_admin=False, verified_ip="", machine="", declarers=())
-        return replace(vouched, owner_scopes=None, revision=0, state="unknown", note="", since=0.0)
+        return replace(
+            self,
+            owner="",
+            is_admin=False,
+            verified_ip="",
+            machine="",
+            declarers=(),
+            owner_scopes=None,
+            revision=0,
+            state="unknown",
+            note="",
+            since=0.0,
+        )
 
 
 def declaring_owner(node_id: str) -> str:
@@ -200,7 +214,7 @@ def validate(request: Registration) -> None:
                 f"characters, got {text[:200]!r}"
             )
 
-    if not re.fullmatch(r'(/[!"$-~]*)?', request.health):
+    if request.health and not _PATH.fullmatch(request.health):
         raise ValueError("health: expected a percent-encoded path such as /healthz")
     _check_period("interval", request.interval)
     if request.ttl:
@@ -213,7 +227,7 @@ def _check_subscriptions(request: Registration) -> None:
         signing_key(request.secret)
     for each in request.subscriptions:
         check_name("a group name", each.group)
-        if not re.fullmatch(r"/[\w!$-/:;=?@~]*", each.path, re.ASCII):
+        if not _PATH.fullmatch(each.path):
             raise ValueError("subscriptions: expected a percent-encoded path such as /events")
     if len({each.group for each in request.subscriptions}) < len(request.subscriptions):
         raise ValueError("subscriptions: each one needs a group of its own")

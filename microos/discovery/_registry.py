@@ -100,6 +100,8 @@ class Registry:
         access.require_scope("register", REGISTER_PREFIX + request.service)
         validate(request)
         check_name("an instance ID", request.id)
+        if request.service != request.service.lower():
+            raise ValueError("expected a lowercase service name, because it serves as a host name")
         if bool(request.health) == bool(request.ttl):
             raise ValueError("expected either health, a path to check, or ttl, but not both")
 
@@ -148,7 +150,7 @@ class Registry:
         """Return only what a registrant may choose, along with the machine of a loopback URL."""
         machine = request.machine or machine_at(self._kernel.local.address)
         is_local = is_loopback_host(request.address.host)
-        return replace(request.request(), machine=machine if is_local else "")
+        return replace(request.as_requested(), machine=machine if is_local else "")
 
     async def verify(self, registration: Registration, deadline: float) -> list[str]:
         """Resolve the host, and return its IP addresses, starting with the one in use.

@@ -80,7 +80,7 @@ class RegistrationChanged(msgspec.Struct, frozen=True):
     key: RegistrationKey
 
 
-class _RegistryState(msgspec.Struct, frozen=True, array_like=True):
+class _RegistrationsState(msgspec.Struct, frozen=True, array_like=True):
     registrations: tuple[Registration, ...] = ()
     audit: AuditSnapshot | None = None
 
@@ -88,27 +88,27 @@ class _RegistryState(msgspec.Struct, frozen=True, array_like=True):
 Command = Register | Deregister | HealthVerdict | RemoveOrphan | DropDeclarers
 
 
-class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistryState]):
+class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistrationsState]):
     """The registrations. A command's result says whether it changed one."""
 
     number = NUMBER
     name = "registrations"
 
     def __init__(self) -> None:
-        self.load(_RegistryState())
+        self.load(_RegistrationsState())
 
-    def load(self, state: _RegistryState) -> None:
+    def load(self, state: _RegistrationsState) -> None:
         self.registrations = {each.key: each for each in state.registrations}
         self.audit = AuditTrail(limits.REGISTRATION_AUDIT_RECORDS, state.audit)
 
-    def dump(self) -> _RegistryState:
-        return _RegistryState(tuple(self.registrations.values()), self.audit.snapshot())
+    def dump(self) -> _RegistrationsState:
+        return _RegistrationsState(tuple(self.registrations.values()), self.audit.snapshot())
 
     def check(self) -> None:
         assert len(self.registrations) <= limits.REGISTRATIONS_MAX
         self.audit.check()
 
-    def projection(self, access: Authorizer) -> _RegistryState:
+    def projection(self, access: Authorizer) -> _RegistrationsState:
         client_id = current_client()
         shows_notes = access.has_scope("health", "microos:service:read")
         visible = [
@@ -116,7 +116,7 @@ class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistryState]):
         ]
         may_audit = access.has_scope("audit", ADMIN_READ)
         audit = self.audit.tail(PROJECTION_AUDIT_RECORDS) if may_audit else None
-        return _RegistryState(tuple(visible), audit)
+        return _RegistrationsState(tuple(visible), audit)
 
     def is_urgent_for(self, client_id: str) -> bool:
         return False
@@ -157,7 +157,7 @@ class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistryState]):
             return False
         elif isinstance(command, HealthVerdict):
             self.registrations[key] = _judged(old, command)
-        elif old.state == "critical":
+        elif isinstance(command, RemoveOrphan) and old.state == "critical":
             self._remove(old, command.context, position, "it stayed critical")
         events.append(RegistrationChanged(key))
         return self.registrations.get(key) is not old
@@ -189,7 +189,7 @@ class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistryState]):
             new = replace(new, state="unknown", note="", since=time)
         self.registrations[new.key] = replace(new, revision=position)
 
-        if old is None or (old.request(), old.owner) != (new.request(), new.owner):
+        if old is None or (old.as_requested(), old.owner) != (new.as_requested(), new.owner):
             target = "/".join(new.key)
             self.audit.append(
                 command.context.record(position, "register instance", target, new.url)

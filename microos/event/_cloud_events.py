@@ -6,7 +6,7 @@ Unlike parsing, this doesn't need the CloudEvents SDK, so the console and webhoo
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime  # det: formats a given time
+from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import quote
 

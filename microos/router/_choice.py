@@ -103,6 +103,7 @@ class SelectedInstance:
         """The position among the call's attempts."""
         self._is_last = True
         if earlier and earlier[-1]._span is not None:
+            # The failed attempt hasn't ended the call yet, so this one takes over its span.
             failed = earlier[-1]
             failed._is_last = False
             self._span = failed._span

@@ -148,7 +148,7 @@ class WebhookForwarder:
         """Return the usable recipients that may read an event, or None to skip it.
 
         Only a wildcard's event can be skipped, and `may_read` then logs the denial. An owner who
-        has lost the subscription itself has no say, so that its events wait.
+        has lost the subscription itself has no say, so the result may be empty, and the event waits.
         """
         readers: dict[str, Recipient] = {}
         verdicts = set()
@@ -158,7 +158,8 @@ class WebhookForwarder:
                 verdicts.add(is_readable)
                 if is_readable:
                     readers |= usable
-        return None if verdicts == {False} else readers
+        are_all_denied = verdicts == {False}
+        return None if are_all_denied else readers
 
     async def _post(
         self, choice: SelectedInstance, recipient: Recipient, stored: StoredEvent

@@ -109,7 +109,6 @@ class TaskReading(msgspec.Struct, frozen=True, array_like=True):
     tasks: list[TaskStatus] = []
     selected: list[SelectedTask] = []
     last_serial: int = 0
-    is_known: bool = False
 
     # The summary.
     counts: list[TaskCounts] = []
@@ -128,6 +127,9 @@ class TaskReading(msgspec.Struct, frozen=True, array_like=True):
     """Seconds since an ID was last forgotten early."""
     forgotten_age: float = 0.0
     """How many seconds earlier that ID's task had finished."""
+
+    is_known: bool = False
+    """The answer to `FindFunction`."""
     workers: dict[str, tuple[str, ...]] = {}
     """Node names by function. One function stands for all of its service's with those workers."""
     failing_workers: dict[str, tuple[str, ...]] = {}

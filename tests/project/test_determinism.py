@@ -22,6 +22,8 @@ EXEMPT = {
     "_kernel/net/shared_loopback.py": ("*", "real sockets"),
     "_kernel/net/local.py": ("*", "real sockets of the command line"),
     "_base/security/user_credential.py": ("*", "real files; the simulator passes its own key"),
+    "_kernel/net/http_client.py": ("*", "OpenSSL, which only real servers need"),
+    "event/_cloud_events.py": ("*", "formats the time that an event already has"),
     "_kernel/net/tls.py": ("*", "OpenSSL; its handshakes are random but have a constant size"),
     "_kernel/storage/system.py": ("*", "real files and the writing thread"),
     "_kernel/storage/lmdb_tables.py": ("*", "real files"),

@@ -60,6 +60,7 @@ async def account(cluster: Cluster, name: str, scope: str) -> str:
         {"labels": {str(number): "x" * 100 for number in range(100)}},
         {"version": "\x1b[2J"},
         {"health": "@evil/"},
+        {"health": "/a\\b"},
         {"health": "/ HTTP/1.1\r\n"},
         {"interval": 0.01},
         {"ttl": float("nan")},
@@ -182,3 +183,16 @@ def test_an_untrusted_client_only_declares_and_judges_what_is_its_own() -> None:
 
     services = [[shared], [shared, local]]
     run_cluster(scenario, 2, settings=SETTINGS, first=0, services=services.__getitem__)
+
+
+@pytest.mark.slow
+def test_traefik_is_not_sent_to_what_an_untrusted_client_announces() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await admission.form_cluster(cluster)
+        await join_client(cluster, 3, "points")
+        cluster[3].discovery.announce("points", labels={"url": OUTSIDE, "traefik.enable": "true"})
+        await cluster.wait_until(lambda: bool(cluster[0].discovery.instances("points")), within=30)
+
+        assert "services" not in (await cluster.ask(0, "traefik"))["http"]
+
+    run_cluster(scenario, 4, settings=SETTINGS, first=0)

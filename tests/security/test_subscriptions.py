@@ -99,6 +99,8 @@ def test_a_subscription_cannot_take_or_alter_the_group_of_others() -> None:
         await cluster.wait_until(lambda: mailed == [1], within=30)
         with pytest.raises(UnauthorizedError, match="another service"):
             await subscribe(subscriptions=subscriptions(group="mailer.send"))
+        with pytest.raises(UnauthorizedError, match="both handlers and registered"):
+            await subscribe(service="mailer", subscriptions=subscriptions(group="mailer.send"))
 
         await subscribe()
         with pytest.raises(UnauthorizedError, match="another service"):

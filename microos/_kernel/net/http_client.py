@@ -15,7 +15,7 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
-import ssl  # det: only real servers speak HTTPS
+import ssl
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol, cast

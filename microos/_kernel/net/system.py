@@ -49,6 +49,9 @@ _EXHAUSTED = (errno.ENOBUFS, errno.ENOMEM)
 _PROPAGATED_ERRNOS = (errno.EBADF, errno.EINVAL, errno.ENOTSOCK, errno.EMFILE, errno.ENFILE)
 """The errors that `accept` propagates: an invalid listener, or too many open files."""
 
+ALL_LOOKUPS_MAX = 512
+"""The most concurrent lookups of all names together, of which registrations can add thousands."""
+
 LOOKUPS_MAX = 4
 """Maximum threads per process that look up one name, including those of nodes that have closed."""
 
@@ -314,6 +317,9 @@ class SystemNetwork:
         # Passing a string would load the IDNA codec, even for an IP address.
         name = host.encode() if host.isascii() else host
         thread_name = f"microos-dns {host}"
+        running = sum(thread.name.startswith("microos-dns ") for thread in threading.enumerate())
+        if running >= ALL_LOOKUPS_MAX:
+            raise OSError(errno.EAGAIN, "too many DNS lookups are waiting for an answer")
         # Poll, because the threads may belong to other event loops, which may have ended.
         while _count_threads(thread_name) >= LOOKUPS_MAX:  # noqa: ASYNC110
             await trio.sleep(EXHAUSTED_BACKOFF)

@@ -97,7 +97,6 @@ class _ConsumerState(msgspec.Struct, array_like=True):
     """The sequence number of the consumer's last offset commit."""
     is_stopping: bool = False
     fitness: ConsumerFitness = ConsumerFitness()
-    is_forwarding: bool = False
 
 
 class ConsumerGroup(msgspec.Struct, array_like=True):
@@ -123,6 +122,8 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     """
     is_orphan: bool = False
     """Whether its last holder was revoked, and nobody has joined it since."""
+    is_forwarded: bool = False
+    """Whether its events go to registered instances instead of handlers."""
 
     def is_charged_to(self, machine_id: str, service: str) -> bool:
         """Return whether the group counts toward the limits of a service or its machine, if any."""
@@ -254,7 +255,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             return
         state = group.consumer(consumer)
         if state is None:  # A consumer may repeat its command.
-            state = _ConsumerState(body.node, body.client_id, is_forwarding=body.is_forwarding)
+            state = _ConsumerState(body.node, body.client_id)
             group.consumers.append((consumer, state))
         state.fitness = body.fitness
         if group.is_untrusted and machine_id not in group.holders:
@@ -287,6 +288,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             service=body.service,
             is_untrusted=bool(body.client_id) or body.is_forwarding,
             since=body.since,
+            is_forwarded=body.is_forwarding,
         )
         self.groups[body.group] = group
         self.failures[body.group] = GroupFailures(FailuresSnapshot())
@@ -303,10 +305,14 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 f"consumer group {body.group!r} belongs to another service; use a different group "
                 "name, or delete the group with `microos event delete-group`"
             )
+        # The right to register an instance must not give away the events of a service's handlers.
+        if group.is_forwarded != body.is_forwarding:
+            raise UnauthorizedError(
+                f"consumer group {body.group!r} cannot serve both handlers and registered "
+                "instances; use a different group name"
+            )
         # Forwarders leave by themselves once a registration has changed their topics.
-        has_fixed_topics = any(
-            not (body.only_reserves and state.is_forwarding) for _, state in group.consumers
-        )
+        has_fixed_topics = group.consumers and not body.only_reserves
         if has_fixed_topics and set(group.patterns) != set(body.patterns):
             # Each event is delivered to only one consumer in the group, so it would be lost if that
             # consumer weren't subscribed to the event's topic.

@@ -555,10 +555,8 @@ class GroupConsumer:
     async def reserve_group(self) -> None:
         """Create the group without joining it, or raise the error that would reject a join."""
         group = self._groups.state_machine.groups.get(self.declared.group)
-        if group is None or (group.service, group.patterns) != (
-            self._service,
-            self.declared.patterns,
-        ):
+        wanted = self._service, self.declared.patterns
+        if group is None or not group.is_forwarded or (group.service, group.patterns) != wanted:
             join = self._join_command(await self._store.end())
             command = msgspec.structs.replace(join, only_reserves=True)
             await self._kernel.log.execute(GroupStateMachine, command, timeout=TIMEOUT)

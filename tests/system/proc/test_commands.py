@@ -311,6 +311,8 @@ task list
 task list mailer.send --state failed
 task schedules
 task enqueue mailer.send [1] --delay 1h --idempotency-key k --allow-unknown
+register billing http://127.0.0.1:1 --id b --ttl 1h
+deregister billing b --yes
 task bulk retry mailer.send failed --yes
 keygen
 backup {file}

@@ -46,6 +46,7 @@ DESTRUCTIVE = {
     *("account delete", "account recover", "token revoke", "config delete", "kv delete"),
     *("db delete", "db deregister", "event delete-group", "event retention", "event skip"),
     *("event discard", "task cancel", "task delete", "task bulk", "kv move", "forget events"),
+    "deregister",
 }
 
 

@@ -11,6 +11,7 @@ import trio
 import microos
 from microos import Service, Settings
 from microos._node.internals import features_of
+from microos.discovery._registration import Registration
 from microos.discovery._registry import rank_nodes
 from microos.discovery._state_machine import NUMBER, HealthVerdict, RegistryStateMachine
 from microos.errors import ConflictError, MicroosError, RejectedError, UnavailableError
@@ -249,3 +250,19 @@ def test_a_registered_instance_gets_none_of_the_work_of_a_node() -> None:
             cluster[0].router.select("unchecked")
 
     run_cluster(scenario, 2, services=lambda number: [points] * number)
+
+
+def test_a_keeper_survives_a_check_that_raises_and_forgives_its_own_pause() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        invalid = Registration("points", "a", "http://10.9.0.1", health="/a\\b", is_admin=True)
+        await cluster.ask(0, "register", service="points", id="b", url="http://10.9.0.2", ttl=4.0)
+        await cluster[0]._features.registry._store(invalid, 5.0)
+
+        cluster.pause(0, 7.0)
+        await cluster.sleep(9.0)
+
+        await expect(cluster, 0.1, a="critical", b="passing")
+        assert len(cluster.logged("discovery.instance_critical")) == 1
+
+    run_cluster(scenario, 1)

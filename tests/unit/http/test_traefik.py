@@ -1,4 +1,4 @@
-"""What Traefik is told, and who may ask. `test_node_behind_traefik.py` runs the real one."""
+"""What Traefik is told, and who may ask."""
 
 from __future__ import annotations
 
@@ -38,7 +38,8 @@ def test_traefik_gets_the_splits_of_the_services_that_opt_in() -> None:
         eventually(lambda: weights() == [500_000, 500_000], "the canary is left out")
 
         hostile, web = configuration()["routers"].values()
-        assert hostile["rule"].count("`") == web["rule"].count("`")
+        assert "Host(" not in hostile["rule"]
+        assert "PathRegexp" in hostile["rule"] and "PathRegexp" not in web["rule"]
         (server,) = configuration()["services"][hostile["service"]]["loadBalancer"]["servers"]
         assert server["preservePath"]
         assert "routers" not in configuration("?routers=false")

@@ -95,7 +95,7 @@ def test_the_command_line_and_the_http_api_register_instances(port: int, tmp_pat
 
             removed = [send("DELETE").json()["data"] for _ in range(2)]
             assert removed == [{"service": "billing", "id": "a"}, None]
-            cli("deregister", "billing", f"localhost:{port}")
+            cli("deregister", "--yes", "billing", f"localhost:{port}")
             eventually(lambda: passing() == ["0"], "two instances are gone")
 
 

@@ -80,7 +80,7 @@ async def register(
 
     Examples:
         microos register billing http://10.0.2.9:8080 --health /healthz
-        microos register billing http://10.0.2.9:8080 --id billing-1 --version 1.4 --ttl 30s
+        microos register billing http://10.0.2.9:8080 --id billing-1 --ttl 30s
     """
     address = parse_address(service, url)
     request = Registration(
@@ -106,6 +106,7 @@ async def register(
     mutates=True,
     http="DELETE /services/{service}/instances/{id}",
     not_found=if_empty("service {service!r} has no registered instance {id!r}"),
+    confirm="instance {id} of {service} will get no more requests or events",
     show="deregistered instance {id} of {service}",
 )
 async def deregister(

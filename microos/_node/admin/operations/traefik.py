@@ -98,12 +98,20 @@ async def configuration(node: Node, routers: bool = True) -> TraefikConfiguratio
             strip = f"strip-{name}"
             http.middlewares[strip] = TraefikMiddleware(strip_prefix={"prefixes": [f"/{name}"]})
             http.routers[name] = TraefikRouter(
-                rule=f"Path(`/{name}`) || PathPrefix(`/{name}/`)",
+                rule=_rule(name, servers),
                 priority=1,  # The lowest, so that the operator's own routers always win.
                 service=name,
                 middlewares=[strip, RETRY],
             )
     return TraefikConfiguration(http)
+
+
+def _rule(name: str, servers: Sequence[TraefikServer]) -> str:
+    rule = f"Path(`/{name}`) || PathPrefix(`/{name}/`)"
+    if not any(each.preserve_path for each in servers):
+        return rule
+    # Traefik passes `..%2f` on, and a server that decodes it would leave its base path.
+    return f"({rule}) && !PathRegexp(`(?i)([.]|%2e){{2}}`)"
 
 
 def _weighted_servers(
