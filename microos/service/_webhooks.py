@@ -148,7 +148,7 @@ class WebhookForwarder:
         """Return the usable recipients that may read an event, or None to skip it.
 
         Only a wildcard's event can be skipped, and `may_read` then logs the denial. An owner who
-        has lost the subscription itself has no say, so the result may be empty, and the event waits.
+        has lost the subscription itself has no say, so an empty result makes the event wait.
         """
         readers: dict[str, Recipient] = {}
         verdicts = set()

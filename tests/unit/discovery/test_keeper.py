@@ -258,6 +258,7 @@ def test_a_keeper_survives_a_check_that_raises_and_forgives_its_own_pause() -> N
         invalid = Registration("points", "a", "http://10.9.0.1", health="/a\\b", is_admin=True)
         await cluster.ask(0, "register", service="points", id="b", url="http://10.9.0.2", ttl=4.0)
         await cluster[0]._features.registry._store(invalid, 5.0)
+        await cluster.sleep(1.0)
 
         cluster.pause(0, 7.0)
         await cluster.sleep(9.0)
