@@ -50,6 +50,9 @@ COMMIT_TIMEOUT = 5.0
 GOSSIP_GRACE = 10.0
 """Seconds for which a registration may name a process that gossip hasn't reported yet."""
 
+REPLACEMENT_GRACE = 20.0
+"""Seconds by which a checked `Service.external` outlives the last trusted node that declared it."""
+
 PAUSE_MIN = 2.0
 """A sweep that is this many seconds late shows that the keeper may have missed renewals."""
 
@@ -277,7 +280,11 @@ class RegistrationKeeper:
             # An instance with a TTL returns with its next renewal. Nobody would bring back a
             # checked one, so we need a sign that the cause isn't an outage of the whole service.
             is_dispensable = registration.ttl or registration.service in reachable_services
-            if registration.state != "critical" or registration.declarers or not is_dispensable:
+            is_abandoned = registration.state == "critical" and is_dispensable
+            if registration.declarers:
+                stopped = self._stopped_declarers(registration, now - kept.renewed_at)
+                is_abandoned = stopped == registration.declarers
+            if not is_abandoned:
                 kept.wanted_at = now
             change = None if kept.is_committing else self._due_change(registration, kept, now)
             if change is not None:
@@ -289,6 +296,12 @@ class RegistrationKeeper:
     ) -> _Change | None:
         age = now - kept.renewed_at
         if stopped := self._stopped_declarers(registration, age):
+            # A web server keeps its socket while it replaces all of the workers that declare it.
+            is_last = stopped == registration.declarers
+            is_serving = registration.health and registration.state == "passing"
+            may_wait = registration.is_admin and now - kept.wanted_at < REPLACEMENT_GRACE
+            if is_last and is_serving and may_wait:
+                return None
             return DropDeclarers(registration.key, stopped, self._registry.audit_context(""))
         if now - kept.wanted_at > self._kernel.settings.discovery.deregister_after:
             context = self._registry.audit_context("")

@@ -132,14 +132,15 @@ class Readiness(msgspec.Struct, frozen=True):
     """The part of the summary that is about failing checks."""
 
 
-def _check_result_of(registration: Registration) -> CheckResult:
+def _check_result_of(registration: Registration, *, is_stale: bool) -> CheckResult:
     name = "ttl" if registration.ttl else "http"
+    stale_note = f"it was {registration.state} when this node lost contact with the leader"
     return CheckResult(
         registration.service,
         name,
         node=registration.id,
-        state=registration.state,
-        note=registration.note,
+        state="unknown" if is_stale else registration.state,
+        note=stale_note if is_stale else registration.note,
         time=registration.since,
         is_registered=True,
     )
@@ -301,7 +302,7 @@ class HealthReports:
             if service in ("", result.service)
         ]
         checks += [
-            _check_result_of(each)
+            _check_result_of(each, is_stale=self._kernel.log.is_stale)
             for each in self._registry.registrations.values()
             if service in ("", each.service) and (each.health or each.ttl)
         ]

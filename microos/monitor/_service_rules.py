@@ -83,6 +83,7 @@ def _check_health(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             state = "critical" if service.critical else "degraded"
             is_registered = any(each.is_registered for each in snapshot.instances.get(name, ()))
             noun = "instance" if is_registered else "node"
+            retired = ", and `microos deregister` for any that you have retired" if is_registered else ""
             yield Finding(
                 "health_check",
                 "critical" if service.critical else "warning",
@@ -91,7 +92,7 @@ def _check_health(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 problem=f"service {name} is {state} on "
                 f"{pluralize(service.critical or service.warning, noun)}"
                 + _describe_checks(snapshot, name),
-                advice=f"run `microos health {name}`",
+                advice=f"run `microos health {name}`{retired}",
             )
 
 

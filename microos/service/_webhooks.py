@@ -190,7 +190,8 @@ class WebhookForwarder:
         except (HttpRequestError, ValueError) as error:
             raise RemoteError(f"{subject} failed: {error}") from None
         if not is_acknowledged:
-            raise RemoteError(f"{subject} returned status {status}")
+            advice = "; check its webhook secret" if status in (401, 403) else ""
+            raise RemoteError(f"{subject} returned status {status}{advice}")
 
     def _render(self, stored: StoredEvent, group: str) -> tuple[str, bytes]:
         """Return a delivery's ID and body."""

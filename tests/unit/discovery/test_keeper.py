@@ -143,6 +143,8 @@ def test_a_ttl_only_expires_when_the_renewals_stop(seed: int) -> None:
         await renew_for(12)
         cluster.partition([0], [1], [2])
         await renew_for(5)
+        (check,) = (await cluster[entry].monitor.checks(timeout=0.1)).checks
+        assert check.state == "unknown"
         cluster.heal()
         await renew_for(10)
         cluster.crash(keeper, silent=True)
@@ -267,3 +269,24 @@ def test_a_keeper_survives_a_check_that_raises_and_forgives_its_own_pause() -> N
         assert len(cluster.logged("discovery.instance_critical")) == 1
 
     run_cluster(scenario, 1)
+
+
+@pytest.mark.slow
+def test_a_server_stays_listed_while_the_workers_that_declare_it_are_replaced() -> None:
+    def services(number: int) -> list[Service]:
+        return [Service.external("points", "http://10.9.0.1:8080", health="/")] if number else []
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await SimulatedHttpServer(cluster, "10.9.0.1").start()
+        for number in (1, 2):
+            await cluster.open(number, client=True, data_dir=None, ring=CLIENT_RING)
+            await cluster[number].wait_ready(10.0)
+            await cluster.stop(number)
+            await cluster.sleep(15.0)
+
+        changes = cluster[0].discovery.history("points")
+        assert [each.kind for each in changes] == ["changed", "created"]
+        await expect(cluster, 10.0)
+
+    run_cluster(scenario, 3, seeds=1, first=1, services=services)

@@ -58,7 +58,7 @@ export function FailingChecks({ checks }) {
         }
       </td>
       <td class="mono" style="white-space:pre-wrap;overflow-wrap:anywhere">${note}</td>
-      <td class="n mid dim">${formatAge(time * 1000)}</td>
+      <td class="n mid dim">${is_registered ? "–" : formatAge(time * 1000)}</td>
     </tr>
   `;
   return (
