@@ -22,7 +22,6 @@ from microos._base.types import (
     registered_id,
 )
 from microos._base.urls import redact_url
-from microos.discovery._record import is_internal
 from microos.errors import ConflictError, LimitError
 
 NODE_PREFIX = "http:"
@@ -191,6 +190,8 @@ def check_name(what: str, name: str) -> None:
 
 def validate(request: Registration) -> None:
     """Raise `ValueError` or `LimitError` unless a request, apart from its ID, is well formed."""
+    from microos.discovery._record import is_internal  # The CLI must not load trio with it.
+
     service = request.service
     check_name("a service name", service)
     if is_internal(service) or service.startswith(("microos:", "db.")):

@@ -83,7 +83,9 @@ def _check_health(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             state = "critical" if service.critical else "degraded"
             is_registered = any(each.is_registered for each in snapshot.instances.get(name, ()))
             noun = "instance" if is_registered else "node"
-            retired = ", and `microos deregister` for any that you have retired" if is_registered else ""
+            retired = (
+                ", and `microos deregister` for any that you have retired" if is_registered else ""
+            )
             yield Finding(
                 "health_check",
                 "critical" if service.critical else "warning",

@@ -62,11 +62,12 @@ def test_general_scopes_include_those_of_commands() -> None:
 
 def test_the_scopes_of_an_application_grant_no_operation() -> None:
     access = Authorizer("shop", lambda rejected: None)
-    lookalikes = frozenset(scope.removeprefix("microos:") for scope in PLATFORM_SCOPES)
+    scopes = [*PLATFORM_SCOPES, "microos:register:SERVICE"]
+    lookalikes = frozenset(scope.removeprefix("microos:") for scope in scopes)
 
     for each in operations().values():
         if each.scope:
-            assert each.scope in PLATFORM_SCOPES
+            assert each.scope in scopes
             ann = Actor(Identity("ann", lookalikes), kind="http")
             with on_behalf_of(ann), pytest.raises(UnauthorizedError):
                 access.require_scope(each.resource, each.scope)
