@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.proc, pytest.mark.slow]
 SHOP = Path(__file__).parents[3] / "examples" / "shop"
 SECRET = format_key(bytes(32))
 SERVICES = {
-    "orders": ["find", "history", "place"],
+    "orders": ["find", "history", "pay", "place"],
     "stock": ["fill", "left", "products", "reservations", "settle", "take"],
 }
 
