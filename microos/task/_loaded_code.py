@@ -68,13 +68,13 @@ def release_of(code: dict[str, ModuleStamp]) -> list[tuple[str, ModuleStamp]]:
     """Return the stamps that the workers of one release have in common.
 
     Servers and microos load their submodules on demand, and an upgrade rewrites a whole package.
-    Whether microos loads LMDB depends on what a worker finds in its directory.
+    Whether microos loads LMDB or h11 depends on what a worker finds in its directory or cluster.
     """
     return [
         (name, stamp)
         for name, stamp in sorted(code.items())
         if not (_is_library(name, stamp.path) and name.rpartition(".")[0] in code)
-        and name != "lmdb"
+        and name not in ("h11", "lmdb")
     ]
 
 

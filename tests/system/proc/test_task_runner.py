@@ -224,7 +224,7 @@ def test_a_replaced_runner_waits_rather_than_load_newer_code_than_the_server(sit
 
     # The runner has the standing of its workers.
     (site.path / "sick").touch()
-    site.wait_for_finding("tasks such as shop.work")
+    site.wait_for_finding("tasks such as shop.fees")
 
 
 @pytest.mark.parametrize("is_trusted", [True, False], ids=["trusted", "untrusted"])
