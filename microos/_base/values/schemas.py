@@ -187,7 +187,7 @@ def is_finite(default: object) -> bool:
 
 def without_modules(type_name: str) -> str:
     """Return `Page[Item]` for `shop.Page[shop.Item]`."""
-    return re.sub(r"[\w<>]+\.(?=[\w<])", "", type_name)
+    return re.sub(r"(?<![\w<>])[\w<>]+\.(?=[\w<])", "", type_name)
 
 
 def enum_schema(cls: type[Enum], values: list[Any]) -> Schema:
