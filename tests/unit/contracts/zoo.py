@@ -111,7 +111,7 @@ class Awkward(msgspec.Struct):
 
     date: dt.date
     list: tuple[int, ...]
-    Color: Color
+    Level: Color
     copy: int
     model_config: int
     _id: int
