@@ -210,6 +210,11 @@ class ShutdownSequence:
 
         # A call that has no response when its link closes is uncertain, even if it never started.
         await self._transport.links.stop_accepting(timeout)
+        # A new link's first calls may arrive in several reads. They are held until the caller has
+        # sent its clock, which comes after the last of them.
+        held_until = self._clock.now() + timeout
+        while self._transport.calls.has_held_calls() and self._clock.now() < held_until:
+            await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
         self._transport.calls.reject_unstarted()
         await self._transport.links.bye(timeout)
 

@@ -133,6 +133,8 @@ def test_a_node_drops_its_leases_and_resynchronizes(role: str, voters: int, new_
 
         if role == "learner":  # Until it notices, its commands go straight to the leader.
             while not notices(cluster):
+                if not cluster[0].discovery.instances("orders"):
+                    healed_at = cluster.now  # It can't notice before it has reconnected.
                 assert cluster.now - healed_at < 5.0
                 with suppress(microos.NoQuorumError):
                     assert (await node.config.read_latest("price", timeout=0.1)).value == 10
@@ -142,7 +144,11 @@ def test_a_node_drops_its_leases_and_resynchronizes(role: str, voters: int, new_
         assert await node.config.set("after", 1, timeout=10.0) == 1
         assert (await node.config.read_latest("price")).value == 10
         assert not node.config.read("price").is_stale
-        await node.kv.bucket("carts", int).put_many({"ann": 1, "bob": 2}, timeout=10.0)
+        carts = node.kv.bucket("carts", int)
+        if role == "untrusted":  # Only a request reveals that a link leads to a crashed owner.
+            with suppress(microos.UncertainError):
+                await carts.put_many({"ann": 0, "bob": 0}, timeout=10.0)
+        await carts.put_many({"ann": 1, "bob": 2}, timeout=10.0)
         assert await cluster[0].kv.bucket("carts", int).get("ann") == 1
         await cluster.wait_until(lambda: seen["key"] == [10, 0, 10], 5.0)
         await cluster.wait_until(lambda: seen["events"] == ["abandoned", "current"], 5.0)
