@@ -2,7 +2,7 @@
 
 from typing import Annotated
 
-from fastapi import Depends, FastAPI
+from fastapi import Depends, FastAPI, HTTPException
 from pydantic import BaseModel, Field
 
 from microos.auth import Identity
@@ -10,7 +10,6 @@ from microos.http import requires
 from microos.integrations.fastapi import NodeDep, install
 from shop import orders, stock
 from shop.models import Cart, Order, Product
-from shop.payment_client import Receipt
 
 app = FastAPI(title="Shop")
 install(app)
@@ -45,11 +44,33 @@ async def place_order(cart: Cart, customer: Customer, node: NodeDep) -> Order:
     return await node.call(orders.place, cart, customer=customer.name)
 
 
-@app.post("/orders/{order_id}/payment")
-async def pay_for_order(order_id: str, customer: Customer, node: NodeDep) -> Receipt:
-    return await node.call(orders.pay, order_id, customer=customer.name)
-
-
 @app.get("/orders")
 async def list_orders(customer: Customer, node: NodeDep) -> list[Order]:
     return await node.call(orders.history, customer=customer.name)
+
+
+async def own_order(order_id: str, customer: Customer, node: NodeDep) -> Order:
+    order = await node.call(orders.find, order_id)
+    if order is None or order.customer != customer.name:
+        raise HTTPException(404, f"you have no order {order_id!r}")
+    return order
+
+
+OwnOrder = Annotated[Order, Depends(own_order)]
+
+
+@app.post("/orders/{order_id}/checkout", status_code=202)
+async def start_checkout(order: OwnOrder, node: NodeDep) -> None:
+    await node.call(orders.start_checkout, order.id)
+
+
+@app.get("/orders/{order_id}/checkout")
+async def show_checkout(order: OwnOrder, node: NodeDep) -> dict[str, str]:
+    status = await node.tasks.get(f"checkout-{order.id}", orders.checkout).status()
+    return {"state": status.state}
+
+
+@app.delete("/orders/{order_id}/checkout", status_code=202)
+async def cancel_checkout(order: OwnOrder, node: NodeDep) -> None:
+    if not await node.tasks.get(f"checkout-{order.id}", orders.checkout).cancel():
+        raise HTTPException(409, "the checkout has already ended")

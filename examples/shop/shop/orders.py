@@ -41,17 +41,26 @@ async def place(cart: Cart, customer: str) -> Order:
     return order
 
 
-@service.rpc(idempotent=True, raises=[payment_client.CardDeclined])
-async def pay(order_id: str, customer: str) -> payment_client.Receipt:
-    """Pay for an order. Payment is another team's service, which we only know by its client."""
+@service.task
+async def checkout(order: Order) -> payment_client.Receipt:
+    """Charge for an order and ship it. If this fails or is cancelled, both are undone."""
+    task = microos.current_task()
+    # Each compensation comes first, because a step can take effect without returning.
+    await task.on_failure("refund", payment_client.refund, order.id)
+    receipt = await task.step("charge", payment_client.charge, order.id, order.total_cents)
+    await task.on_failure("recall", stock.recall, order.id)
+    await task.step("ship", stock.ship, order.id)
+    return receipt
+
+
+@service.rpc(idempotent=True)
+async def start_checkout(order_id: str) -> None:
+    """Start an order's checkout, unless it already has one."""
     order = await find(order_id)
-    if order is None or order.customer != customer:
-        raise microos.RejectedError(f"you have no order {order_id!r}")
-    try:
-        return await payment_client.charge(order.id, order.total_cents)
-    except payment_client.CardDeclined as error:
-        logger.warning("payment declined", order=order.id, limit=error.limit_cents)
-        raise
+    # A task's ID is only remembered for a day, so an old order could get a second checkout.
+    if order is None or order.placed < datetime.now(UTC) - timedelta(hours=12):
+        raise microos.RejectedError(f"there is no recent order {order_id!r}; place a new one")
+    await microos.current_node().tasks.enqueue(checkout, order, id=f"checkout-{order.id}")
 
 
 @service.rpc(idempotent=True)

@@ -32,11 +32,17 @@ async def charge(order_id: str, cents: int) -> Receipt:
     raise NotImplementedError
 
 
+@microos.remote("payment.refund", task=True)
+async def refund(order_id: str) -> None:
+    """Undo an order's charge, if there is one, and refuse any that is still on its way."""
+    raise NotImplementedError
+
+
 PAYMENT_CHARGED: Final = "payment.charged"
 PaymentChargedEvent: TypeAlias = Receipt
 __microos_contract__: dict[str, Any] = {
     "service": "payment",
     "endpoints": {"charge": {"idempotent": True}},
-    "tasks": {},
+    "tasks": {"refund": {"attempts": 1000, "timeout": 600.0}},
     "events": {"payment.charged": PaymentChargedEvent},
 }

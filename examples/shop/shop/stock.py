@@ -1,4 +1,4 @@
-"""The stock service, which keeps a shelf for each item in a durable bucket."""
+"""The stock service, which keeps a shelf for each item in a durable bucket, and ships orders."""
 
 from datetime import UTC, datetime
 
@@ -27,6 +27,15 @@ class Shelf(BaseModel):
     price_cents: int = 0
     reserved: dict[str, Reservation] = {}
     """The recent orders by ID, so that a retried order takes nothing more."""
+
+
+class Parcel(BaseModel):
+    is_shipped: bool = False
+    is_recalled: bool = False
+
+
+def parcels() -> Bucket[Parcel]:
+    return microos.current_node().kv.bucket("parcels", Parcel, durable=True)
 
 
 def shelves() -> Bucket[Shelf]:
@@ -97,3 +106,25 @@ async def settle(reservation: Reservation, *, sold: bool) -> None:
         return shelf
 
     await shelves().update(reservation.item, settled, initial=Shelf())
+
+
+@service.rpc(idempotent=True)
+async def ship(order_id: str) -> None:
+    """Record an order as shipped. A real shop would hand it to a carrier."""
+
+    def shipped(parcel: Parcel) -> Parcel:
+        if parcel.is_recalled:
+            raise microos.ConflictError(f"the order {order_id!r} has been recalled")
+        return Parcel(is_shipped=True)
+
+    await parcels().update(order_id, shipped, initial=Parcel())
+
+
+@service.task(attempts=1000, max_crashes=100, max_interruptions=100)
+async def recall(order_id: str) -> None:
+    """Undo an order's shipment, if there is one, and refuse any that is still on its way."""
+
+    def recalled(parcel: Parcel) -> Parcel:
+        return Parcel(is_shipped=parcel.is_shipped, is_recalled=True)
+
+    await parcels().update(order_id, recalled, initial=Parcel())

@@ -21,13 +21,18 @@ from microos.testing import eventually, fake
 from shop import mail, orders, payment_client, stock
 
 
-def charge(order_id: str, cents: int) -> payment_client.Receipt:
+async def charge(order_id: str, cents: int) -> payment_client.Receipt:
     if cents > 3000:
         raise payment_client.CardDeclined("too much", limit_cents=3000)
+    if order_id.startswith("stuck"):
+        stuck.add(order_id)
+        await asyncio.Event().wait()
     return payment_client.Receipt(order_id=order_id, cents=cents)
 
 
-payment = fake(payment_client, charge=charge)
+stuck: set[str] = set()
+refunded: set[str] = set()
+payment = fake(payment_client, charge=charge, refund=lambda order_id: refunded.add(order_id))
 
 
 @pytest.fixture
@@ -84,12 +89,50 @@ async def test_no_item_is_sold_twice(ann: AsyncClient) -> None:
     assert sorted(each.status_code for each in responses) == [201] * 5 + [409] * 3
 
 
-async def test_a_payment_is_accepted_up_to_the_limit(ann: AsyncClient) -> None:
-    small = (await ann.post("/orders", json={"item": "book"})).json()
-    large = (await ann.post("/orders", json={"item": "book", "count": 3})).json()
+async def check_out(customer: AsyncClient, **cart: object) -> tuple[str, str]:
+    """Order books and start the checkout. Return the order's ID and the checkout's URL."""
+    order = (await customer.post("/orders", json={"item": "book", **cart})).json()
+    url = f"/orders/{order['id']}/checkout"
+    assert (await customer.post(url)).status_code == 202
+    return order["id"], url
 
-    assert (await ann.post(f"/orders/{small['id']}/payment")).json()["cents"] == 1200
-    assert (await ann.post(f"/orders/{large['id']}/payment")).status_code == 402
+
+async def test_a_checkout_charges_and_ships(node: Node, ann: AsyncClient) -> None:
+    order_id, url = await check_out(ann)
+
+    receipt = await node.tasks.get(f"checkout-{order_id}", orders.checkout).result(timeout=30.0)
+
+    assert receipt.cents == 1200
+    assert await stock.parcels().get(order_id) == stock.Parcel(is_shipped=True)
+    assert (await ann.delete(url)).status_code == 409
+    assert (await ann.get(url)).json() == {"state": "succeeded"}
+
+
+async def test_a_declined_checkout_ships_nothing(ann: AsyncClient) -> None:
+    order_id, url = await check_out(ann, count=3)
+
+    await asyncio.to_thread(eventually, lambda: order_id in refunded, "the checkout is undone")
+
+    assert (await ann.get(url)).json() == {"state": "failed"}
+    assert await stock.parcels().get(order_id) is None
+
+
+async def test_a_cancelled_checkout_is_refunded(ann: AsyncClient) -> None:
+    order_id, url = await check_out(ann, id=f"stuck-{uuid4().hex}")
+    await asyncio.to_thread(eventually, lambda: order_id in stuck, "the charge has arrived")
+
+    assert (await ann.delete(url)).status_code == 202
+
+    await asyncio.to_thread(eventually, lambda: order_id in refunded, "the checkout is undone")
+    assert (await ann.get(url)).json() == {"state": "cancelled"}
+
+
+async def test_a_checkout_is_private(node: Node, ann: AsyncClient) -> None:
+    order = await node.call(orders.place, Cart(item="book"), "bob@example.com")
+    await node.call(orders.start_checkout, order.id)
+
+    for method in ("POST", "GET", "DELETE"):
+        assert (await ann.request(method, f"/orders/{order.id}/checkout")).status_code == 404
 
 
 async def test_bad_credentials_are_rejected(

@@ -917,17 +917,23 @@ def features(number: int) -> Outcome:
     return _nodes(config, plan)
 
 
-def tasks(number: int) -> Outcome:
+def tasks(number: int, sagas_ns: int = 0) -> Outcome:
     """Run tasks, cron and delayed events through a failover, a partition and a blackout."""
     config, _ = draw(number, 3, 22, "node")
     config = _without_random_faults(config, timeout=0.5)
     config.store, config.tasks_ns, config.ttl = None, SECOND // 4, 2.0
+    config.sagas_ns = sagas_ns
     plan = [
         Fault(3 * SECOND, "crash", {"node": LEADER, "for_ns": SECOND}),
         Fault(6 * SECOND, "isolate", {"node": LEADER, "for_ns": 3 * SECOND}),
         *(Fault(10 * SECOND, "crash", {"node": node, "for_ns": SECOND}) for node in range(3)),
     ]
     return _nodes(config, plan)
+
+
+def sagas(number: int) -> Outcome:
+    """Add steps and compensations to the `tasks` scenario."""
+    return tasks(number, sagas_ns=SECOND // 2)
 
 
 def shared_directory(number: int) -> Outcome:

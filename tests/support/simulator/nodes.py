@@ -60,6 +60,7 @@ from tests.support.simulator.workloads.node_link import LinkChecker, LinkUsers
 from tests.support.simulator.workloads.node_near_cache import SINGLE_WRITER_KEYS, NearCacheUsers
 from tests.support.simulator.workloads.node_platform_event import subscribe_to_platform_events
 from tests.support.simulator.workloads.node_release import ReleaseUsers
+from tests.support.simulator.workloads.node_saga import SagaUsers
 from tests.support.simulator.workloads.node_store import StoreWorkload, service_of
 from tests.support.simulator.workloads.node_task import TaskUsers
 from tests.support.simulator.workloads.node_update import UpdateChecker, UpdateUsers
@@ -197,10 +198,12 @@ class NodesSimulation(Layer):
         # A retry that the fastest clock has scheduled may have to wait for the slowest one.
         skew = int((self._latest_time() - now) * SECOND)
         deadline = self.sim.now + FINISH_WITHIN + skew
-        while (pending := self._checker.tasks.pending(now)) and self.sim.now < deadline:
+        tasks, sagas = self._checker.tasks, self._checker.sagas
+        while (tasks.pending(now) or sagas.pending()) and self.sim.now < deadline:
             self.sim.after(CHECK_EVERY, (elapsed := trio.Event()).set)
             await elapsed.wait()
-        self._checker.tasks.final(pending)
+        sagas.final()
+        tasks.final(tasks.pending(now))
 
     def _latest_time(self) -> float:
         """Return an upper bound for the Unix times that any clock has shown."""
@@ -402,6 +405,10 @@ class NodesSimulation(Layer):
         tasks = TaskUsers(self, process, self._checker.tasks) if self.config.tasks_ns else None
         if tasks is not None:
             tasks.declare(shop)
+        sagas = None
+        if tasks is not None and self.config.sagas_ns:
+            sagas = SagaUsers(self, process, self._checker.sagas)
+            sagas.declare(shop)
 
         def is_over() -> bool:
             return self.sim.now >= self.network.horizon or machine.end_requested.is_set()
@@ -428,6 +435,8 @@ class NodesSimulation(Layer):
                     nursery.start_soon(UpdateUsers(self, node, process, self._updates).run)
                 if tasks is not None:
                     nursery.start_soon(tasks.run, node)
+                if sagas is not None:
+                    nursery.start_soon(sagas.run, node)
                 if self.config.interventions_ns:
                     nursery.start_soon(intervene, self, node, process)
                 if self.config.logins_ns:

@@ -204,6 +204,8 @@ class Config(msgspec.Struct, kw_only=True):
 
     tasks_ns: int = 0
     """Mean think time of the workload of tasks, cron and delayed events, or 0 to disable it."""
+    sagas_ns: int = 0
+    """Likewise for sagas, which only run beside that workload."""
 
     impatience: float = 0.0
     """The fraction of operations with a very short timeout. Unless it is 0, slow updates run."""
@@ -299,6 +301,7 @@ def draw(
         config.interventions_ns = chance.choice((0, _log_uniform(chance, SECOND // 5, 2 * SECOND)))
         chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/tasks")
         config.tasks_ns = chance.choice((0, _log_uniform(chance, SECOND // 4, 2 * SECOND)))
+        config.sagas_ns = chance.choice((0, _log_uniform(chance, SECOND // 2, 2 * SECOND)))
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/impatience")
     config.impatience = chance.choice((0.0, 0.2, 0.6))
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/regions")

@@ -14,6 +14,7 @@ import json
 import math
 import os
 import sys
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 
 import microos
@@ -75,13 +76,13 @@ class Commands:
         return self._lease.token
 
 
-async def main() -> None:
+async def main(make_commands: Callable[[microos.Node, AsyncExitStack], object]) -> None:
     lines = asyncio.StreamReader(limit=1 << 20)
     protocol = asyncio.StreamReaderProtocol(lines)
     await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, sys.stdin)
     services = [echo] if "serve" in sys.argv else []
     async with microos.aio.open(*services) as node, AsyncExitStack() as stack:
-        commands = Commands(node, stack)
+        commands = make_commands(node, stack)
         async for line in lines:
             name, *arguments = json.loads(line)
             try:
@@ -92,4 +93,4 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main())
+    asyncio.run(main(Commands))

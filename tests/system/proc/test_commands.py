@@ -28,8 +28,8 @@ pytestmark = [pytest.mark.proc, pytest.mark.slow]
 SHOP = Path(__file__).parents[3] / "examples" / "shop"
 SECRET = format_key(bytes(32))
 SERVICES = {
-    "orders": ["find", "history", "pay", "place"],
-    "stock": ["fill", "left", "products", "reservations", "settle", "take"],
+    "orders": ["find", "history", "place", "start_checkout"],
+    "stock": ["fill", "left", "products", "reservations", "settle", "ship", "take"],
 }
 
 Run = Callable[..., Ended]

@@ -47,6 +47,7 @@ from tests.support.simulator.checkers.linearizability import LoggedOperation, re
 from tests.support.simulator.checkers.membership import MembershipChecker
 from tests.support.simulator.checkers.platform_events import PlatformEventChecker
 from tests.support.simulator.checkers.raft import LogChecker
+from tests.support.simulator.checkers.sagas import SagaChecker
 from tests.support.simulator.checkers.tasks import TaskChecker
 from tests.support.simulator.checkers.workers import WorkerChecker
 from tests.support.simulator.member import EPOCH
@@ -102,6 +103,7 @@ class NodesChecker(LogChecker):
         self.workers = workers
         self.events = EventChecker(sim, groups, platform.stored)
         self.tasks = TaskChecker(sim, self.oracle, tasks, self.events, latest_time)
+        self.sagas = SagaChecker(sim, self.oracle, tasks)
         self.auth = AuthChecker(sim)
         self.features = features
         self._gossip = MembershipChecker(sim, gossip.reconnect_timeout)
@@ -176,6 +178,7 @@ class NodesChecker(LogChecker):
         self.platform.committed(done)
         self.events.committed(entry, done)
         self.tasks.committed(done)
+        self.sagas.committed()
         if self.kv is not None:
             self.kv.moved(self.ring.state)
         for state_machine, event in done.events:
