@@ -36,8 +36,9 @@ from microos._node.startup.open import opener
 from microos._node.startup.supervision import supervise
 from microos.service._service import Service
 from microos.settings import Settings
+from microos.task._current import current_task
 
-__all__ = ["LazyNode", "Node", "current_node", "lazy", "open"]
+__all__ = ["LazyNode", "Node", "current_node", "current_task", "lazy", "open"]
 __dir__ = dir_of_exports(globals())
 
 

@@ -866,6 +866,30 @@ class Lock:
         traceback: TracebackType | None,
     ) -> None: ...
 
+class CurrentTask:
+    id: str
+    name: str
+    attempt: int
+
+    @overload
+    def step(
+        self,
+        name: str,
+        function: Callable[P, Coroutine[Any, Any, R]],
+        /,
+        *arguments: P.args,
+        **keywords: P.kwargs,
+    ) -> R: ...
+    @overload
+    def step(
+        self, name: str, function: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
+    ) -> R: ...
+    def on_failure(
+        self, name: str, task: Callable[P, Any], /, *arguments: P.args, **keywords: P.kwargs
+    ) -> None: ...
+    def idempotency_key(self, step: str | None = ...) -> str: ...
+    def report_progress(self, fraction: float, message: str = ...) -> None: ...
+
 class Tasks:
     @overload
     def enqueue(
@@ -985,6 +1009,7 @@ class Traces:
 class LazyNode(Node):
     def close(self) -> None: ...
 
+def current_task() -> CurrentTask: ...
 def open(
     *services: Service,
     seeds: Sequence[str] = ...,

@@ -301,7 +301,8 @@ class UnauthorizedError(RejectedError):
 class ConflictError(RejectedError):
     """A conditional write failed because the value or document is not at the expected version.
 
-    `reason` is `version`, `exists` or `absent`.
+    `reason` is `version`, `exists` or `absent`, or `compensation` if a change to a task would
+    break its saga.
 
     Example:
         >>> version = await node.config.set("orders.limit", 10)
@@ -359,7 +360,8 @@ class RemoteError(MicroosError):
 class LeaseLostError(MicroosError):
     """The lock was lost during its critical section, so another process may hold it by now.
 
-    `reason` is `expired`, `revoked` or `stopping`.
+    `reason` is `expired`, `revoked` or `stopping`. A task's attempt also gets this error, as
+    `revoked`, if it may no longer store a step or a compensation.
 
     Example:
         >>> try:

@@ -54,6 +54,8 @@ FUNCTIONS = {
 }
 """The module's functions and their return types. Parameters are copied from `microos.open`."""
 
+CURRENT_TASK = "def current_task() -> CurrentTask: ..."
+
 LAZY = "class LazyNode(Node):\n    def close(self) -> None: ..."
 
 
@@ -93,7 +95,7 @@ def stub() -> str:
         signature = _method(functions["current_node" if name == "current_node" else "open"])
         signature.name, signature.returns = name, ast.parse(result, mode="eval").body
         signatures.append(ast.unparse(signature))
-    rest = "\n\n".join([LAZY, *signatures])
+    rest = "\n\n".join([LAZY, CURRENT_TASK, *signatures])
     imports = _imports(modules, {**classes, OPEN: rest}, names)
     return _formatted("\n".join([HEAD, *imports, VARIABLES, *classes.values(), rest]))
 

@@ -497,6 +497,11 @@ CLIENT_DECLARATIONS_MAX = 16_384
 """The number of functions that an untrusted machine's workers declare, summed over the workers."""
 CLIENT_ATTEMPTS_MAX = 4096
 """The number of tasks that an untrusted machine runs at once. One entry may take them all back."""
+TASK_STEPS_MAX = 1000
+TASK_COMPENSATIONS_MAX = 100
+"""What one task may store. Together, their results and arguments may take `TASK_VALUE_MAX`."""
+TASK_STEP_NAME_LENGTH = 128
+
 TASK_PROGRESS_LENGTH = 200
 TASK_RATE_MIN = 1e-7
 TASK_RATE_MAX = 1e6

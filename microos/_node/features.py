@@ -192,7 +192,7 @@ def build_features(
     buckets, kv = _build_store(kernel)
 
     # Background tasks.
-    task_store = TaskStore(kernel)
+    task_store = TaskStore(kernel, front_ends)
     task_inspector = TaskInspector(task_store, locks, discovery)
     task_auditor = TaskAuditor(kernel)
     tasks = Tasks(task_store, TaskResults(task_store), task_inspector)

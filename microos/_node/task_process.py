@@ -393,7 +393,9 @@ class _TaskProcess:
                 task_modules.update(message.task_modules)
                 assignment = message.assignment
                 function = functions_by_name[assignment.name]
-                attempt = LocalAttempt(kernel, function, assignment, parent, is_in_child=True)
+                attempt = LocalAttempt(
+                    features.task_store, function, assignment, parent, is_in_child=True
+                )
                 end = await attempt.run()
                 await self._report(end)
 

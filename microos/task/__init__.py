@@ -8,6 +8,7 @@
 | The Raft log | `_state_machine.py`, with `_table.py`, `_placement.py` and `_dependencies.py` |
 | The leader | `_timer.py` reports the time, `_delayed_events.py` publishes |
 | A worker | `_worker.py` takes `_assignments.py`, and runs `_attempt.py` or `_process_pool.py` |
+| Sagas | `_steps.py` runs steps in a worker, and `_sagas.py` stores them in the Raft log |
 | One elected worker | `_cron_ticker.py` enqueues the ticks that `_cron.py` computes |
 """
 

@@ -16,12 +16,12 @@ from microos._base import limits
 from microos._base.codec import Decoder
 from microos._base.security.access import current_client
 from microos._kernel.consensus.ask_member.queries import MemberQuery
-from microos.task._record import Number, id_of
+from microos.task._record import Number, TaskOrigin, id_of
 from microos.task._store import POLL_WAIT, TaskStore
 from microos.task._worker_table import WorkerRecord
 
 RESPONSE_BYTES = 4 * limits.MIB
-"""The size of the arguments after which a response leaves further tasks to the next poll."""
+"""The size of the tasks after which a response leaves further ones to the next poll."""
 
 
 class Assignment(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -39,6 +39,11 @@ class Assignment(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_strict: bool = False
     """Whether to decline the task if it has unknown fields, because other code may know them."""
     was_declined: bool = False
+    origin: TaskOrigin = (0, 0.0)
+    steps: dict[str, bytes] = {}
+    """The results that earlier attempts have stored, by step."""
+    compensations: list[str] = []
+    """The names of the compensations that they have registered."""
 
 
 class PollAssignments(msgspec.Struct, frozen=True, array_like=True):
@@ -115,7 +120,7 @@ class AssignmentFeed:
             return WorkerNews(is_registered=False)
 
         news = WorkerNews(is_registered=True, position=self._applied())
-        argument_bytes = 0
+        task_bytes = 0
         for fence, attempt in worker.attempts.items():
             if attempt.is_cancelled:
                 if fence not in request.stopping:  # The worker hasn't heard of this yet.
@@ -123,13 +128,13 @@ class AssignmentFeed:
                     news.cancelled.append(Assignment(id_of(attempt.key), name, fence))
             elif fence <= request.accepted:
                 pass  # The worker has this attempt already.
-            elif argument_bytes >= RESPONSE_BYTES:
+            elif task_bytes >= RESPONSE_BYTES:
                 # A full response takes no further attempt, however small. The worker acknowledges
                 # only its highest fencing number, so it would never get one that we skip.
                 pass
             else:
                 task = self._state_machine.tasks[attempt.key]
-                argument_bytes += len(task.payload)
+                task_bytes += len(self._state_machine.tasks.state.records[attempt.key])
                 assignment = Assignment(
                     id=id_of(attempt.key),
                     name=task.name,
@@ -143,6 +148,9 @@ class AssignmentFeed:
                     is_strict=self._state_machine.workers.may_be_strict(
                         task, attempt.function, self._state_machine.uptime
                     ),
+                    origin=task.origin,
+                    steps={each.name: each.data for each in task.steps},
+                    compensations=[each.name for each in task.compensations],
                 )
                 news.assigned.append(assignment)
         return news

@@ -6,6 +6,7 @@ A child process runs its attempts with this module too, while its parent watches
 from __future__ import annotations
 
 from math import inf
+from threading import Lock
 from typing import NamedTuple, Protocol
 
 import trio
@@ -19,13 +20,14 @@ from microos._base.telemetry.span import TASK_ID
 from microos._base.values.secrets import without_marker
 from microos._kernel.calls.incoming import NO_METADATA, IncomingCall
 from microos._kernel.execution.portal.activity import Activity
-from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError, RejectedError, RemoteError
 from microos.rpc.failure import error_to_frame
 from microos.task._assignments import Assignment
 from microos.task._commands import AttemptOutcome
 from microos.task._current import CurrentTask, RetryLater, running_attempt
 from microos.task._function import BoundTask
+from microos.task._steps import AttemptSteps
+from microos.task._store import TaskStore
 
 CANCELLATION_GRACE = 5.0
 """Seconds that a cancelled `async def` function may take to exit before it counts as overdue."""
@@ -108,7 +110,7 @@ class LocalAttempt:
 
     def __init__(
         self,
-        kernel: Kernel,
+        store: TaskStore,
         function: BoundTask,
         assignment: Assignment,
         listener: AttemptListener,
@@ -120,8 +122,12 @@ class LocalAttempt:
         """Whether the function is a `def` function, and so runs in a thread."""
         self.is_strict = assignment.is_strict
         self.was_declined = assignment.was_declined
-        self._kernel = kernel
-        self._clock = kernel.runtime.clock
+        self.has_ended = False
+        self.used_steps: AttemptSteps | None = None
+        self._creating_steps = Lock()
+        self._store = store
+        self._kernel = store.kernel
+        self._clock = store.kernel.runtime.clock
         self._function = function
         self._assignment = assignment
         self._listener = listener
@@ -146,6 +152,7 @@ class LocalAttempt:
 
     def stop(self, reason: str, *, has_lease: bool = True) -> None:
         self._stop_reason = reason
+        self.has_ended = True
         if self._scope is not None:
             self._scope.cancel()
 
@@ -263,8 +270,9 @@ class LocalAttempt:
             return AttemptEnd(outcome, retry_delay=cause.delay)
 
         # A rejection is final, whereas a failure is retried while the task has attempts left.
+        is_final = self.used_steps is not None and cause in self.used_steps.final_errors
         outcome = AttemptOutcome(
-            kind="rejected" if isinstance(error, RejectedError) else "failed",
+            kind="rejected" if is_final or isinstance(error, RejectedError) else "failed",
             error=describe_error(cause, limits.HANDLER_ERROR_LENGTH),
             data=_pack(error),
             traceback=self._function.endpoint.format_traceback(raised),
@@ -272,6 +280,12 @@ class LocalAttempt:
         return AttemptEnd(outcome, raised)
 
     # Called in the function's thread.
+
+    def steps(self) -> AttemptSteps:
+        with self._creating_steps:
+            if self.used_steps is None:
+                self.used_steps = AttemptSteps(self._store, self._assignment, self)
+            return self.used_steps
 
     def _note_start(self) -> None:
         self._has_started = True

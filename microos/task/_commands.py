@@ -23,6 +23,7 @@ from microos.task._schedules import AdvanceSchedule
 _Span = Annotated[bytes, msgspec.Meta(max_length=limits.EVENT_TRACE_CONTEXT_MAX)]
 _Value = Annotated[bytes, msgspec.Meta(max_length=limits.TASK_ENCODED_MAX)]
 _Label = Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)]
+_StepName = Annotated[str, msgspec.Meta(max_length=limits.TASK_STEP_NAME_LENGTH)]
 _Message = Annotated[str, msgspec.Meta(max_length=limits.HANDLER_ERROR_LENGTH)]
 _Rate = Annotated[float, msgspec.Meta(ge=limits.TASK_RATE_MIN, le=limits.TASK_RATE_MAX)]
 _Count = Annotated[int, msgspec.Meta(ge=1, le=1 << 32)]
@@ -176,6 +177,26 @@ class UpdateAttempt(msgspec.Struct, frozen=True, array_like=True, tag=8):
     is_overdue: bool
 
 
+class RecordStep(msgspec.Struct, frozen=True, array_like=True, tag=9):
+    id: TaskId
+    name: TaskName
+    fence: Number
+    step: _StepName
+    started: UnixTime
+    data: _Value
+
+
+class AddCompensation(msgspec.Struct, frozen=True, array_like=True, tag=10):
+    id: TaskId
+    name: TaskName
+    fence: Number
+    compensation: _StepName
+    function: TaskName
+    compensation_id: TaskId
+    """It is random, so that nobody can take it first."""
+    arguments: _Value
+
+
 TaskOperation = (
     EnqueueTask
     | DelayEvent
@@ -185,6 +206,8 @@ TaskOperation = (
     | PauseWorker
     | FinishAttempt
     | UpdateAttempt
+    | RecordStep
+    | AddCompensation
 )
 
 
@@ -240,6 +263,9 @@ Verdict = Literal[
     "overlapped",
     "too_many_ids",
     "deferred",
+    "stale",
+    "too_large",
+    "forbidden",
 ]
 """The outcome of an operation. A `deferred` one had no effect, and must be submitted again."""
 

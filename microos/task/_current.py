@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
 from numbers import Real
-from typing import Protocol
+from typing import Any, NamedTuple, ParamSpec, Protocol, TypeVar, overload
 
 from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
 from microos._base.telemetry.log_record import safe_str
 from microos._base.values.times import Duration, to_seconds
+from microos._kernel.execution.handle import Handle, any_thread
+
+P = ParamSpec("P")
+R = TypeVar("R")
 
 RETRY_DELAY_MAX = 365 * 86400.0
 
@@ -49,6 +54,22 @@ class RetryLater(Exception):
         self.delay = float(seconds)
 
 
+class FunctionCall(NamedTuple):
+    function: Callable[..., Any]
+    arguments: tuple[Any, ...]
+    keywords: dict[str, Any]
+
+
+class Steps(Protocol):
+    """Runs an attempt's steps (`_steps.py`)."""
+
+    def idempotency_key(self, step: str | None) -> str: ...
+    def step(self, name: str, call: FunctionCall) -> Any: ...
+    def on_failure(self, name: str, call: FunctionCall) -> Any: ...
+    async def cancel_stragglers(self) -> None: ...
+    def wait_for_stragglers(self) -> None: ...
+
+
 class RunningAttempt(Protocol):
     """The attempt that the running code belongs to. Its methods are thread-safe."""
 
@@ -58,7 +79,14 @@ class RunningAttempt(Protocol):
     is_strict: bool
     """See `Assignment.is_strict`."""
     was_declined: bool
+    has_ended: bool
+    """Whether the function has exited or been told to stop, so that no step may start."""
 
+    @property
+    def used_steps(self) -> Steps | None:
+        """What `steps` has returned, if anything. Most tasks needn't pay for that object."""
+
+    def steps(self) -> Steps: ...
     def set_progress(self, fraction: float, message: str) -> None: ...
     def note_ignored_field(self, problem: str) -> None: ...
     def note_return(self) -> None: ...
@@ -68,7 +96,7 @@ class RunningAttempt(Protocol):
 running_attempt: ContextVar[RunningAttempt | None] = ContextVar("microos_task", default=None)
 
 
-class CurrentTask:
+class CurrentTask(Handle):
     """The task that the running code belongs to, as returned by `current_task`.
 
     Don't instantiate this class yourself.
@@ -100,6 +128,88 @@ class CurrentTask:
     def __repr__(self) -> str:
         return f"<CurrentTask {self.name} {self.id}, attempt {self.attempt}>"
 
+    @overload
+    def step(
+        self,
+        name: str,
+        function: Callable[P, Coroutine[Any, Any, R]],
+        /,
+        *arguments: P.args,
+        **keywords: P.kwargs,
+    ) -> Coroutine[Any, Any, R]: ...
+    @overload
+    def step(
+        self, name: str, function: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
+    ) -> Coroutine[Any, Any, R]: ...
+    @any_thread
+    def step(
+        self, name: str, function: Callable[..., Any], /, *arguments: Any, **keywords: Any
+    ) -> Any:
+        """Return a function's result, and store it, so that later attempts skip the function.
+
+        Await this in an `async def` task, but not in a `def` task. A step runs at least once: if it
+        raises, or is cancelled before its result is stored, the next attempt runs it again.
+
+        Args:
+            name: Identifies the step within this task, with up to 128 characters.
+            function: Any function, which runs right here, or an RPC handler or stub, which is
+                called through the node. Its return annotation is the type of the stored result.
+            arguments: The function's positional arguments, which aren't stored.
+            keywords: The function's keyword arguments.
+
+        Raises:
+            ValueError: If the name is invalid, or this attempt has already used it.
+            TypeError: If the result, or the one that is stored, doesn't fit the return annotation.
+            LimitError: If the task has 1,000 steps, if they and its compensations exceed 1 MiB, or
+                if `task.quota` is full.
+            LeaseLostError: If this attempt has ended, been cancelled or lost its lease.
+        """
+        return self._running.steps().step(name, FunctionCall(function, arguments, keywords))
+
+    @any_thread
+    def on_failure(
+        self, name: str, task: Callable[P, Any], /, *arguments: P.args, **keywords: P.kwargs
+    ) -> Coroutine[Any, Any, None]:
+        """Register a compensation, which runs if this task fails for good, expires or is cancelled.
+
+        Register it *before* the step that it undoes, and let it cope with a step that never ran.
+        Compensations run one at a time, latest first, once this task's last attempt has ended.
+
+        Await this in an `async def` task, but not in a `def` task. If you cancel the call, the
+        compensation may still be registered.
+
+        Args:
+            name: Identifies the compensation within this task, with up to 128 characters. If an
+                earlier attempt has registered it, that one's function and arguments stay.
+            task: A function declared with `Service.task`, or a stub from `microos.remote`.
+            arguments: The function's positional arguments.
+            keywords: The function's keyword arguments.
+
+        Raises:
+            UnauthorizedError: If the access policy denies `task.write/NAME`.
+            TypeError: If `task` is not a task, or the arguments don't match its signature.
+            ValueError, LimitError, LeaseLostError: As for `step`, with at most 100 compensations.
+        """
+        call = FunctionCall(task, arguments, keywords)
+        registration: Coroutine[Any, Any, None] = self._running.steps().on_failure(name, call)
+        return registration
+
+    @any_thread
+    def idempotency_key(self, step: str | None = None) -> str:
+        """Return 32 hexadecimal digits by which another service can recognize a repeated step.
+
+        The key is the same in every attempt, also after a manual retry. It differs for every other
+        step and task, including a later task with the same ID.
+
+        Args:
+            step: The step's name. Defaults to the step whose function is running.
+
+        Raises:
+            RuntimeError: If there is neither a name nor a running step.
+        """
+        return self._running.steps().idempotency_key(step)
+
+    @any_thread
     def report_progress(self, fraction: float, message: str = "") -> None:
         """Set the progress that `TaskStatus`, the command line and the console show.
 

@@ -22,7 +22,7 @@ from microos.errors import LimitError, MicroosError, RejectedError
 from microos.settings import TaskSettings
 from microos.task._commands import FunctionSpec
 from microos.task._context import TaskContext
-from microos.task._current import RETRY_DELAY_MAX, running_attempt
+from microos.task._current import RETRY_DELAY_MAX, RunningAttempt, running_attempt
 from microos.task._loaded_code import remember_code
 from microos.task._record import check_task_name, has_json_arguments
 
@@ -246,18 +246,30 @@ def takes_tick(endpoint: Endpoint) -> bool:
 
 
 def _noting_return(name: str, invoke: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:
-    def note(value: object) -> object:
+    def note(running: RunningAttempt, value: object) -> object:
         require_awaited(name, value)  # Once its return is noted, the task counts as succeeded.
-        running = running_attempt.get()
-        assert running is not None
         running.note_return()
         return value
 
     def invoke_blocking(*arguments: Any) -> object:
-        return note(invoke(*arguments))
+        running = running_attempt.get()
+        assert running is not None
+        try:
+            return note(running, invoke(*arguments))
+        finally:
+            running.has_ended = True
+            if running.used_steps is not None:
+                running.used_steps.wait_for_stragglers()
 
     async def invoke_async(*arguments: Any) -> object:
-        return note(await invoke(*arguments))
+        running = running_attempt.get()
+        assert running is not None
+        try:
+            return note(running, await invoke(*arguments))
+        finally:
+            running.has_ended = True
+            if running.used_steps is not None:
+                await running.used_steps.cancel_stragglers()
 
     return wraps(invoke)(invoke_async if is_async else invoke_blocking)
 

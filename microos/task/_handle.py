@@ -32,6 +32,7 @@ from microos._base.values.times import Duration, Instant
 from microos._endpoints.endpoint import TypedContract
 from microos._kernel.execution.handle import Handle, in_caller, in_node
 from microos.errors import (
+    ConflictError,
     MicroosError,
     RejectedError,
     RemoteError,
@@ -193,7 +194,9 @@ class TaskHandle(Handle, Generic[R]):
         _raise_for(self.id, outcome)
 
     async def cancel(self, *, timeout: float = TIMEOUT) -> bool:
-        """Cancel the task, whether it is waiting or running. Its ID can then be enqueued again.
+        """Cancel the task, whether it is waiting or running.
+
+        Its compensations then run. If it has none, its ID can be enqueued again.
 
         A running attempt stops moments later: a child process is killed, and an `async def`
         function is cancelled. A thread can't be stopped, but its node operations start to fail.
@@ -208,11 +211,12 @@ class TaskHandle(Handle, Generic[R]):
             UnauthorizedError: If the access policy denies `task.write/NAME`.
             NoQuorumError, UncertainError: As for `Tasks.enqueue`. It is safe to call this again.
             RejectedError: As for `status`, if the handle came from `Tasks.get`.
+            ConflictError: If the task is a compensation that is still blocked.
         """
         return await self._change("cancel", timeout)
 
     async def retry(self, *, timeout: float = TIMEOUT) -> bool:
-        """Enqueue a failed or cancelled task again, with its arguments and fresh budgets.
+        """Enqueue a failed or cancelled task again, with its stored steps and fresh budgets.
 
         Args:
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
@@ -223,12 +227,15 @@ class TaskHandle(Handle, Generic[R]):
 
         Raises:
             LimitError: If the function's backlog has used up its share of `task.quota`.
+            ConflictError: If the task has compensations, which have undone its steps.
             UnauthorizedError, NoQuorumError, UncertainError, RejectedError: As for `cancel`.
         """
         return await self._change("retry", timeout)
 
     async def delete(self, *, timeout: float = TIMEOUT) -> bool:
         """Cancel the task if it is unfinished, and forget it, so that its ID is free again.
+
+        Its compensations still run, unless it has succeeded.
 
         Args:
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
@@ -237,6 +244,7 @@ class TaskHandle(Handle, Generic[R]):
             False if there was no such task.
 
         Raises:
+            ConflictError: If the task is a compensation that hasn't finished.
             UnauthorizedError, NoQuorumError, UncertainError, RejectedError: As for `cancel`.
         """
         return await self._change("delete", timeout)
@@ -261,13 +269,20 @@ class TaskHandle(Handle, Generic[R]):
         """
         due = due_time(self._clock, delay, at) or None
         request = RescheduleTask(self.id, await self._writable_name(timeout), due)
-        return "done" in (await self._store.submit([request], timeout)).verdicts
+        return await self._submit("reschedule", request, timeout)
 
     async def _change(self, action: TaskAction, timeout: float) -> bool:
         # The change may free the ID, after which this handle must find whichever task has it.
         self._is_original = False
         request = ChangeTask(self.id, await self._writable_name(timeout), action)
+        return await self._submit(action, request, timeout)
+
+    async def _submit(
+        self, action: str, request: ChangeTask | RescheduleTask, timeout: float
+    ) -> bool:
         result = await self._store.submit([request], timeout)
+        if "forbidden" in result.verdicts:
+            raise _forbidden_error(action, self.id)
         if result.lacks_room:
             raise quota_error(f"cannot retry task {self.id!r}", result)
         return "done" in result.verdicts
@@ -339,6 +354,16 @@ class TaskHandle(Handle, Generic[R]):
             )
         self._is_known = True
         return found
+
+
+def _forbidden_error(action: str, id: str) -> ConflictError:
+    if action == "retry":
+        problem = "its compensations undo its steps; enqueue a new task, with another ID"
+    elif action == "delete":
+        problem = "it is a compensation that hasn't finished; to give it up, cancel it first"
+    else:
+        problem = "it is a compensation whose turn hasn't come; wait until it has been released"
+    return ConflictError(f"cannot {action} task {id!r}, because {problem}", reason="compensation")
 
 
 def _unfinished_error(id: str, status: TaskStatus, timeout: float) -> UncertainError:

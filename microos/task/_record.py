@@ -1,6 +1,7 @@
 """The application-facing and stored representations of a task."""
 
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -238,6 +239,39 @@ the others.
 """
 
 
+class StoredStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    name: str
+    attempt: Number
+    started: UnixTime
+    finished: UnixTime
+    data: bytes
+
+
+class StoredCompensation(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A task's reference to one of its compensations, which has a record of its own."""
+
+    name: str
+    attempt: Number
+    registered: UnixTime
+    function: str
+    id: str
+    size: Number
+    """The size of its arguments, in bytes."""
+
+    @property
+    def key(self) -> str:
+        return task_key(self.function, self.id)
+
+
+class CompensatedTask(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    id: str
+    name: str
+
+
+TaskOrigin = tuple[int, float]
+"""The serial number and the time with which a task was enqueued. Unlike an ID, it isn't reused."""
+
+
 class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     """A task or a delayed event. It is stored encoded, so changing a copy has no effect.
 
@@ -300,6 +334,44 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     machine: str = ""
     """The untrusted machine whose share of the quota the task counts against, if any."""
 
+    # Sagas (`_sagas.py`).
+    steps: tuple[StoredStep, ...] = ()
+    compensations: tuple[StoredCompensation, ...] = ()
+    """In the order of their registration."""
+    compensates: CompensatedTask | None = None
+    """If this task is a compensation, the task that has registered it."""
+    next_compensation: str = ""
+    """The key of the compensation that is waiting for this one to finish."""
+    retried_origin: TaskOrigin | None = None
+    """Preserves `origin` across a manual retry."""
+
+    @property
+    def origin(self) -> TaskOrigin:
+        return self.retried_origin or (self.serial, self.enqueued)
+
+    @property
+    def is_finished(self) -> bool:
+        return self.state in FINISHED
+
+    @property
+    def is_saga(self) -> bool:
+        return bool(self.steps or self.compensations)
+
+    @property
+    def is_compensated(self) -> bool:
+        """Whether the task's compensations have run, or are going to."""
+        return bool(self.compensations) and self.state in ("failed", "cancelled")
+
+    @property
+    def is_failed_compensation(self) -> bool:
+        """Whether this is a compensation that has ended without undoing anything for certain."""
+        return self.compensates is not None and self.state in ("failed", "cancelled")
+
+    @property
+    def frees_id(self) -> bool:
+        """Whether the ID may be enqueued again. A new task mustn't race with compensations."""
+        return self.state == "cancelled" and not self.compensations and self.compensates is None
+
     @property
     def lane(self) -> Lane:
         return self.is_isolated, self.routing.declines
@@ -331,17 +403,20 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
 decode_task: Decoder[TaskRecord] = Decoder(TaskRecord)
 
 _ARRAY_HEADER_SIZE = 3
-_SHORT_HEADER = encode([None] * (len(TaskRecord.__struct_fields__) - 2))[:_ARRAY_HEADER_SIZE]
-_EMPTY_TAIL_SIZE = len(encode(_NO_ROUTING) + encode(""))
+_TAIL_START = TaskRecord.__struct_fields__.index("routing")
+_tail_of = attrgetter(*TaskRecord.__struct_fields__[_TAIL_START:])
+_EMPTY_TAIL = _tail_of(TaskRecord(""))
+_EMPTY_TAIL_SIZE = sum(len(encode(each)) for each in _EMPTY_TAIL)
+_SHORT_HEADER = encode([None] * _TAIL_START)[:_ARRAY_HEADER_SIZE]
 
 
 def encode_task(task: TaskRecord) -> bytes:
-    """Encode a record, leaving out its last fields, `routing` and `machine`, if both are empty.
+    """Encode a record, leaving out the fields that 0.4.0 lacked if all of them are empty.
 
     Sizes decide what fits the quota, so replaying a log of 0.4.0 must produce the same ones.
     """
     # Either result is a copy, which is half the size, because the encoder over-allocates.
     data = memoryview(encode(task))
-    if task.machine or task.routing != _NO_ROUTING:
+    if _tail_of(task) != _EMPTY_TAIL:
         return bytes(data)
     return _SHORT_HEADER + data[_ARRAY_HEADER_SIZE:-_EMPTY_TAIL_SIZE]

@@ -13,10 +13,10 @@ Invariants:
 
 - After each command, no queued task is left that `_placement.py` has a worker for. A command that
   would cause too much work leaves the rest to the leader's next `AdvanceTasks` (`_timer.py`).
-- A command stops after about `STEPS_MAX` steps, and its sender submits the rest again.
+- A command stops after about `WORK_MAX` units of work, and its sender submits the rest again.
 - A task is assigned again only after its attempt has been reported, handed back or has lost its
   session. Only the attempt with the task's current fencing number can change it.
-- Only finished tasks are removed without being asked.
+- Only finished tasks and unneeded compensations (`_sagas.py`) are removed without being asked.
 - Only the leader's clock makes a task due. Rate limits and retention use `uptime` instead.
 
 Models: the queues, limits and unique jobs of Oban and River, and RQ's `depends_on`.
@@ -39,6 +39,7 @@ from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import AdmissionChange, TypedStateMachine
 from microos.task._commands import (
     NO_ROOM,
+    AddCompensation,
     AdvanceTasks,
     AttemptOutcome,
     ChangeTask,
@@ -48,6 +49,7 @@ from microos.task._commands import (
     FinishAttempt,
     FunctionSpec,
     PauseWorker,
+    RecordStep,
     RegisterWorker,
     RescheduleTask,
     SettleDelayedEvents,
@@ -75,6 +77,7 @@ from microos.task._record import (
     service_of,
     task_key,
 )
+from microos.task._sagas import add_compensation, forbids, record_step, take_due_compensations
 from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleRecord
 from microos.task._table import TaskTable, TaskTableState, first_time, key_of, keys_until
 from microos.task._worker_table import AssignedAttempt, WorkerTable, WorkerTableState
@@ -84,15 +87,15 @@ NUMBER = 13
 RELEASES_MAX = 1024
 """The number of tasks that one command may release or expire, so that it can't block the loop."""
 
-STEPS_MAX = 16_384
-"""A command gets this many steps for its operations, and as many again for assignments.
+WORK_MAX = 16_384
+"""A command gets this many units of work for its operations, and as many again for assignments.
 
-A small operation can touch much: a step is a dependency, a worker or part of a stored task. Steps
+A small operation can touch much: a unit is a dependency, a worker or part of a stored task. Units
 decide what an entry does, so counting them differently would change how old entries replay.
 """
 
-ASSIGNMENT_STEPS = 8
-"""The steps for trying to assign a task, on top of those for the workers and tasks it visits."""
+ASSIGNMENT_WORK = 8
+"""The work of trying to assign a task, on top of that for the workers and tasks it visits."""
 
 HISTORY_MAX = 32
 """The number of attempts that a task lists, which covers the default budgets."""
@@ -172,7 +175,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
         self._machine = ""
         """The untrusted machine that has sent the current command, if any."""
-        self._steps = 0
+        self._work = 0
         # What the current command has changed.
         self._finished: list[str] = []
         self._notified: dict[int, None] = {}
@@ -283,11 +286,11 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 self.workers.forget_undeclared(self.uptime)
         self._log_time = stamp.time
         self._machine = ""
-        self._steps = 0
+        self._work = 0
 
     @property
-    def _is_out_of_steps(self) -> bool:
-        return self._limits_work and self._steps >= STEPS_MAX
+    def _has_worked_enough(self) -> bool:
+        return self._limits_work and self._work >= WORK_MAX
 
     def _conclude(self) -> TasksChanged:
         """Do whatever the command has made possible, and return what has changed."""
@@ -310,7 +313,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         rejection: Verdict | None = None
         for operation in operations:
             if not isinstance(operation, DelayEvent):
-                yield "deferred" if self._is_out_of_steps else self._apply(operation, session)
+                yield "deferred" if self._has_worked_enough else self._apply(operation, session)
                 continue
             # `publish_many` reports that a prefix was stored, so a small event must not slip in.
             verdict = rejection or self._delay_event(operation)
@@ -320,9 +323,9 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
     def _apply(self, operation: TaskOperation, session: SessionId) -> Verdict:
         if isinstance(operation, RegisterWorker | PauseWorker):
-            self._steps += STEPS_MAX  # Each may visit all of a worker's functions and attempts.
+            self._work += WORK_MAX  # Each may visit all of a worker's functions and attempts.
         elif not isinstance(operation, DelayEvent):
-            self._steps += self.tasks.steps_to_read(task_key(operation.name, operation.id))
+            self._work += self.tasks.work_to_read(task_key(operation.name, operation.id))
 
         match operation:
             case EnqueueTask():
@@ -331,6 +334,10 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 self._finish_attempt(operation)
             case UpdateAttempt():
                 self._update_attempt(operation)
+            case RecordStep():
+                return record_step(self.tasks, operation, self._wall_time)
+            case AddCompensation():
+                return self._add_compensation(operation)
             case ChangeTask():
                 return self._change(operation)
             case RescheduleTask():
@@ -347,11 +354,11 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         """Store a task, unless its ID is taken or its dependencies are invalid."""
         key = task_key(request.name, request.id)
         existing = self.tasks.recall(key)
-        # Cancelling a task frees its ID, whereas any other task keeps it taken.
-        if existing is not None and existing.state != "cancelled":
+        if existing is not None and not existing.frees_id:
             if existing.name != request.name:
                 return "conflict"
-            may_replace = request.replace and existing.state in WAITING
+            is_part_of_saga = existing.is_saga or existing.compensates is not None
+            may_replace = request.replace and existing.state in WAITING and not is_part_of_saga
             if not may_replace:
                 return "ignored"
 
@@ -359,7 +366,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         if isinstance(dependency_keys, str):
             return dependency_keys
         if dependency_keys and key in self.dependencies.dependents:
-            self._steps += RELEASES_MAX  # Only then does it take a search to rule out a cycle.
+            self._work += RELEASES_MAX  # Only then does it take a search to rule out a cycle.
         if self.dependencies.may_form_cycle(key, dependency_keys, RELEASES_MAX):
             return "cycle"
 
@@ -382,13 +389,13 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
     def _resolve(self, after: tuple[TaskReference, ...], dependent: str) -> list[str] | Verdict:
         """Return the dependencies' keys. Bare IDs are tried in the dependent's service first."""
-        self._steps += len(after)
+        self._work += len(after)
         keys = {each: task_key(each.name or dependent, each.id) for each in after}
         missing = [each for each, key in keys.items() if not self.tasks.knows(key)]
         if missing:
             services = self.tasks.services()
             lookups = len(missing) * len(services)
-            self._steps += len(self.tasks.functions()) + lookups
+            self._work += len(self.tasks.functions()) + lookups
             if any(reference.name for reference in missing):
                 return "unknown_dependency"
             if self._limits_work and lookups > limits.TASK_ID_SEARCH_MAX:
@@ -412,7 +419,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         if len(claimed) + len(new) > limits.CLIENT_TASK_NAMES_MAX:
             self.workers.forget_undeclared(self.uptime)
             in_use = self.tasks.functions().union(self.workers.state.turns, names)
-            self._steps += len(in_use)
+            self._work += len(in_use)
             for name in sorted(claimed.keys() - in_use):
                 del claimed[name]
         if len(claimed) + len(new) > limits.CLIENT_TASK_NAMES_MAX:
@@ -423,14 +430,15 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def _admit(self, key: str, task: TaskRecord) -> Verdict:
         """Store a new, replaced or retried task, if its function and machine have room for it."""
         task.serial = self._next_serial()
-        if exceeded := self.tasks.exceeded_share(key, task):
+        has_kept_space = task.compensates is not None
+        if not has_kept_space and (exceeded := self.tasks.exceeded_share(key, task)):
             # An operator who retries a client's task mustn't be told that their machine is full.
             return "machine_full" if self._machine and exceeded == "machine" else "full"
         self.dependencies.unblock(key)  # The task that this one replaces may have been blocked.
 
         unmet: list[str] = []
         problem: str | None = None  # Why the task can't run, if a dependency can no longer succeed.
-        self._steps += len(task.after)
+        self._work += len(task.after)
         states = {each: self._state_of(each) for each in dict.fromkeys(task.after)}
         for dependency_key in task.after:
             state = states[dependency_key]
@@ -453,7 +461,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         return "done"
 
     def _state_of(self, key: str) -> TaskState | None:
-        self._steps += self.tasks.steps_to_read(key)
+        self._work += self.tasks.work_to_read(key)
         task = self.tasks.recall(key)
         return None if task is None else task.state
 
@@ -486,6 +494,28 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         task.state = "queued"
         self.tasks.put(key, task)
 
+    # Compensations.
+
+    def _add_compensation(self, request: AddCompensation) -> Verdict:
+        if not self._claim_functions([request.function]):
+            return "machine_full"
+        serial = self._next_serial()
+        return add_compensation(
+            self.tasks, request, now=self._wall_time, serial=serial, machine=self._machine
+        )
+
+    def _release_compensations(self, keys: tuple[str, ...]) -> None:
+        for key in keys:
+            self._work += self.tasks.work_to_read(key)
+            self._queue_now(key, self.tasks[key])
+
+    def _discard_compensations(self, task: TaskRecord) -> None:
+        for compensation in task.compensations:
+            key = compensation.key
+            self._work += self.tasks.work_to_read(key)
+            self.tasks.remove(key)
+            self._announce_end(key, None)
+
     # Changes by applications and operators.
 
     def _change(self, request: ChangeTask) -> Verdict:
@@ -496,9 +526,12 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             return "ignored"
         if request.if_state not in (None, task.state):
             return "ignored"
+        if forbids(task, request.action):
+            return "forbidden"
         if request.action == "retry":
             return self._retry(key, task)
-        # Deleting a task cancels it first, which stops its attempt and fails its dependents.
+        # Deleting a task cancels it first, which stops its attempt, fails its dependents and
+        # releases its compensations.
         if task.state not in FINISHED:
             self._cancel(key, task)
         if request.action == "delete":
@@ -533,6 +566,10 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             history=task.history,
             routing=task.routing,
             machine=self._machine or task.machine,
+            steps=task.steps,
+            compensates=task.compensates,
+            # 0.4.0's entries must produce records of the same size as before.
+            retried_origin=task.origin if self._limits_work else None,
         )
         return self._admit(key, fresh)
 
@@ -541,6 +578,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         task = self.tasks.get(key)
         if task is None or task.name != request.name or task.state not in WAITING:
             return "ignored"
+        if forbids(task, "reschedule"):
+            return "forbidden"
         task.due = request.due
         if task.state == "blocked":
             self.tasks.put(key, task)
@@ -556,14 +595,14 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         """Assign tasks until none can start. Functions take turns, one task at a time."""
         turns = self.workers.state.turns
         self.workers.review_stalled(self.tasks.changed_queues, self.uptime)
-        # Assignments get steps of their own, or a stream of large commands could starve them.
-        self._steps = 0
+        # Assignments get a budget of their own, or a stream of large commands could starve them.
+        self._work = 0
 
         # The function whose last assignment is the oldest is at the top of the heap.
         order = [(turns[name].last_fence, name) for name in sorted(self._assignable())]
         heapify(order)
         passed: list[str] = []
-        while order and not self._is_out_of_steps:
+        while order and not self._has_worked_enough:
             _, name = order[0]
             if self._assign_next(name):
                 heapreplace(order, (turns[name].last_fence, name))
@@ -576,7 +615,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             if name in self.tasks.queues:
                 self.workers.state.stalled[name] = self._stalled_until(name)
             if order:
-                # It goes to the back, or it could use up the steps of every command.
+                # It goes to the back, or it could use up the budget of every command.
                 turns[name].last_fence = self._next_serial()
 
     def _assignable(self) -> set[str]:
@@ -591,7 +630,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def _assign_next(self, name: str) -> bool:
         """Assign a function's next task, or return False if none of its tasks can start."""
         offers = self.workers.offers[name].items()
-        self._steps += ASSIGNMENT_STEPS + len(offers)
+        self._work += ASSIGNMENT_WORK + len(offers)
         if self.workers.allowed_at(name) > self.uptime:
             return False
         if not any(self.workers.has_capacity(*offer, is_isolated=False) for offer in offers):
@@ -603,7 +642,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         placement = self._placement(name)
         for _, entry in sorted(heads):
             key = key_of(entry)
-            self._steps += self.tasks.steps_to_read(key) + len(offers)
+            self._work += self.tasks.work_to_read(key) + len(offers)
             task = self.tasks[key]
             session = placement.place(task)
             if session is not None:
@@ -670,6 +709,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         task = self.tasks.get(key)
         if task is None or task.name != report.name or task.fence != report.fence:
             return
+        if task.is_saga:
+            return  # The function may have returned only because it couldn't store a step.
         has_been_assigned = task.fence != 0
         if has_been_assigned and task.state in WAITING and report.outcome.kind == "succeeded":
             self._succeed(key, task, report.outcome)
@@ -683,6 +724,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         session = self.workers.sessions[fence]
         self.workers.release(fence)
         if attempt.is_cancelled:
+            self._release_compensations(attempt.compensations)
             return  # By now, the key may belong to a new task.
 
         key = attempt.key
@@ -737,12 +779,12 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             # A task that has failed before may be poisonous, and so says nothing about the worker.
             is_telling = could_not_start or task.failures + task.crashes == 0
             if is_telling and not is_worker_lost:
-                self._steps += len(self.workers.declarations[task.name])
+                self._work += len(self.workers.declarations[task.name])
                 placement.note_failure(session)
             others = [each for each in routing.failed_on if each != session]
             task.routing = TaskRouting(routing.region, (*others, session)[-FAILED_ON_MAX:])
         elif outcome.is_decline:
-            self._steps += len(self.workers.declarations[task.name])
+            self._work += len(self.workers.declarations[task.name])
             placement.note_decline(session)
             self.workers.refund_rate(task.name, task.fence)
             declines = self.workers.add_decline(
@@ -836,12 +878,16 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         else:
             task.state = "retrying"
             task.due = outcome.retry_at
+        self._shorten_errors_if_full(key, task)
+        self.tasks.put(key, task)
+
+    def _shorten_errors_if_full(self, key: str, task: TaskRecord) -> None:
+        """An outage can make a whole backlog fail, whose errors must not outgrow the quota."""
         if self.tasks.exceeded_share(key, task):
-            # An outage can make a whole backlog fail, whose errors must not outgrow the quota.
             task.error = task.error[:BRIEF_ERROR_LENGTH]
             task.traceback = ""
             task.history = ()
-        self.tasks.put(key, task)
+            task.data = b""
 
     def _requeue(self, task: TaskRecord) -> None:
         """Mark a task as queued, in its old place, unless that would open too many lanes."""
@@ -886,9 +932,26 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         task.routing = TaskRouting(task.routing.region, task.routing.failed_on)  # For a retry.
         task.finished = self._wall_time
         task.retained_since = self.uptime
+        due_compensations = take_due_compensations(task)
+        if task.is_failed_compensation:
+            self._shorten_errors_if_full(key, task)  # It can't be evicted.
         self.tasks.put(key, task)
+        self._work += len(task.after)
+        self._announce_end(key, state)
+
+        if state == "succeeded":
+            self._discard_compensations(task)
+        if due_compensations:
+            # The code of a cancelled attempt runs on until its worker has stopped it.
+            if (attempt := self.workers.attempt(task.fence)) is not None:
+                attempt.compensations = due_compensations
+            else:
+                self._release_compensations(due_compensations)
+
+    def _announce_end(self, key: str, state: TaskState | None) -> None:
+        """Tell those who wait for a task that it has finished, or is gone if `state` is None."""
         self._finished.append(key)
-        self._steps += len(task.after) + len(self.dependencies.dependents.get(key, ()))
+        self._work += len(self.dependencies.dependents.get(key, ()))
         if state == "succeeded":
             self.dependencies.succeeded(key)
         else:
@@ -1038,8 +1101,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def _unused_id(self, name: str, run: ScheduledRun) -> str:
         """Return an ID for a run, so that whoever has taken its usual one can't suppress a tick."""
         id = run.id
-        while self.tasks.knows(task_key(name, id)) and not self._is_out_of_steps:
-            self._steps += 1
+        while self.tasks.knows(task_key(name, id)) and not self._has_worked_enough:
+            self._work += 1
             # The ID is shortened to leave room for `#` and a serial number of up to 19 digits.
             id = f"{run.id[: limits.TASK_ID_LENGTH - 20]}#{self._next_serial()}"
         return id
@@ -1051,13 +1114,21 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         records = {key: self.tasks[key] for key in self.tasks.state.records}
         running = {task.fence: key for key, task in records.items() if task.state == "running"}
         assigned: dict[int, str] = {}
+        # Each blocked task must have exactly one thing that will release it.
+        releasable = list(self.dependencies.state.unmet)
+        for task in records.values():
+            if task.next_compensation:
+                releasable.append(task.next_compensation)
+            if task.compensations and not task.is_finished:
+                releasable.append(task.compensations[-1].key)
         for worker in self.workers.state.workers.values():
             for fence, attempt in worker.attempts.items():
+                releasable += attempt.compensations
                 if not attempt.is_cancelled:
                     assigned[fence] = attempt.key
         assert running == assigned
         blocked = {key for key, task in records.items() if task.state == "blocked"}
-        assert blocked == self.dependencies.state.unmet.keys()
+        assert sorted(blocked) == sorted(releasable)
         # This changes nothing unless it fails.
         assert not any(map(self._assign_next, self.workers.state.stalled))
 
@@ -1094,9 +1165,9 @@ def _check_size(batch: TaskBatch) -> None:
             items += len(operation.after)
         elif isinstance(operation, RegisterWorker):
             items += len(operation.functions)
-    if items > 2 * STEPS_MAX:
+    if items > 2 * WORK_MAX:
         raise LimitError(
-            f"a command may list {2 * STEPS_MAX} dependencies and functions, got {items}; split it",
+            f"a command may list {2 * WORK_MAX} dependencies and functions, got {items}; split it",
             reason="count",
         )
 
@@ -1107,8 +1178,11 @@ def _authorize_operation(operation: TaskOperation, access: Authorizer) -> None:
             EventStateMachine().authorize(PublishEvents((operation.record,)), access)
         case EnqueueTask() | ChangeTask() | RescheduleTask():
             access.require("task.write", operation.name)
-        case FinishAttempt() | UpdateAttempt():
+        case FinishAttempt() | UpdateAttempt() | RecordStep():
             require_runs(access, operation.name)
+        case AddCompensation():
+            require_runs(access, operation.name)
+            access.require("task.write", operation.function)
         case RegisterWorker():
             access.require_own_name("task worker", operation.node_name)
             if operation.node_id != current_client():

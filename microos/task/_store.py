@@ -18,6 +18,7 @@ from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos._kernel.consensus.batches import BatchWriter
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.execution.handle import in_caller
+from microos._kernel.execution.portal.front_ends import FrontEnds
 from microos._kernel.kernel import Kernel
 from microos._kernel.shutdown.handover import HandoverBacklog
 from microos.errors import ConflictError, MicroosError, RejectedError, UncertainError
@@ -48,8 +49,9 @@ class FoundTask(msgspec.Struct, frozen=True, array_like=True):
 class TaskStore:
     """Provides a node with access to the task state machine, and serves other nodes' lookups."""
 
-    def __init__(self, kernel: Kernel) -> None:
+    def __init__(self, kernel: Kernel, front_ends: FrontEnds) -> None:
         self.kernel = kernel
+        self.front_ends = front_ends
         self.state_machine = TaskStateMachine()
         """Empty unless this node stores the Raft log."""
         zone = kernel.settings.ring.zone
@@ -101,7 +103,7 @@ class TaskStore:
         deadline = self._clock.now() + timeout
         verdicts: list[Verdict] = []
         largest = ""
-        # A command that runs out of steps defers its last operations, but never its first.
+        # A command that reaches `WORK_MAX` defers its last operations, but never its first.
         while (done := len(verdicts)) < len(operations):
             try:
                 result = await self._batches.submit(
@@ -246,7 +248,7 @@ class TaskStore:
         status = self.status_of(lookup.task.id, task)
         if not lookup.wants_record:
             return FoundTask(status)
-        if task.state == "blocked":
+        if task.state == "blocked" and task.compensates is None:
             # The record isn't updated as its dependencies succeed (see `_dependencies.py`).
             task.after = tuple(self.state_machine.dependencies.state.unmet[key])
         declared = self.state_machine.workers.declarations.get(task.name, {})

@@ -31,6 +31,8 @@ class TaskCounts(msgspec.Struct):
     """How many of the queued tasks wait for another worker, because one didn't understand them."""
     stranded: int = 0
     """How many of the declined tasks no running worker understands."""
+    failed_compensations: int = 0
+    """How many of the failed and cancelled tasks are compensations, which never expire."""
 
 
 class ScheduleStatus(msgspec.Struct):

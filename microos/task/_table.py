@@ -1,6 +1,7 @@
 """Stores the records of tasks and delayed events, with their indexes and their quota.
 
     waiting or running    never removed, and limited by `exceeded_share`
+    failed compensation   the same, because somebody still has to retry it
     finished              whole until `result_ttl`, or until its space is needed
     remembered            only its ID and outcome (`_finished_ids.py`), outside of the quota
 
@@ -51,6 +52,9 @@ Source: Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory 
 (IEEE/ACM Transactions on Networking, 1998).
 """
 
+RUNNING_SHARE_OF_FREE_SPACE = 15
+"""The same for steps and compensations, so that a full queue leaves its tasks room to finish."""
+
 RESULTS_RESERVE = 1 / 8
 """The part of the space that the backlogs leave in which results outrank failed tasks.
 
@@ -67,8 +71,8 @@ They can't count as backlog: old results would then keep the machine from enqueu
 REMOVALS_MAX = 4096
 """The number of finished tasks that one command may remove, so that it can't block the loop."""
 
-BYTES_PER_STEP = 256
-"""How much of a stored task a command can read in one step of its `STEPS_MAX`."""
+BYTES_PER_WORK_UNIT = 256
+"""How much of a stored task a command can read for one unit of its `WORK_MAX`."""
 
 DETAILS_DROPPED = "only its outcome was kept, to stay within `task.quota`"
 
@@ -145,7 +149,7 @@ class TaskTable:
         self._machine_backlogs: Counter[str] = Counter()
         """The part of `backlog_size` that each untrusted machine has submitted."""
         self.counts: Counter[tuple[str, str]] = Counter()
-        """The number of tasks by function and state, plus `held`, `overdue` and `handed_back`."""
+        """The number of tasks by function and state, and the others in `TaskCounts`."""
 
         self.queues: dict[str, dict[Lane, Index]] = {}
         """The queued tasks by function and lane, next to run first."""
@@ -202,8 +206,8 @@ class TaskTable:
             return True
         return bool(self._own_ids.find(key) or self._generated_ids.find(key))
 
-    def steps_to_read(self, key: str) -> int:
-        return 1 + len(self.state.records.get(key, b"")) // BYTES_PER_STEP
+    def work_to_read(self, key: str) -> int:
+        return 1 + len(self.state.records.get(key, b"")) // BYTES_PER_WORK_UNIT
 
     def functions(self) -> set[str]:
         """Return the functions that have a stored or remembered task."""
@@ -254,8 +258,8 @@ class TaskTable:
     def remember(self, key: str, task: TaskRecord, now: float) -> None:
         """Replace a finished task's record with its outcome."""
         self.remove(key)
-        if task.state == "cancelled":
-            return  # Its ID is free anyway.
+        if task.frees_id:
+            return
         ids = self._own_ids if task.has_own_id else self._generated_ids
         name = "" if is_event_key(key) else task.name
         finished_at = now if task.retained_since is None else task.retained_since
@@ -265,7 +269,9 @@ class TaskTable:
 
     # The quota.
 
-    def exceeded_share(self, key: str, task: TaskRecord) -> Literal["machine", "function"] | None:
+    def exceeded_share(
+        self, key: str, task: TaskRecord, factor: int = SHARE_OF_FREE_SPACE
+    ) -> Literal["machine", "function"] | None:
         """Return whose share has no room for an unfinished task in place of the key's current one.
 
         A change that needs no more space is allowed even if the share is already exceeded.
@@ -277,7 +283,7 @@ class TaskTable:
                 growth -= _cost(key, before, data)
                 if before.machine == task.machine:
                     machine_growth = growth
-        share = SHARE_OF_FREE_SPACE * (self.state.limits.quota - self.backlog_size - growth)
+        share = factor * (self.state.limits.quota - self.backlog_size - growth)
         if task.machine and machine_growth > max(0, share - self._machine_backlogs[task.machine]):
             return "machine"
         if growth > max(0, share - self.backlogs[task.name]):
@@ -378,7 +384,7 @@ class TaskTable:
     def _account(self, key: str, task: TaskRecord, size: int, count: int) -> None:
         """Add a task to the sizes and counts, or subtract it if `size` and `count` are negative."""
         self.size += size
-        if task.state not in FINISHED:
+        if task.state not in FINISHED or task.is_failed_compensation:
             self.backlog_size += size
             add_to(self.backlogs, task.name, size)
             if task.machine:
@@ -391,6 +397,8 @@ class TaskTable:
             add_to(self.counts, (task.name, task.state), count)
         if task.is_held:
             add_to(self.counts, (task.name, "held"), count)
+        if task.compensates is not None and task.is_failed_compensation:
+            add_to(self.counts, (task.name, "failed_compensations"), count)
         if task.is_overdue:
             add_to(self.counts, (task.name, "overdue"), count)
         if task.was_handed_back and task.state not in FINISHED:

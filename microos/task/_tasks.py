@@ -216,7 +216,7 @@ class Tasks(Handle):
             after: The handles or IDs of up to 10,000 tasks that must succeed first. If one of them
                 fails or is cancelled, this task fails without running. There are none by default.
             replace: Whether to replace the arguments and options of a task with the same `id` that
-                is still waiting. Defaults to False.
+                is still waiting, and has stored no step or compensation. Defaults to False.
             timeout: Seconds to wait for the task to be stored. By default, one with more than 4 KiB
                 of arguments waits for as long as earlier ones are being stored, and then gets 5
                 seconds.
@@ -409,7 +409,8 @@ class Tasks(Handle):
     ) -> int:
         """Cancel a function's unfinished tasks, and return how many there were.
 
-        Tasks that are enqueued in the meantime are spared. A call that is cancelled or fails may
+        Tasks that are enqueued in the meantime are spared, as are those for which the handle's
+        method would raise `ConflictError`. A call that is cancelled or fails may
         have changed some of the tasks, and is safe to repeat.
 
         Args:
@@ -605,6 +606,16 @@ def check_call(task: object, arguments: tuple[Any, ...], keywords: Mapping[str, 
     rest = dict(keywords)
     _, assumed_options = take_options(contract, len(arguments), rest, OPTION_NAMES)
     _check_arguments(contract, _encode_arguments(contract, arguments, rest, assumed_options))
+
+
+def encode_task_call(
+    task: object, arguments: tuple[Any, ...], keywords: Mapping[str, Any]
+) -> tuple[str, bytes]:
+    """Return a task's name and its validated arguments. No keyword is treated as an option."""
+    contract = _contract_of(task)
+    body = _encode_arguments(contract, arguments, keywords)
+    _check_arguments(contract, body)
+    return contract.name, body
 
 
 def _encode_arguments(

@@ -57,7 +57,7 @@ TIMEOUT = 5.0
 """Seconds to wait for a command to be committed."""
 
 RETRY_DELAY = 1.0
-"""Seconds to wait before retrying a failed step."""
+"""Seconds to wait before retrying a failed command."""
 
 LOOP_TIMEOUT = 1.0
 """Seconds for which a blocked event loop may hold up new tasks before they are handed back."""
@@ -312,7 +312,7 @@ class TaskWorker:
         elif function.uses_process and self._children is not None:
             attempt = self._children.attempt(function, assignment, listener)
         else:
-            attempt = LocalAttempt(self._kernel, function, assignment, listener)
+            attempt = LocalAttempt(self._store, function, assignment, listener)
         self._track(registration, assignment, attempt, jobs)
 
     def _track(

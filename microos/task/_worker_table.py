@@ -33,6 +33,8 @@ class AssignedAttempt(msgspec.Struct, array_like=True, gc=False):
     is_cancelled: bool = False
     assigned_at: float | None = None
     """On the uptime. The snapshots of 0.4.0 lack it."""
+    compensations: tuple[str, ...] = ()
+    """The keys of the compensations that are waiting for this cancelled attempt to end."""
 
 
 class TrackRecord(msgspec.Struct, array_like=True, gc=False):

@@ -370,7 +370,7 @@ CASES: list[Case] = [
 @pytest.fixture
 def low_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Scale the limits down along with the states, which would otherwise take minutes to build."""
-    monkeypatch.setattr("microos.task._state_machine.STEPS_MAX", 8 * SMALL)
+    monkeypatch.setattr("microos.task._state_machine.WORK_MAX", 8 * SMALL)
     monkeypatch.setattr("microos.task._state_machine.RELEASES_MAX", SMALL)
     monkeypatch.setattr(limits, "TASK_ID_SEARCH_MAX", SMALL * SMALL)
     monkeypatch.setattr(limits, "CLIENT_ATTEMPTS_MAX", SMALL)
@@ -536,7 +536,7 @@ def test_a_machines_workers_are_limited(limit: str, monkeypatch: pytest.MonkeyPa
 def test_limits_are_checked_before_a_command_is_committed(monkeypatch: pytest.MonkeyPatch) -> None:
     for limit in ("CLIENT_LOCKS_MAX", "CLIENT_CONSUMERS_MAX", "CLIENT_TOPIC_QUOTAS_MAX"):
         monkeypatch.setattr(limits, limit, 1)
-    monkeypatch.setattr("microos.task._state_machine.STEPS_MAX", 1)
+    monkeypatch.setattr("microos.task._state_machine.WORK_MAX", 1)
 
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster)
@@ -582,7 +582,7 @@ def test_limits_are_checked_before_a_command_is_committed(monkeypatch: pytest.Mo
 @pytest.mark.sim
 @pytest.mark.slow
 def test_deferred_deletions_complete_and_free_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("microos.task._state_machine.STEPS_MAX", 2)
+    monkeypatch.setattr("microos.task._state_machine.WORK_MAX", 2)
     monkeypatch.setattr(limits, "CLIENT_TASK_NAMES_MAX", 1)
     first, second = (microos.remote(name, returns=None) for name in ("shop.a", "shop.b"))
 

@@ -1,0 +1,390 @@
+"""Runs an attempt's steps and registers its compensations, for `CurrentTask`.
+
+    the caller's thread    look for a stored result ─▶ run the function ─▶ encode its result
+    the node's thread                                              commit it, until that is decided
+
+The assignment brings what earlier attempts have stored, so skipping a step needs no I/O. A child
+process commits through its own node, because the fencing number is all that it takes (`_sagas.py`).
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import threading
+import weakref
+from collections.abc import Awaitable, Collection, Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from functools import partial
+from hashlib import blake2b
+from types import SimpleNamespace
+from typing import Any, TypeVar, get_args, get_origin
+
+import trio
+
+from microos._base import limits
+from microos._base.arguments import require_str
+from microos._base.codec import encode, type_name
+from microos._base.signatures import signature_of
+from microos._base.values import Codec, InvalidValueError, hints_of, storage_codec_of
+from microos._base.values.secrets import add_marker, without_marker
+from microos._endpoints.remote import DECLARATION, contract_of, reject_coroutine
+from microos._kernel.execution.current_node import hosting_node, using_node
+from microos.errors import (
+    LeaseLostError,
+    LimitError,
+    RejectedError,
+    UnavailableError,
+    UncertainError,
+)
+from microos.task._assignments import Assignment
+from microos.task._commands import AddCompensation, RecordStep, TaskVerdicts
+from microos.task._current import FunctionCall, RunningAttempt, running_attempt
+from microos.task._store import TaskStore
+from microos.task._submission import new_id, quota_error
+from microos.task._tasks import encode_task_call
+
+TIMEOUT = 5.0
+RETRY_DELAY = 0.5
+
+_current_step: ContextVar[str | None] = ContextVar("microos_step", default=None)
+
+
+class AttemptSteps:
+    """The `Steps` of one attempt. Any of the application's threads may use it."""
+
+    def __init__(self, store: TaskStore, assignment: Assignment, attempt: RunningAttempt) -> None:
+        self._store = store
+        self._front_ends = store.front_ends
+        self._clock = store.kernel.runtime.clock
+        self._assignment = assignment
+        self._attempt = attempt
+        self._mutex = threading.Condition()
+        self._step_names: set[str] = set()
+        """The steps that this attempt is running, or has a result of."""
+        self._compensation_names: set[str] = set()
+        self._running: dict[str, Any] = {}
+        """The steps in progress, each with its asyncio task if it has one."""
+        self._unawaited: dict[str, weakref.ref[Any]] = {}
+        """The coroutines that `on_failure` has returned, until they start."""
+        self._is_stale = False
+        self.final_errors: list[Exception] = []
+        """Why results couldn't be stored. A retry would repeat the effect, and fail alike."""
+
+    def idempotency_key(self, step: str | None) -> str:
+        if step is None:
+            step = _current_step.get()
+        if step is None:
+            raise RuntimeError("outside of a step, `idempotency_key` needs the step's name")
+        _check_name(step)
+        task = self._assignment
+        return blake2b(encode((task.name, task.id, task.origin, step)), digest_size=16).hexdigest()
+
+    def step(self, name: str, call: FunctionCall) -> Any:
+        _check_name(name)
+        reject_coroutine(call.function, "step")
+        return _for_caller(self._run_step(name, call))
+
+    def on_failure(self, name: str, call: FunctionCall) -> Any:
+        _check_name(name)
+        reject_coroutine(call.function, "on_failure")
+        registration = self._register(name, call)
+        self._unawaited[name] = weakref.ref(registration)
+        return _for_caller(registration)
+
+    async def cancel_stragglers(self) -> None:
+        """Stop the steps that an `async def` function has left running, as `asyncio.gather` does.
+
+        They could otherwise take effect after their compensations.
+        """
+        with self._mutex:
+            owners = [each for each in self._running.values() if each is not None]
+        if stragglers := {each for each in owners if each.get_loop() is _asyncio_loop()}:
+            for straggler in stragglers:
+                straggler.cancel()
+            await sys.modules["asyncio"].wait(stragglers)
+
+    def wait_for_stragglers(self) -> None:
+        """Wait for the steps that a `def` function has left running in other threads."""
+        with self._mutex:
+            self._mutex.wait_for(lambda: not self._running)
+
+    # Steps.
+
+    async def _run_step(self, name: str, call: FunctionCall) -> Any:
+        subject = f"step {name!r} of {self._assignment.name}"
+        codec = _result_codec(call.function, subject)
+        self._require_compensations_awaited()
+        with self._claiming(name, subject):
+            if name in self._assignment.steps:
+                return _decode_stored(self._assignment.steps[name], codec, subject)
+
+            started = self._clock.wall()
+            try:
+                with self._inside(name):
+                    value = await self._call(call, subject)
+            except BaseException:
+                self._step_names.remove(name)  # The task may try again, as in a loop.
+                raise
+
+            try:
+                data, result = _encode_result(value, codec, subject)
+            except Exception as error:
+                self.final_errors.append(error)
+                raise
+            task = self._assignment
+            request = RecordStep(task.id, task.name, task.fence, name, started, data)
+            await self._in_node(self._commit(request, subject))
+            return result
+
+    @contextmanager
+    def _claiming(self, name: str, subject: str) -> Iterator[None]:
+        """Take a step's name for good, and count the step as running inside the block."""
+        with self._mutex:
+            self._require_current(subject)
+            _claim_name(
+                name, self._step_names, self._assignment.steps, limits.TASK_STEPS_MAX, subject
+            )
+            self._running[name] = _asyncio_loop() and sys.modules["asyncio"].current_task()
+        try:
+            yield
+        finally:
+            with self._mutex:
+                del self._running[name]
+                self._mutex.notify_all()
+
+    @contextmanager
+    def _inside(self, name: str) -> Iterator[None]:
+        """Set a step's context, because a thread pool doesn't pass on that of the task."""
+        step_token = _current_step.set(name)
+        attempt_token = running_attempt.set(self._attempt)
+        try:
+            with using_node(hosting_node.get() or self._node()):
+                yield
+        finally:
+            with suppress(ValueError):  # The garbage collector closes it in another context.
+                running_attempt.reset(attempt_token)
+                _current_step.reset(step_token)
+
+    async def _call(self, call: FunctionCall, subject: str) -> Any:
+        function = call.function
+        if hasattr(function, DECLARATION):
+            # Calling a handler directly would run another service's code in this process.
+            function = partial(self._node().with_options().call, function)
+        value = function(*call.arguments, **call.keywords)
+        if not inspect.isawaitable(value):
+            return value
+        if _is_in_event_loop():
+            return await value
+        if inspect.iscoroutine(value):
+            value.close()
+        raise TypeError(f"{subject} must be awaited; make the task `async def`, or the step `def`")
+
+    # Compensations.
+
+    async def _register(self, name: str, call: FunctionCall) -> None:
+        self._unawaited.pop(name, None)
+        task = self._assignment
+        subject = f"compensation {name!r} of {task.name}"
+        try:
+            function, arguments = encode_task_call(call.function, call.arguments, call.keywords)
+        except LimitError:
+            raise _too_large(subject) from None
+        except (TypeError, RejectedError) as error:
+            raise TypeError(f"{subject}: {error}") from None
+
+        names = self._compensation_names
+        with self._mutex:
+            self._require_current(subject)
+            _claim_name(name, names, task.compensations, limits.TASK_COMPENSATIONS_MAX, subject)
+        if name in task.compensations:
+            return
+
+        async def commit() -> None:
+            self._store.kernel.access.require("task.write", function)
+            id = new_id(self._store.kernel)
+            request = AddCompensation(task.id, task.name, task.fence, name, function, id, arguments)
+            await self._commit(request, subject)
+
+        try:
+            await self._in_node(commit())
+        except BaseException:
+            names.remove(name)
+            raise
+
+    def _require_compensations_awaited(self) -> None:
+        """Keep a step from running unprotected. Python would merely warn."""
+        for name, registration in self._unawaited.copy().items():
+            if registration() is None and name in self._unawaited:
+                raise RuntimeError(
+                    f"compensation {name!r} of {self._assignment.name} was never registered; "
+                    "add the missing `await` before `on_failure`"
+                )
+
+    # Committing.
+
+    def _require_current(self, subject: str) -> None:
+        if self._is_stale or self._attempt.has_ended:
+            raise LeaseLostError(
+                f"{subject} can't be stored, because attempt {self._assignment.attempt} of task "
+                f"{self._assignment.id!r} has ended, been cancelled or lost its lease",
+                reason="revoked",
+            )
+
+    def _is_in_application_loop(self) -> bool:
+        if _asyncio_loop() is not None:
+            return self._front_ends.threads.is_in_event_loop()
+        return trio.lowlevel.in_trio_task() and not self._attempt.is_blocking
+
+    def _node(self) -> Any:
+        if self._is_in_application_loop():
+            return self._front_ends.node_for_application
+        return self._front_ends.node_for_threads
+
+    async def _in_node(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        if self._is_in_application_loop():
+            await self._front_ends.application.callback(lambda: coroutine)()
+        else:
+            # This also serves a loop that a `def` task runs, which nothing else depends on.
+            self._front_ends.threads.run(coroutine)
+
+    async def _commit(self, request: RecordStep | AddCompensation, subject: str) -> None:
+        result = await self._submit_until_decided(request, subject)
+        if result.lacks_room:
+            raise quota_error(f"cannot store {subject}", result)
+        (verdict,) = result.verdicts
+        if verdict == "too_large":
+            error = _too_large(subject)
+            self.final_errors.append(error)
+            raise error
+        if verdict == "stale":
+            self._is_stale = True
+            self._require_current(subject)
+        assert verdict in ("done", "ignored")
+
+    async def _submit_until_decided(
+        self, request: RecordStep | AddCompensation, subject: str
+    ) -> TaskVerdicts:
+        """Outlast an election, because giving up would make the step run again."""
+        while True:
+            with suppress(UnavailableError, UncertainError):
+                return await self._store.submit([request], TIMEOUT)
+            self._require_current(subject)
+            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+
+
+def _asyncio_loop() -> Any:
+    """Return the asyncio loop that runs the caller, if any, without importing asyncio."""
+    asyncio = sys.modules.get("asyncio")
+    if asyncio is None or trio.lowlevel.in_trio_task():
+        return None
+    return asyncio._get_running_loop()
+
+
+def _is_in_event_loop() -> bool:
+    return trio.lowlevel.in_trio_task() or _asyncio_loop() is not None
+
+
+def _for_caller(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Return a coroutine to async code, and its result to any other."""
+    if _is_in_event_loop():
+        return coroutine
+    try:
+        coroutine.send(None)  # Outside of an event loop, it blocks instead of suspending.
+    except StopIteration as ended:
+        return ended.value
+    raise AssertionError(f"{coroutine!r} was suspended")
+
+
+def _check_name(name: str) -> None:
+    require_str("name", name)
+    if not 0 < len(name) <= limits.TASK_STEP_NAME_LENGTH or not name.isprintable():
+        raise ValueError(
+            f"the name of a step or a compensation must have 1 to {limits.TASK_STEP_NAME_LENGTH} "
+            f"printable characters, got {name!r}"
+        )
+
+
+def _claim_name(
+    name: str, claimed: set[str], stored: Collection[str], limit: int, subject: str
+) -> None:
+    if name in claimed:
+        raise ValueError(
+            f"{subject} has a duplicate name; in a loop, add the item's ID, as in f'{name}-{{id}}'"
+        )
+    if name not in stored and len(claimed.union(stored)) >= limit:
+        raise LimitError(
+            f"{subject} exceeds the limit of {limit} per task; divide the work among several tasks",
+            reason="count",
+        )
+    claimed.add(name)
+
+
+def _too_large(subject: str) -> LimitError:
+    return LimitError(
+        f"{subject} is too large: a task's step results and compensation arguments may take "
+        f"{limits.TASK_VALUE_MAX} bytes together; store the data and pass its key instead"
+    )
+
+
+# Results.
+
+
+def _result_codec(function: Any, subject: str) -> Codec[Any]:
+    try:
+        if not hasattr(function, DECLARATION):
+            return storage_codec_of(_return_type(function), "its result")
+        contract = contract_of(function)
+    except (TypeError, NameError) as error:
+        raise TypeError(f"{subject}: {error}") from None
+    if contract.yields:
+        raise TypeError(f"{subject}: a stream can't be stored; collect its items in a function")
+    return contract.result_codec
+
+
+def _return_type(function: Any) -> Any:
+    """Return the type that a callable declares for its result, or `Any`."""
+    while isinstance(function, partial):
+        function = function.func
+    try:
+        annotation = signature_of(function).return_annotation
+    except ValueError:  # Many built-in functions have no signature.
+        return Any
+    if annotation is inspect.Signature.empty or isinstance(function, type):
+        return Any
+
+    # The arguments aren't stored, so their annotations needn't be resolvable.
+    module = getattr(inspect.unwrap(function), "__globals__", {})
+    only_result = SimpleNamespace(__annotations__={"return": annotation}, __globals__=module)
+    hint = hints_of(only_result)["return"]
+    if get_origin(hint) in (Awaitable, Coroutine):
+        hint = get_args(hint)[-1]
+    return Any if isinstance(hint, TypeVar) else hint
+
+
+def _encode_result(value: Any, codec: Codec[Any], subject: str) -> tuple[bytes, Any]:
+    """Return a result as it is stored, and as every attempt receives it."""
+    data = codec.encode(value, f"the result of {subject}")
+    result = codec.decode(data)
+    # Comparing the reprs lets a NaN through, which doesn't equal itself.
+    if codec.hint is Any and result != value and repr(result) != repr(value):
+        raise TypeError(
+            f"{subject} returned a {type(value).__name__}, which can't be restored without its "
+            "type; pass a function that has a return annotation"
+        )
+    if secrets := codec.secrets_in(value):
+        data = add_marker(data, secrets)
+    if len(data) > limits.TASK_VALUE_MAX:
+        raise _too_large(subject)
+    return data, result
+
+
+def _decode_stored(data: bytes, codec: Codec[Any], subject: str) -> Any:
+    try:
+        return codec.decode(without_marker(data))
+    except InvalidValueError as error:
+        raise TypeError(
+            f"the stored result of {subject} is no longer a valid {type_name(codec.hint)}: "
+            f"{error}; deploy a type that accepts it, or rename the step to run it again"
+        ) from None
