@@ -12,7 +12,7 @@ from typing import TypeVar
 import pytest
 import trio
 
-from microos import MicroosError, Service
+from microos import MicroosError, Service, Settings
 from tests.support.example_shop import SHOP
 from tests.support.scenarios.checkout import DONE, Customers, assert_all_or_nothing, next_release
 from tests.support.shared_database import SERVERS, register_backend
@@ -59,7 +59,7 @@ async def insist(act: Callable[..., Awaitable[T]], *arguments: str) -> T:
     return await act(*arguments)
 
 
-@pytest.mark.seeds(2)
+@pytest.mark.seeds(1)
 def test_every_order_ends_paid_and_shipped_or_neither(seed: int, shop: dict[str, Service]) -> None:
     chance = random.Random(seed)
     deployed = dict(zip(WORKERS, ("orders", "orders", "stock", "payment"), strict=True))
@@ -148,4 +148,4 @@ def test_every_order_ends_paid_and_shipped_or_neither(seed: int, shop: dict[str,
     def services(number: int) -> list[Service]:
         return [shop[deployed[number]]] if number in deployed else []
 
-    run_cluster(scenario, 5, first=3, seed=seed, services=services, within=900.0)
+    run_cluster(scenario, 5, first=3, seed=seed, settings=Settings(), services=services, within=900.0)

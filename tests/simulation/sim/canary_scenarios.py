@@ -65,7 +65,7 @@ def draw(seed: int, nodes: int, seconds: int, layer: str) -> tuple[Config, list[
     config.interventions_ns = 0  # Skips and forced releases could hide a planted bug.
     config.events, config.logins_ns, config.has_features = None, 0, False
     config.front_ends, config.slow_ns, config.grace_period = [], 0, 25.0
-    config.data_paths, config.tasks_ns = [], 0
+    config.data_paths, config.tasks_ns, config.sagas_ns = [], 0, 0
     config.impatience = 0.0
     config.has_platform_events = False
     return config, [fault for fault in plan if fault.kind not in ("fuzz", "hang")]
@@ -917,12 +917,11 @@ def features(number: int) -> Outcome:
     return _nodes(config, plan)
 
 
-def tasks(number: int, sagas_ns: int = 0) -> Outcome:
+def tasks(number: int) -> Outcome:
     """Run tasks, cron and delayed events through a failover, a partition and a blackout."""
     config, _ = draw(number, 3, 22, "node")
     config = _without_random_faults(config, timeout=0.5)
     config.store, config.tasks_ns, config.ttl = None, SECOND // 4, 2.0
-    config.sagas_ns = sagas_ns
     plan = [
         Fault(3 * SECOND, "crash", {"node": LEADER, "for_ns": SECOND}),
         Fault(6 * SECOND, "isolate", {"node": LEADER, "for_ns": 3 * SECOND}),
@@ -932,8 +931,16 @@ def tasks(number: int, sagas_ns: int = 0) -> Outcome:
 
 
 def sagas(number: int) -> Outcome:
-    """Add steps and compensations to the `tasks` scenario."""
-    return tasks(number, sagas_ns=SECOND // 2)
+    """Run steps and compensations through a partition and a blackout."""
+    config, _ = draw(number, 3, 18, "node")
+    config = _without_random_faults(config, timeout=0.5)
+    config.events, config.has_features, config.think_ns = None, False, SECOND
+    config.tasks_ns, config.sagas_ns, config.ttl = 10 * SECOND, SECOND // 2, 2.0
+    plan = [
+        Fault(3 * SECOND, "isolate", {"node": LEADER, "for_ns": 3 * SECOND}),
+        *(Fault(7 * SECOND, "crash", {"node": node, "for_ns": SECOND}) for node in range(3)),
+    ]
+    return _nodes(config, plan)
 
 
 def shared_directory(number: int) -> Outcome:

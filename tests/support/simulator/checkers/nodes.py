@@ -178,7 +178,7 @@ class NodesChecker(LogChecker):
         self.platform.committed(done)
         self.events.committed(entry, done)
         self.tasks.committed(done)
-        self.sagas.committed()
+        self.sagas.committed(done)
         if self.kv is not None:
             self.kv.moved(self.ring.state)
         for state_machine, event in done.events:

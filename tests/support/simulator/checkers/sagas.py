@@ -18,9 +18,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from microos.raft.composite import CompositeStateMachine
+from microos.raft.composite import ApplyResult, CompositeStateMachine
 from microos.task._record import TaskRecord, task_key
-from microos.task._state_machine import TaskStateMachine
+from microos.task._state_machine import TasksChanged, TaskStateMachine
 from microos.testing._sim.simulation import Simulation
 
 SAGA = "shop.saga"
@@ -54,8 +54,10 @@ class SagaChecker:
     def _fail(self, invariant: str, detail: str) -> None:
         self._sim.fail("safety", f"saga.{invariant}", detail)
 
-    def committed(self) -> None:
+    def committed(self, done: ApplyResult) -> None:
         """Examine the oracle after it has applied an entry."""
+        if not any(isinstance(event, TasksChanged) for _, event in done.events):
+            return
         self._sessions.update(self._state_machine.workers.sessions)
         for id, before in self._sagas.items():
             task = self._sagas[id] = self._state_machine.tasks.get(task_key(SAGA, id))
