@@ -5,6 +5,7 @@ A child process runs its attempts with this module too, while its parent watches
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from math import inf
 from threading import Lock
 from typing import NamedTuple, Protocol
@@ -123,7 +124,8 @@ class LocalAttempt:
         self.is_strict = assignment.is_strict
         self.was_declined = assignment.was_declined
         self.has_ended = False
-        self.used_steps: AttemptSteps | None = None
+        self._steps: AttemptSteps | None = None
+        """Created on demand, so that a task without steps doesn't pay for it."""
         self._creating_steps = Lock()
         self._store = store
         self._kernel = store.kernel
@@ -201,19 +203,21 @@ class LocalAttempt:
         # Cancelling the scope only ends our wait. The function may live on in another thread.
         may_be_running = self._result is None and error is None
         if may_be_running:
-            await self._wait_exited(activity)
+            await self._wait_exited(activity.wait_ended)
+        if self._steps is not None:
+            await self._wait_exited(self._steps.wait_for_stragglers)
         if activity.was_interrupted:
             self._stop_reason = "the application's event loop has stopped"
         return error
 
-    async def _wait_exited(self, activity: Activity) -> None:
+    async def _wait_exited(self, wait: Callable[[], Awaitable[None]]) -> None:
         """Wait for cancelled code to exit, so that its capacity isn't given away too early."""
         if not self.is_blocking:
             with self._clock.timeout_at(self._clock.now() + CANCELLATION_GRACE):
-                await activity.wait_ended()
+                await wait()
                 return
             self._listener.on_overdue()
-        await activity.wait_ended()
+        await wait()
 
     def _incoming_call(self, deadline: float) -> IncomingCall:
         assignment = self._assignment
@@ -270,7 +274,7 @@ class LocalAttempt:
             return AttemptEnd(outcome, retry_delay=cause.delay)
 
         # A rejection is final, whereas a failure is retried while the task has attempts left.
-        is_final = self.used_steps is not None and cause in self.used_steps.final_errors
+        is_final = self._steps is not None and cause in self._steps.final_errors
         outcome = AttemptOutcome(
             kind="rejected" if is_final or isinstance(error, RejectedError) else "failed",
             error=describe_error(cause, limits.HANDLER_ERROR_LENGTH),
@@ -283,15 +287,20 @@ class LocalAttempt:
 
     def steps(self) -> AttemptSteps:
         with self._creating_steps:
-            if self.used_steps is None:
-                self.used_steps = AttemptSteps(self._store, self._assignment, self)
-            return self.used_steps
+            if self._steps is None:
+                self._steps = AttemptSteps(self._store, self._assignment, self)
+            return self._steps
 
     def _note_start(self) -> None:
         self._has_started = True
 
     def note_ignored_field(self, problem: str) -> None:
         self._ignored_field = problem
+
+    def note_exit(self) -> None:
+        self.has_ended = True
+        if self._steps is not None:
+            self._steps.cancel_stragglers()
 
     def note_return(self) -> None:
         self._has_returned = True

@@ -257,9 +257,7 @@ def _noting_return(name: str, invoke: Callable[..., Any], *, is_async: bool) -> 
         try:
             return note(running, invoke(*arguments))
         finally:
-            running.has_ended = True
-            if running.used_steps is not None:
-                running.used_steps.wait_for_stragglers()
+            running.note_exit()
 
     async def invoke_async(*arguments: Any) -> object:
         running = running_attempt.get()
@@ -267,9 +265,7 @@ def _noting_return(name: str, invoke: Callable[..., Any], *, is_async: bool) -> 
         try:
             return note(running, await invoke(*arguments))
         finally:
-            running.has_ended = True
-            if running.used_steps is not None:
-                await running.used_steps.cancel_stragglers()
+            running.note_exit()
 
     return wraps(invoke)(invoke_async if is_async else invoke_blocking)
 

@@ -19,7 +19,7 @@ from contextvars import ContextVar
 from functools import partial
 from hashlib import blake2b
 from types import SimpleNamespace
-from typing import Any, TypeVar, get_args, get_origin
+from typing import TYPE_CHECKING, Any, TypeVar, get_args, get_origin
 
 import trio
 
@@ -31,6 +31,7 @@ from microos._base.values import Codec, InvalidValueError, hints_of, storage_cod
 from microos._base.values.secrets import add_marker, without_marker
 from microos._endpoints.remote import DECLARATION, contract_of, reject_coroutine
 from microos._kernel.execution.current_node import hosting_node, using_node
+from microos._kernel.execution.portal.activity import current_activity
 from microos.errors import (
     LeaseLostError,
     LimitError,
@@ -45,8 +46,12 @@ from microos.task._store import TaskStore
 from microos.task._submission import new_id, quota_error
 from microos.task._tasks import encode_task_call
 
+if TYPE_CHECKING:
+    from microos._kernel.execution.portal.executor_jobs import ExecutorJobs
+
 TIMEOUT = 5.0
 RETRY_DELAY = 0.5
+STRAGGLER_POLL_INTERVAL = 0.02
 
 _current_step: ContextVar[str | None] = ContextVar("microos_step", default=None)
 
@@ -60,7 +65,7 @@ class AttemptSteps:
         self._clock = store.kernel.runtime.clock
         self._assignment = assignment
         self._attempt = attempt
-        self._mutex = threading.Condition()
+        self._mutex = threading.Lock()
         self._step_names: set[str] = set()
         """The steps that this attempt is running, or has a result of."""
         self._compensation_names: set[str] = set()
@@ -68,6 +73,7 @@ class AttemptSteps:
         """The steps in progress, each with its asyncio task if it has one."""
         self._unawaited: dict[str, weakref.ref[Any]] = {}
         """The coroutines that `on_failure` has returned, until they start."""
+        self._executor_jobs: ExecutorJobs | None = None
         self._is_stale = False
         self.final_errors: list[Exception] = []
         """Why results couldn't be stored. A retry would repeat the effect, and fail alike."""
@@ -93,22 +99,19 @@ class AttemptSteps:
         self._unawaited[name] = weakref.ref(registration)
         return _for_caller(registration)
 
-    async def cancel_stragglers(self) -> None:
-        """Stop the steps that an `async def` function has left running, as `asyncio.gather` does.
-
-        They could otherwise take effect after their compensations.
-        """
+    def cancel_stragglers(self) -> None:
+        """Cancel the steps that the task's function has left running, as `asyncio.gather` does."""
         with self._mutex:
-            owners = [each for each in self._running.values() if each is not None]
-        if stragglers := {each for each in owners if each.get_loop() is _asyncio_loop()}:
-            for straggler in stragglers:
-                straggler.cancel()
-            await sys.modules["asyncio"].wait(stragglers)
+            stragglers = {each for each in self._running.values() if each is not None}
+        for straggler in stragglers:
+            with suppress(RuntimeError):  # Its loop has been closed.
+                straggler.get_loop().call_soon_threadsafe(straggler.cancel)
 
-    def wait_for_stragglers(self) -> None:
-        """Wait for the steps that a `def` function has left running in other threads."""
-        with self._mutex:
-            self._mutex.wait_for(lambda: not self._running)
+    async def wait_for_stragglers(self) -> None:
+        """Wait, in the node's thread, for any step that could act after its compensation."""
+        # Polling will do, because hardly any attempt has to wait.
+        while self._running or (self._executor_jobs and self._executor_jobs.has_abandoned):
+            await self._clock.sleep_until(self._clock.now() + STRAGGLER_POLL_INTERVAL)
 
     # Steps.
 
@@ -152,7 +155,6 @@ class AttemptSteps:
         finally:
             with self._mutex:
                 del self._running[name]
-                self._mutex.notify_all()
 
     @contextmanager
     def _inside(self, name: str) -> Iterator[None]:
@@ -176,10 +178,22 @@ class AttemptSteps:
         if not inspect.isawaitable(value):
             return value
         if _is_in_event_loop():
-            return await value
+            return await self._watching_threads(value)
         if inspect.iscoroutine(value):
             value.close()
         raise TypeError(f"{subject} must be awaited; make the task `async def`, or the step `def`")
+
+    def _watching_threads(self, step: Awaitable[Any]) -> Awaitable[Any]:
+        """Keep track of `asyncio.to_thread`, whose thread runs on if the step is cancelled."""
+        activity = current_activity.get()
+        if activity is None or _asyncio_loop() is None or not inspect.iscoroutine(step):
+            return step
+        if self._executor_jobs is None:
+            # This imports asyncio, which the other front ends do without.
+            from microos._kernel.execution.portal.executor_jobs import ExecutorJobs
+
+            self._executor_jobs = ExecutorJobs(activity)
+        return self._executor_jobs.watch(step)
 
     # Compensations.
 

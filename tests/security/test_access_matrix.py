@@ -90,10 +90,12 @@ from microos.rpc.messages import APPLICATION
 from microos.service import Service
 from microos.task._audit import AuditTaskAction, TaskAuditStateMachine
 from microos.task._commands import (
+    AddCompensation,
     AttemptOutcome,
     DelayEvent,
     FinishAttempt,
     FunctionSpec,
+    RecordStep,
     RegisterWorker,
     TaskBatch,
     UpdateAttempt,
@@ -583,6 +585,8 @@ WORKER_REQUESTS: list[Attempt] = [
     lambda node: operate(node, RegisterWorker(1, "another", node.name, ())),
     lambda node: operate(node, FinishAttempt(SECRET, TASK.name, 1, AttemptOutcome("succeeded"))),
     lambda node: operate(node, UpdateAttempt(SECRET, TASK.name, 1, 0.5, "", False)),
+    lambda node: operate(node, RecordStep(SECRET, TASK.name, 1, "step", 0.0, b"")),
+    lambda node: operate(node, AddCompensation(SECRET, TASK.name, 1, "undo", TASK.name, "c", b"")),
     lambda node: operate(node, DelayEvent(FORGED_EVENT, 1.0, False)),
     lambda node: submit(node, EventStateMachine, PublishEvents((FORGED_EVENT,))),
     lambda node: submit(

@@ -228,6 +228,28 @@ def many_workers(log: Log, n: int) -> list[Any]:
     ]
 
 
+def long_sagas(log: Log, n: int) -> list[Any]:
+    log.fill([worker(NAME), *map(enqueue, names(n))])
+    while log.tasks.has_leftover_work:
+        log.apply(batch())
+    attempts = list(zip(names(n), log.tasks.workers.sessions, strict=True))
+    first, first_fence = attempts[0]
+    steps = [task.RecordStep(first, NAME, first_fence, name, 0.0, b"") for name in names(2 * n)]
+    compensations = [
+        task.AddCompensation(id, NAME, fence, name, "shop.undo", id + name, b"")
+        for name in "abc"
+        for id, fence in attempts
+    ]
+    log.fill([*steps[:n], *compensations[:-n]])
+    succeeded = task.AttemptOutcome("succeeded")
+    return [
+        batch(*steps[n:]),
+        batch(*compensations[-n:]),
+        batch(*[task.FinishAttempt(id, NAME, fence, succeeded) for id, fence in attempts]),
+        sessions.CloseSessions((log.session,)),
+    ]
+
+
 def declined_by_many_workers(log: Log, n: int) -> list[Any]:
     log.fill([worker(NAME), enqueue("unfit")])
     for _ in range(n):
@@ -361,7 +383,7 @@ def full_tables(log: Log, n: int) -> list[Any]:
 Case = Callable[[Log, int], list[Any]]
 CASES: list[Case] = [
     *(many_services, many_dependencies, long_chain, backlog, greedy_worker, many_workers),
-    *(declined_by_many_workers, many_schedules, many_locks, large_config, many_chunks),
+    *(long_sagas, declined_by_many_workers, many_schedules, many_locks, large_config, many_chunks),
     *(many_groups, many_keys, many_accounts, many_clients, long_records, full_tables),
     many_registrations,
 ]

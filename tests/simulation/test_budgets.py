@@ -23,6 +23,7 @@ from __future__ import annotations
 import cProfile
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
 from itertools import count
 
 import pytest
@@ -53,6 +54,7 @@ BUDGETS = {
     local call     |    0.5       0      0   0.5     4 |     20       0      0     3   184
     publish        |    2.5     1.1    1.1   0.5     7 |      6       3      3     4   175
     task           |      9     2.1    2.1   1.5    29 |     13       3      3     5   287
+    three steps    |     15     5.1    5.1   1.5    49 |     20       6      6     6   600
     """,
     # The caller and a second application are clients of three daemons.
     "client": """
@@ -70,6 +72,7 @@ BUDGETS = {
     local call     |    0.5       0      0   0.5     4 |     12       0      0     3   179
     publish        |    9.5     1.1    3.1   0.5    19 |     21       3      7     4   195
     task           |     23     2.1    6.1   1.5    51 |     28       3      8     5   314
+    three steps    |     53     5.1   15.1   1.5   112 |     56       6     18     6   670
     """,
 }
 
@@ -117,6 +120,12 @@ async def noop(text: str) -> None:
     pass
 
 
+@elsewhere.task(concurrency=BURST)
+async def three_steps(text: str) -> None:
+    for name in ("price", "charge", "ship"):
+        await microos.current_task().step(name, text.upper)
+
+
 def operations_of(node: microos.Node) -> dict[str, Operation]:
     memory = node.kv.bucket("memory", int)
     durable = node.kv.bucket("durable", int, durable=True)
@@ -127,8 +136,8 @@ def operations_of(node: microos.Node) -> dict[str, Operation]:
         async with node.sync.lock(key):
             pass
 
-    async def task(key: str) -> None:
-        handle = await node.tasks.enqueue(noop, key)
+    async def task(function: Operation, key: str) -> None:
+        handle = await node.tasks.enqueue(function, key)
         await handle.result()
 
     return {
@@ -144,7 +153,8 @@ def operations_of(node: microos.Node) -> dict[str, Operation]:
         "remote call": lambda key: node.call(remote_echo, key),
         "local call": lambda key: node.call(local_echo, key),
         "publish": lambda key: topic.publish("order", key=key),
-        "task": task,
+        "task": partial(task, noop),
+        "three steps": partial(task, three_steps),
     }
 
 

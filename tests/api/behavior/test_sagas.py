@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 import uuid
+from functools import partial
 from typing import Any
 
 import pytest
@@ -139,3 +142,97 @@ async def test_mistakes_name_their_step(app: App) -> None:
     with pytest.raises(RemoteError, match=r"step 'second'.*too large"):
         await (await node.tasks.enqueue(place)).result(timeout=PATIENCE)
     assert len(runs) == 2  # Another attempt would only have repeated the effect.
+
+
+async def test_steps_run_concurrently_up_to_their_limit(
+    app: App, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("microos._base.limits.TASK_STEPS_MAX", 3)
+    orders = Service("orders")
+    started: list[str] = []
+
+    async def pack(item: str) -> str:
+        started.append(item)
+        await app.eventually(lambda: len(started) == 3)
+        return item.upper()
+
+    @orders.task(backoff=0)
+    async def place() -> list[str]:
+        task = microos.current_task()
+        packed = await app.gather(*[partial(task.step, item, pack, item) for item in "abc"])
+        if task.attempt == 1:
+            await task.step("d", pack, "d")
+        return packed
+
+    handle = await (await app.open(orders)).tasks.enqueue(place)
+
+    assert await handle.result(timeout=PATIENCE) == ["A", "B", "C"]
+    assert sorted(started) == ["a", "b", "c"]
+    assert "step 'd' of orders.place exceeds the limit" in (await handle.details()).history[0].error
+
+
+@pytest.mark.app(front_ends=["asyncio"], roles=["client"])
+@pytest.mark.parametrize("is_threaded", [False, True])
+async def test_no_step_outlives_its_attempt(app: App, is_threaded: bool) -> None:
+    orders = Service("orders")
+    happened: list[str] = []
+    has_started = threading.Event()
+    was_recalled = threading.Event()
+    tasks: list[Any] = []
+
+    @orders.task
+    async def recall() -> None:
+        happened.append("recall")
+        was_recalled.set()
+
+    def ship() -> None:
+        has_started.set()
+        was_recalled.wait(0.3)  # This only gives a compensation the chance to come too early.
+        happened.append("ship")
+
+    async def decline() -> None:
+        await app.eventually(has_started.is_set)
+        raise RejectedError("declined")
+
+    @orders.task
+    async def with_gather() -> None:
+        task = microos.current_task()
+        tasks.append(task)
+        await task.on_failure("recall", recall)
+        await asyncio.gather(task.step("ship", asyncio.to_thread, ship), decline())
+
+    @orders.task
+    def with_thread() -> None:
+        task = microos.blocking.current_task()
+        tasks.append(task)
+        task.on_failure("recall", recall)
+        threading.Thread(target=task.step, args=("ship", ship)).start()
+        has_started.wait(PATIENCE)
+        raise RejectedError("declined")
+
+    await (await app.open(orders)).tasks.enqueue(with_thread if is_threaded else with_gather)
+
+    await app.eventually(lambda: len(happened) == 2)
+    assert happened == ["ship", "recall"]
+    with pytest.raises(microos.LeaseLostError, match="step 'late'"):
+        await tasks[0].step("late", happened.clear)
+    assert happened
+
+
+@pytest.mark.app(front_ends=["asyncio", "trio"], roles=["client"])
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+async def test_a_step_does_not_run_if_its_compensation_was_not_awaited(app: App) -> None:
+    orders = Service("orders")
+
+    @orders.task
+    async def refund() -> None: ...
+
+    @orders.task(attempts=1)
+    async def place() -> None:
+        task: Any = microos.current_task()
+        task.on_failure("refund", refund)
+        await task.step("charge", int)
+
+    handle = await (await app.open(orders)).tasks.enqueue(place)
+    with pytest.raises(RemoteError, match=r"compensation 'refund'.*missing `await`"):
+        await handle.result(timeout=PATIENCE)

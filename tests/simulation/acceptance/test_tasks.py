@@ -236,3 +236,36 @@ def test_a_full_deduplication_window_does_not_hold_back_tasks(
         assert await (await cluster[0].tasks.enqueue(send, 1)).result(timeout=2.0) == 2
 
     run_cluster(scenario, 1, services=lambda _: [mailer([])])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("worker", [0, 1], ids=["member", "untrusted"])
+def test_registering_a_compensation_takes_the_right_to_enqueue_it(worker: int) -> None:
+    orders = Service("orders")
+
+    @orders.task(attempts=1)
+    async def place() -> int:
+        task = microos.current_task()
+        number = await task.step("number", int, "7")
+        await task.on_failure("apologize", send, number)
+        return number
+
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        policy = cluster[0].auth.policy
+        await cluster[0].auth.accounts.create("root", scopes=["microos:admin"])
+        await policy.allow("task.*/orders.*", scope="")
+        await policy.set_mode("enforce")
+        if worker:
+            await join_client(cluster, worker, "orders")
+
+        with pytest.raises(MicroosError, match=r"task\.write/mailer\.send"):
+            await (await cluster[0].tasks.enqueue(place)).result(timeout=30.0)
+        await policy.allow("task.write/mailer.send", scope="", source="orders")
+        await cluster.sleep(2.0)
+        assert await (await cluster[0].tasks.enqueue(place)).result(timeout=30.0) == 7
+
+    def services(number: int) -> Sequence[Service]:
+        return [orders] if number == worker else []
+
+    run_cluster(scenario, 2, first=0, settings=SETTINGS, services=services)

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -135,3 +136,25 @@ def clean_up(folder: str) -> None:
     finally:
         Path(folder, "cleaned").touch()
         time.sleep(600)
+
+
+def note_run(folder: str, name: str) -> int:
+    with Path(folder, "runs").open("a", encoding="utf-8") as runs:
+        runs.write(f"{name}\n")
+    return os.getpid()
+
+
+@service.task
+def undo(folder: str) -> None:
+    note_run(folder, "undo")
+
+
+@service.task(backoff=0, max_crashes=2)
+def crash_after_steps(folder: str) -> None:
+    task = microos.blocking.current_task()
+    task.on_failure("undo", undo, folder)
+    with ThreadPoolExecutor() as pool:
+        pids = set(pool.map(lambda name: task.step(name, note_run, folder, name), "ab"))
+    if pids != {os.getpid()}:
+        note_run(folder, "resumed")
+    os._exit(1)

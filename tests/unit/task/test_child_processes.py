@@ -415,3 +415,13 @@ def test_a_thread_that_overruns_is_reported_and_its_late_success_counts(
         assert handle.result(timeout=PATIENCE) == 1
     errors = [each.getMessage() for each in caplog.records if each.levelno == logging.ERROR]
     assert [each.split()[0] for each in errors] == ["task.attempt_overdue"]
+
+
+def test_the_steps_and_compensations_of_a_child_survive_its_crash(tmp_path: Path) -> None:
+    with worker() as node:
+        with pytest.raises(RemoteError, match="crashed 2 times"):
+            node.tasks.enqueue(jobs.crash_after_steps, str(tmp_path)).result(timeout=PATIENCE)
+        (compensation,) = node.tasks.search(jobs.undo)
+        node.tasks.get(compensation.id).result(timeout=PATIENCE)
+
+    assert sorted((tmp_path / "runs").read_text().split()) == ["a", "b", "resumed", "undo"]

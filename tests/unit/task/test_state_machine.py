@@ -12,6 +12,7 @@ from microos._base.codec import encode, encode_in_order
 from microos.discovery._eligibility import Standing
 from microos.event._record import EventRecord
 from microos.task._commands import (
+    AddCompensation,
     AdvanceTasks,
     AttemptOutcome,
     ChangeTask,
@@ -20,6 +21,7 @@ from microos.task._commands import (
     FinishAttempt,
     FunctionSpec,
     PauseWorker,
+    RecordStep,
     RegisterWorker,
     RescheduleTask,
     SettleDelayedEvents,
@@ -29,7 +31,7 @@ from microos.task._commands import (
     UpdateAttempt,
 )
 from microos.task._finished_ids import FinishedIds, FinishedIdsState
-from microos.task._record import TaskReference, event_key, task_key
+from microos.task._record import TaskReference, event_key, id_of, task_key
 from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleSpec
 from microos.task._state_machine import RELEASES_MAX
 from tests.unit.task.driver import NAME, TTL, Driver
@@ -334,7 +336,16 @@ def random_operation(rng: random.Random, driver: Driver) -> TaskOperation:
     id = rng.choice("abcdefgh")
     name = rng.choice([NAME, NAME, "mailer.other", "shop.send"])
     time = rng.choice([None, None, driver.time + rng.uniform(0, 20)])
-    match rng.randrange(8):
+    workers = driver.state_machine.workers
+    match rng.randrange(10):
+        case 8 | 9 if workers.sessions:
+            fence = rng.choice(sorted(workers.sessions))
+            attempt = workers.attempt(fence)
+            assert attempt is not None
+            sender = (id_of(attempt.key), attempt.function.name, fence)
+            if rng.random() < 0.3:
+                return RecordStep(*sender, id, 0.0, bytes(100))
+            return AddCompensation(*sender, id, name, id, b"")
         case 0 | 1 | 2:
             after = tuple(map(TaskReference, rng.sample("abcdefgh", rng.choice([0, 0, 1, 2]))))
             expires = rng.choice([None, None, driver.time + 5])

@@ -83,6 +83,12 @@ class ExecutorJobs:
 
         wait_for_next()
 
+    @property
+    def has_abandoned(self) -> bool:
+        """Whether an abandoned job is still running. Any thread may ask."""
+        jobs = self._jobs.copy()
+        return any(waiter.cancelled() and not job.done() for waiter, job in jobs.items())
+
     def _add(self, waiter: Any) -> None:
         """Record the executor job behind `waiter`, if there is one and our activity started it."""
         for callback, context in getattr(waiter, "_callbacks", None) or ():
