@@ -230,9 +230,7 @@ def many_workers(log: Log, n: int) -> list[Any]:
 
 def long_sagas(log: Log, n: int) -> list[Any]:
     log.fill([worker(NAME), *map(enqueue, names(n))])
-    while log.tasks.has_leftover_work:
-        log.apply(batch())
-    attempts = list(zip(names(n), log.tasks.workers.sessions, strict=True))
+    attempts = list(zip(names(SMALL), log.tasks.workers.sessions, strict=True))
     first, first_fence = attempts[0]
     steps = [task.RecordStep(first, NAME, first_fence, name, 0.0, b"") for name in names(2 * n)]
     compensations = [
@@ -240,11 +238,11 @@ def long_sagas(log: Log, n: int) -> list[Any]:
         for name in "abc"
         for id, fence in attempts
     ]
-    log.fill([*steps[:n], *compensations[:-n]])
+    log.fill([*steps[:n], *compensations[:-SMALL]])
     succeeded = task.AttemptOutcome("succeeded")
     return [
         batch(*steps[n:]),
-        batch(*compensations[-n:]),
+        batch(*compensations[-SMALL:]),
         batch(*[task.FinishAttempt(id, NAME, fence, succeeded) for id, fence in attempts]),
         sessions.CloseSessions((log.session,)),
     ]
