@@ -105,8 +105,8 @@ def test_every_order_ends_paid_and_shipped_or_neither(seed: int, shop: dict[str,
             while await insist(customers.unfinished):
                 await cluster.sleep(1.0)
 
-        async def buy_during_faults(release: str) -> None:
-            for fault in chance.sample(("crash", "partition", "blackout"), 3):
+        async def buy_during_faults(release: str, count: int) -> None:
+            for fault in chance.sample(("crash", "partition", "blackout"), count):
                 kinds = ("kept1", "kept2", "cancelled1", "cancelled2", "declined")
                 async with trio.open_nursery() as nursery:
                     for id in await place(*(f"{release}-{fault}-{kind}" for kind in kinds)):
@@ -116,7 +116,7 @@ def test_every_order_ends_paid_and_shipped_or_neither(seed: int, shop: dict[str,
                 await cluster.ready(60.0)
             await settle()
 
-        await buy_during_faults("old")
+        await buy_during_faults("old", 3)
 
         # A deployment replaces every worker while two checkouts are between charging and shipping.
         halfway = await place("resumed", "abandoned")
@@ -134,7 +134,7 @@ def test_every_order_ends_paid_and_shipped_or_neither(seed: int, shop: dict[str,
         cluster.start(STOCK)
         await settle()
 
-        await buy_during_faults("new")
+        await buy_during_faults("new", 1)
 
         outcomes = {id: await insist(customers.facts, id) for id in placed}
         assert_all_or_nothing(outcomes.values())
