@@ -148,4 +148,6 @@ def test_every_order_ends_paid_and_shipped_or_neither(seed: int, shop: dict[str,
     def services(number: int) -> list[Service]:
         return [shop[deployed[number]]] if number in deployed else []
 
-    run_cluster(scenario, 5, first=3, seed=seed, settings=Settings(), services=services, within=900.0)
+    run_cluster(
+        scenario, 5, first=3, seed=seed, settings=Settings(), services=services, within=900.0
+    )
