@@ -220,6 +220,7 @@ def build_features(
         config,
         events,
         event_parts.writer,
+        tasks,
         leader_tasks,
         name=kernel.name,
         offer=host.serve_builtin,

@@ -42,6 +42,7 @@ from microos.event._writer import EventWriter
 from microos.router._routing import Routing
 from microos.service._service import Service
 from microos.sync._leader_task import LeaderTasks
+from microos.task._tasks import Tasks
 
 T = TypeVar("T")
 
@@ -121,6 +122,7 @@ class Databases(Handle):
         config: Config,
         events: Events,
         writer: EventWriter,
+        tasks: Tasks,
         leader_tasks: LeaderTasks,
         *,
         name: str,
@@ -136,6 +138,7 @@ class Databases(Handle):
         self._event_writer = writer
         self._node_name = name
         self._offer_service = offer
+        self._tasks = tasks
         self._leader_tasks = leader_tasks
 
         self._reserved_names: set[str] = set()
@@ -313,7 +316,7 @@ class Databases(Handle):
         self._kernel.tasks.spawn(abandon_when_cancelled)
 
     async def outbox(self, sqlalchemy_engine: Any, table: Any) -> Outbox:
-        """Return an outbox for your own SQLAlchemy transactions, and start relaying its events.
+        """Return an outbox for your own SQLAlchemy transactions, and start relaying its rows.
 
         Call this once in each process. The instances of a service elect one relay for the table,
         which runs until its node closes. Unlike `serve`, this doesn't expose the database to the
@@ -338,7 +341,7 @@ class Databases(Handle):
 
         # The relay is elected with a lock, under this node's own identity. Check now that the node
         # may take it, so that the caller learns of a denial.
-        relay = store.leader_task(self._event_writer)
+        relay = store.leader_task(self._event_writer, self._tasks)
         with acting_as(None):
             kernel.access.require("lock.write", relay.election)
         try:
@@ -353,7 +356,7 @@ class Databases(Handle):
             kernel.tasks.spawn(store.close)
             return self._outboxes[store.name]
 
-        outbox = Outbox(self._events, table, kernel.runtime.entropy)
+        outbox = Outbox(self._events, self._tasks, table, kernel.runtime.entropy)
         self._outboxes[store.name] = outbox
         self._close_with_node(store)
         # Monitor the database server like any other external engine.

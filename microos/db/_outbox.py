@@ -5,7 +5,8 @@
     leader task, on one node ─▶ publish the oldest rows ─▶ delete them
 
 One relay serves two kinds of outbox: the table `microos_outbox` of a served database, which is
-defined here, and a table in the application's own schema (`db/_outbox_table.py`).
+defined here, and a table in the application's own schema (`db/_outbox_table.py`). The latter can
+also hold tasks (`db/_outbox_tasks.py`).
 
 The relay keeps no cursor. Each poll reads the oldest remaining rows in a single query, so a row
 that commits late is simply found later, and a row is never seen without the rows that were
@@ -47,13 +48,13 @@ REPORT_INTERVAL = 60.0
 
 
 class OutboxRow(NamedTuple):
-    """An event that is waiting to be published."""
+    """An event or a task that is waiting to be relayed."""
 
     id: str
     topic: str
     """The value that identifies the topic in the table."""
     record: bytes
-    """The encoded `EventRecord`."""
+    """The encoded `EventRecord` or `OutboxTask`."""
     position: int = 0
     """The primary key in an application's table. A served database uses `id`."""
 

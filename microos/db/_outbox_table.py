@@ -11,23 +11,33 @@ from functools import partial
 from importlib import import_module
 from typing import Any, TypeVar
 
+import trio
+
 from microos._base import limits
 from microos._base.callbacks import in_context
 from microos._base.hashing import xxh3
+from microos._base.telemetry.log_record import log_event
 from microos._kernel.engines import STARTUP_RETRY_DELAY, STARTUP_TIMEOUT
 from microos._kernel.execution.portal.activity import activity_context
 from microos._kernel.kernel import Kernel
 from microos.db._errors import translate
 from microos.db._outbox import POLL_INTERVAL, OutboxRow, relay
+from microos.db._outbox_tasks import BAND_WIDTH, TaskRelay, topic_at
 from microos.db._sql_connections import SQLConnections, sa
 from microos.db._workers import DatabaseThreadPool, run_unattended
 from microos.errors import MicroosError, RejectedError, UnavailableError
 from microos.event._writer import EventWriter
 from microos.sync._leader_task import LeaderTask
+from microos.task._table import RECORD_OVERHEAD
+from microos.task._tasks import Tasks
 
 T = TypeVar("T")
 
 LOCAL_HOSTS = (None, "localhost", "127.0.0.1", "::1")
+
+# A database only uses a partial index if the query repeats its condition without parameters.
+IS_EVENT = "topic >= 0"
+IS_TASK = "topic < 0"
 
 
 def outbox_table(metadata: sa.MetaData, name: str = "microos_event_outbox") -> sa.Table:
@@ -59,7 +69,16 @@ def outbox_table(metadata: sa.MetaData, name: str = "microos_event_outbox") -> s
         sa.Column(
             "record", sa.LargeBinary().with_variant(large, "mysql", "mariadb"), nullable=False
         ),
+        # Neither kind of row has to be searched for among a backlog of the other.
+        _partial_index(f"ix_{name}_events", IS_EVENT, "position", "topic"),
+        _partial_index(f"ix_{name}_tasks", IS_TASK, "topic", "position"),
     )
+
+
+def _partial_index(name: str, condition: str, *columns: str) -> sa.Index:
+    where = sa.text(condition)
+    # `conv` lets SQLAlchemy shorten a name that is too long for the database.
+    return sa.Index(sa.schema.conv(name), *columns, postgresql_where=where, sqlite_where=where)
 
 
 class ApplicationOutbox:
@@ -83,6 +102,8 @@ class ApplicationOutbox:
         """Whether this node has held the Raft log before, and so may be needed for a quorum."""
         self._clock = kernel.runtime.clock
         self._table = table
+        self.table_name = table.fullname
+        self._has_checked_indexes = False
 
         # One connection for the relay, and one for the engine monitor. The database belongs to the
         # application, so we don't change its journal mode.
@@ -107,12 +128,17 @@ class ApplicationOutbox:
         parts = (machine, url.username, url.host, url.port, url.database, self._table.fullname)
         return repr((*parts, sorted(url.query.items())))
 
-    def leader_task(self, writer: EventWriter) -> LeaderTask:
+    def leader_task(self, writer: EventWriter, tasks: Tasks) -> LeaderTask:
         """Return the relay. A node that can't use the table leaves the election to the others."""
+
+        async def relay_both() -> None:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(TaskRelay(self, tasks).run)
+                await relay(self, writer, self._clock)
 
         def run() -> Awaitable[None]:
             # Don't inherit the identity or the trace of whoever opened the outbox.
-            return in_context(activity_context(), relay(self, writer, self._clock))
+            return in_context(activity_context(), relay_both())
 
         service = self._kernel.local.service
         return LeaderTask(service, self.name, run, wait_until_able=self._wait_until_usable)
@@ -158,6 +184,24 @@ class ApplicationOutbox:
         """See `OutboxStore`."""
         await self._run(partial(self._delete, rows))
 
+    async def due_bands(self, now: float) -> list[int]:
+        """Return the bands with due tasks. The oldest is first, as the others may depend on it."""
+        bands = await self._run(partial(self._select_bands, now))
+        if bands and not self._has_checked_indexes:
+            self._has_checked_indexes = True
+            if not await self._run(self._has_task_index):
+                observe = self._kernel.runtime.observe
+                log_event(observe, "warning", "db.outbox_not_indexed", table=self.table_name)
+        return bands
+
+    async def due_tasks(self, band: int, now: float, count: int, size: int) -> list[OutboxRow]:
+        """Return up to `count` due rows: one, or as many as take `size` bytes in the queue."""
+        return await self._run(partial(self._select_tasks, band, now, count, size))
+
+    async def move(self, rows: Sequence[OutboxRow], topic: int) -> None:
+        """Change the `topic` of rows."""
+        await self._run(partial(self._update, rows, topic))
+
     async def close(self) -> None:
         """Close the connections, once the query in progress has finished."""
         await self._workers.run(self._connections.close)
@@ -169,11 +213,69 @@ class ApplicationOutbox:
     def _select(self, skipped: Collection[str], limit: int) -> list[OutboxRow]:
         columns = self._table.c
         query = sa.select(columns.id, columns.topic, columns.record, columns.position)
+        query = query.where(sa.text(IS_EVENT))
         if skipped:
             query = query.where(columns.topic.not_in([int(topic) for topic in skipped]))
         with self._connections.connect() as connection:
             rows = connection.execute(query.order_by(columns.position).limit(limit)).all()
         return [OutboxRow(id, str(topic), record, position) for id, topic, record, position in rows]
+
+    def _has_task_index(self) -> bool:
+        with self._connections.connect() as connection:
+            indexes = sa.inspect(connection).get_indexes(self._table.name, self._table.schema)
+        return any(index["column_names"] == ["topic", "position"] for index in indexes)
+
+    def _task_query(self, *selected: Any) -> Any:
+        columns = self._table.c
+        query = sa.select(*selected).where(sa.text(IS_TASK))
+        return query.order_by(columns.topic, columns.position)
+
+    def _select_bands(self, now: float) -> list[int]:
+        columns = self._table.c
+        first = self._task_query(columns.topic, columns.position).limit(1)
+        heads = []
+        with self._connections.connect() as connection:
+            # Leap from each band's first row to the next band's, whereas DISTINCT reads every row.
+            query = first
+            while (head := connection.execute(query).first()) is not None:
+                due = head.topic % BAND_WIDTH
+                band = head.topic - due
+                if due <= now:
+                    heads.append((head.position, band))
+                query = first.where(columns.topic >= band + BAND_WIDTH)
+        return [band for _, band in sorted(heads)]
+
+    def _select_tasks(self, band: int, now: float, count: int, size: int) -> list[OutboxRow]:
+        columns = self._table.c
+        is_due = columns.topic.between(band, topic_at(band, now))
+        lengths = self._task_query(columns.position, sa.func.length(columns.record))
+        query = sa.select(columns.id, columns.topic, columns.record, columns.position)
+        with self._connections.connect() as connection:
+            # Measure the rows before fetching them, because each may take a megabyte.
+            positions: list[int] = []
+            for position, length in connection.execute(lengths.where(is_due).limit(count)).all():
+                size -= length + RECORD_OVERHEAD
+                if positions and size < 0:
+                    break
+                positions.append(position)
+            query = query.where(columns.position.in_(positions)).order_by(columns.position)
+            rows = connection.execute(query).all()
+        return [
+            OutboxRow(id, str(topic), record, position)
+            for id, topic, record, position in rows
+            if band <= topic < band + BAND_WIDTH  # SQLite may have reused the position meanwhile.
+        ]
+
+    def _update(self, rows: Sequence[OutboxRow], topic: int) -> None:
+        # The IDs and the hint are there for the same reasons as in `_delete`.
+        statement = self._table.update().where(
+            self._table.c.position.in_([row.position for row in rows]),
+            self._table.c.id.in_([row.id for row in rows]),
+        )
+        if self._connections.kind == "mysql":
+            statement = statement.with_hint("FORCE INDEX (PRIMARY)")
+        with self._connections.transaction() as connection:
+            connection.execute(statement.values(topic=topic))
 
     def _delete(self, rows: Sequence[OutboxRow]) -> None:
         # SQLite reuses the positions of deleted rows, so a deposed relay must also match the IDs.
@@ -213,6 +315,6 @@ class ApplicationOutbox:
                 is_check=is_check,
             )
             if kind is RejectedError:
-                remedy = "create the table with a migration, and allow SELECT and DELETE on it"
+                remedy = "create the table with a migration, and allow SELECT, UPDATE and DELETE"
                 failure = RejectedError(f"{failure}; {remedy}")
             raise failure from error

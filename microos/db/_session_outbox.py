@@ -8,15 +8,20 @@ event gets a position, so transactions that change the same row get positions in
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from inspect import iscoroutinefunction
-from typing import TYPE_CHECKING, Any, Protocol, overload
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
 
 from microos._base.codec import encode
 from microos._base.hashing import xxh3
 from microos._kernel.execution.portal.proxy import handle_of
+from microos.db._outbox_tasks import OutboxTask, band_of, topic_at
 from microos.event._events import Events
 from microos.event._topic_handle import Topic, outbox_record
+from microos.task._commands import EnqueueTask
+from microos.task._tasks import Tasks, prepare, prepare_many
+
+T = TypeVar("T")
 
 if TYPE_CHECKING:  # These tell SQLAlchemy's classes apart without importing them.
 
@@ -31,7 +36,7 @@ else:
 
 
 class Outbox:
-    """Publishes events as part of your own SQLAlchemy transactions.
+    """Publishes events and enqueues tasks as part of your own SQLAlchemy transactions.
 
     Don't instantiate this class; get an outbox from `Databases.outbox`. It is thread-safe, and the
     same in every front end.
@@ -52,8 +57,11 @@ class Outbox:
         >>> folder.cleanup()
     """
 
-    def __init__(self, events: Events, table: Any, entropy: Callable[[int], bytes]) -> None:
+    def __init__(
+        self, events: Events, tasks: Tasks, table: Any, entropy: Callable[[int], bytes]
+    ) -> None:
         self._events = events
+        self._tasks = tasks
         self._statement = table.insert().inline()  # Don't fetch the new position.
         self._entropy = entropy
 
@@ -115,34 +123,147 @@ class Outbox:
             ValueError: If the topic is invalid, the connection is in autocommit mode, or its
                 `schema_translate_map` applies to the outbox table.
         """
-        if not (hasattr(session, "commit") and hasattr(session, "execute")):
-            raise TypeError(
-                f"session must be a SQLAlchemy session or connection, got {type(session).__name__}"
-            )
-
         # `topic` is either a handle, possibly behind a proxy for another front end, or a name.
         unwrapped = handle_of(topic)
         handle = unwrapped if isinstance(unwrapped, Topic) else self._events.topic(topic)
         id = self._entropy(16).hex()
 
-        # `_insert` calls this after its flush, which fills in the value's generated columns.
-        def make_row() -> dict[str, Any]:
+        def insert(connection: Any) -> str:
             record = outbox_record(handle, value, key, id, metadata or {}, content_type)
-            return {"id": id, "topic": _topic_hash(record.topic), "record": encode(record)}
+            row = {"id": id, "topic": _topic_hash(record.topic), "record": encode(record)}
+            connection.execute(self._statement, row)
+            return id
 
-        if iscoroutinefunction(session.commit):
-            return self._insert_async(session, make_row)
-        return self._insert(session, make_row)
+        return self._in_transaction(session, insert)
 
-    def _insert_async(self, session: Any, make_row: Callable[[], dict[str, Any]]) -> Awaitable[str]:
-        """Run `_insert` on the synchronous session or connection behind an asynchronous one."""
+    @overload
+    def enqueue(
+        self, session: _AsyncSession, task: Callable[..., Any], /, *arguments: Any, **keywords: Any
+    ) -> Awaitable[str]: ...
+    @overload
+    def enqueue(
+        self, session: _SyncSession, task: Callable[..., Any], /, *arguments: Any, **keywords: Any
+    ) -> str: ...
+    def enqueue(
+        self, session: Any, task: Callable[..., Any], /, *arguments: Any, **keywords: Any
+    ) -> str | Awaitable[str]:
+        """Add a task to a transaction, so that it is enqueued if and only if you commit.
+
+        The task waits in the table until its function has room in the queue and, unless you chose
+        its `id`, until it is due. Before that, `node.tasks` doesn't know it. Awaiting, flushing and
+        the database's exceptions are as for `publish`.
+
+        Args:
+            session: A session or a connection, as for `publish`.
+            task: A function declared with `Service.task`, or a stub from `microos.remote`.
+            arguments: The function's arguments, at most 1 MiB when encoded.
+            keywords: The function's keyword arguments, and the options `id`, `delay`, `at`,
+                `priority`, `expires`, `after` and `replace`, as for `Tasks.enqueue`. Durations
+                count from this call.
+
+        Returns:
+            The ID that the task will have, which you can store in the same transaction.
+
+        Raises:
+            UnauthorizedError: If the access policy denies `task.write/NAME`.
+            LimitError: If the arguments are too large.
+            RejectedError: If an argument doesn't match its annotation.
+            TypeError: If `task` is not a task, or the arguments don't match its signature.
+            ValueError: If an option is invalid, or the connection is unsuitable as for `publish`.
+        """
+
+        def insert(connection: Any) -> str:
+            (id,) = self._insert_tasks(connection, prepare(self._tasks, task, arguments, keywords))
+            return id
+
+        return self._in_transaction(session, insert)
+
+    @overload
+    def enqueue_many(
+        self,
+        session: _AsyncSession,
+        task: Callable[..., Any],
+        arguments: Iterable[tuple[Any, ...]],
+        *,
+        ids: Sequence[str] = (),
+        **options: Any,
+    ) -> Awaitable[list[str]]: ...
+    @overload
+    def enqueue_many(
+        self,
+        session: _SyncSession,
+        task: Callable[..., Any],
+        arguments: Iterable[tuple[Any, ...]],
+        *,
+        ids: Sequence[str] = (),
+        **options: Any,
+    ) -> list[str]: ...
+    def enqueue_many(
+        self,
+        session: Any,
+        task: Callable[..., Any],
+        arguments: Iterable[tuple[Any, ...]],
+        *,
+        ids: Sequence[str] = (),
+        **options: Any,
+    ) -> list[str] | Awaitable[list[str]]:
+        """Add several tasks of one function to a transaction, like `enqueue` but much faster.
+
+        If any of them is invalid, none is added. They are all held in memory, so split a very large
+        backlog into calls of some thousand tasks.
+
+        Args:
+            session: A session or a connection, as for `publish`.
+            task: A function declared with `Service.task`, or a stub from `microos.remote`.
+            arguments: One tuple of positional arguments per task.
+            ids: One idempotency key per task. By default unique IDs are generated.
+            options: `delay`, `at`, `priority`, `expires` and `after`, which apply to all tasks.
+
+        Returns:
+            The IDs that the tasks will have, in the order of `arguments`.
+
+        Raises:
+            UnauthorizedError, LimitError, RejectedError, TypeError: As for `enqueue`.
+            ValueError: As for `enqueue`, or if `ids` doesn't have one item per task.
+        """
+        if unknown := options.keys() - {"delay", "at", "priority", "expires", "after"}:
+            raise TypeError(f"enqueue_many() got an unexpected keyword argument {min(unknown)!r}")
+
+        def insert(connection: Any) -> list[str]:
+            requests = prepare_many(self._tasks, task, arguments, ids, **options)
+            return self._insert_tasks(connection, requests)
+
+        return self._in_transaction(session, insert)
+
+    def _insert_tasks(self, connection: Any, requests: Iterable[EnqueueTask]) -> list[str]:
+        now = self._tasks._clock.wall()
+        ids = []
+        rows = []
+        for request in requests:
+            # Requests that may share an ID must arrive in order, so they can't wait until due.
+            due = None if request.has_own_id else request.due
+            topic = topic_at(band_of(request.name), due or 0.0)
+            record = encode(OutboxTask(request, now))
+            rows.append({"id": self._entropy(16).hex(), "topic": topic, "record": record})
+            ids.append(request.id)
+        if rows:
+            connection.execute(self._statement, rows)
+        return ids
+
+    def _in_transaction(self, session: Any, insert: Callable[[Any], T]) -> T | Awaitable[T]:
+        """Call `insert` with the synchronous connection behind any session or connection."""
+        if not (hasattr(session, "commit") and hasattr(session, "execute")):
+            raise TypeError(
+                f"session must be a SQLAlchemy session or connection, got {type(session).__name__}"
+            )
+        if not iscoroutinefunction(session.commit):
+            return self._flush_and_insert(session, insert)
         # An `async_scoped_session` has no `run_sync`, but calling it returns a session that does.
         unscoped = session() if callable(session) else session
-        inserted: Awaitable[str] = unscoped.run_sync(self._insert, make_row)
+        inserted: Awaitable[T] = unscoped.run_sync(self._flush_and_insert, insert)
         return inserted
 
-    def _insert(self, session: Any, make_row: Callable[[], dict[str, Any]]) -> str:
-        """Insert an event's row with a synchronous session or connection, and return its ID."""
+    def _flush_and_insert(self, session: Any, insert: Callable[[Any], T]) -> T:
         is_orm_session = hasattr(session, "flush")
         if is_orm_session:
             # Flush first, which locks the changed rows. Otherwise, two transactions that change the
@@ -154,24 +275,23 @@ class Outbox:
             connection = session
         self._check_connection(connection)
 
-        row = make_row()  # Only after the flush does an ORM object have its generated columns.
-        connection.execute(self._statement, row)
-        return str(row["id"])
+        # Only after the flush does an ORM object have its generated columns.
+        return insert(connection)
 
     def _check_connection(self, connection: Any) -> None:
         """Raise `ValueError` unless a row would be part of a transaction, in the relay's table."""
         if connection._is_autocommit_isolation():
             raise ValueError(
                 "the outbox needs a transaction, but the connection's isolation level is "
-                "AUTOCOMMIT; use another isolation level, or publish to the topic directly"
+                "AUTOCOMMIT; use another isolation level, or publish or enqueue directly"
             )
         table = self._statement.table
         schema = connection.schema_for_object(table)
         if schema != table.schema:
             raise ValueError(
                 f"the connection's schema_translate_map moves the outbox table to {schema!r}, "
-                "where the relay wouldn't find the event; define the table in a MetaData whose "
-                "schema isn't translated"
+                "where the relay wouldn't find the event or task; define the table in a MetaData "
+                "whose schema isn't translated"
             )
 
 

@@ -45,6 +45,8 @@ class EnqueueTask(msgspec.Struct, frozen=True, array_like=True, tag=1):
     ] = ()
     replace: bool = False
     region: _Label = ""
+    receipt: _Label = ""
+    """The ID of the outbox row that the request comes from, which is accepted only once."""
 
 
 class DelayEvent(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -242,6 +244,9 @@ Verdict = Literal[
     "deferred",
 ]
 """The outcome of an operation. A `deferred` one had no effect, and must be submitted again."""
+
+ACCEPTED: tuple[Verdict, ...] = ("done", "ignored")
+"""The verdicts for a task that has been enqueued, now or earlier."""
 
 NO_ROOM: tuple[Verdict, ...] = ("full", "machine_full")
 """The verdicts for exceeding a limit of the cluster, and one of the sender's untrusted machine."""

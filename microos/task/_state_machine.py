@@ -38,6 +38,7 @@ from microos.event._record import decode_record
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import AdmissionChange, TypedStateMachine
 from microos.task._commands import (
+    ACCEPTED,
     NO_ROOM,
     AdvanceTasks,
     AttemptOutcome,
@@ -325,6 +326,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             self._steps += self.tasks.steps_to_read(task_key(operation.name, operation.id))
 
         match operation:
+            case EnqueueTask() if operation.receipt:
+                return self._enqueue_once(operation)
             case EnqueueTask():
                 return self._enqueue(operation)
             case FinishAttempt():
@@ -379,6 +382,17 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         if not self._claim_functions([request.name]):
             return "machine_full"
         return self._admit(key, task)
+
+    def _enqueue_once(self, request: EnqueueTask) -> Verdict:
+        """Enqueue an outbox's row. Its task's ID can't expose a repetition once that is freed."""
+        # A receipt is remembered like the ID of a delayed event, under a topic that can't exist.
+        key = event_key("", f"{request.name}\0{request.receipt}")
+        if self.tasks.knows(key):
+            return "ignored"
+        verdict = self._enqueue(request)
+        if verdict in ACCEPTED:
+            self.tasks.remember(key, TaskRecord(request.name), self.uptime)
+        return verdict
 
     def _resolve(self, after: tuple[TaskReference, ...], dependent: str) -> list[str] | Verdict:
         """Return the dependencies' keys. Bare IDs are tried in the dependent's service first."""

@@ -22,7 +22,7 @@ from microos._kernel.kernel import Kernel
 from microos._kernel.shutdown.handover import HandoverBacklog
 from microos.errors import ConflictError, MicroosError, RejectedError, UncertainError
 from microos.task._commands import TaskBatch, TaskOperation, TaskVerdicts, Verdict
-from microos.task._record import WAITING, TaskRecord, TaskReference, TaskStatus, task_key
+from microos.task._record import WAITING, TaskName, TaskRecord, TaskReference, TaskStatus, task_key
 from microos.task._state_machine import TasksChanged, TaskStateMachine
 from microos.task._submission import charged_machine
 
@@ -31,6 +31,9 @@ POLL_WAIT = 10.0
 
 STALE_CHECK_INTERVAL = 2.0
 """Seconds between the checks of a waiting long poll that its member still has a leader."""
+
+OUTBOX_WINDOW = 1000
+"""An outbox holds back a function's tasks while this many of them are queued."""
 
 
 class TaskLookup(msgspec.Struct, frozen=True, array_like=True):
@@ -82,6 +85,14 @@ class TaskStore:
             authorize=lambda lookup: None,
             redact=self._require_readable,
             final=RejectedError,
+        )
+        self._rooms = MemberQuery(
+            kernel,
+            "microos.task.room",
+            Decoder[str](TaskName),
+            Decoder[int](int),
+            self._measure_room,
+            authorize=lambda name: kernel.access.require("task.write", name),
         )
 
         # A client keeps no copy of the state, and sends its lookups to a member instead.
@@ -146,6 +157,10 @@ class TaskStore:
             ConflictError: If the lookup has no name, and several services use the ID.
         """
         return self._require_readable(await self._lookups.query(lookup, deadline))
+
+    async def room_for(self, name: str, deadline: float) -> int:
+        """Return how many bytes of a function's tasks an outbox may enqueue, without a commit."""
+        return await self._rooms.query(name, deadline)
 
     def _require_readable(self, found: FoundTask | None) -> FoundTask | None:
         if found is not None:
@@ -237,6 +252,15 @@ class TaskStore:
                 watcher.set()
         if self.kernel.log.leads():  # The timers have nothing to do on the other members.
             self.wake()
+
+    async def _measure_room(self, name: str) -> int:
+        tasks = self.state_machine.tasks
+        if tasks.counts[name, "queued"] >= OUTBOX_WINDOW:
+            return 0
+        # An outbox stops once the function takes as much as it leaves free. The rest of its share
+        # is for what has nowhere else to wait, such as cron ticks and the steps of running tasks.
+        free = tasks.state.limits.quota - tasks.backlog_size
+        return max(0, (free - tasks.backlogs[name]) // 2)
 
     async def _look_up(self, lookup: TaskLookup) -> FoundTask | None:
         key = self._key_of(lookup.task)

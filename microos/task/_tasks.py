@@ -8,7 +8,7 @@ A task is stored in the Raft log, whose state machine assigns it to a worker wit
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import (
     Any,
@@ -34,6 +34,7 @@ from microos._kernel.consensus.batches import in_batches
 from microos._kernel.execution.handle import (
     Handle,
     any_thread,
+    checkpoint,
     current_front_end,
     in_caller,
     in_node,
@@ -47,7 +48,14 @@ from microos.errors import (
     RejectedError,
     UncertainError,
 )
-from microos.task._commands import ChangeTask, EnqueueTask, TaskAction, TaskVerdicts
+from microos.task._commands import (
+    ACCEPTED,
+    ChangeTask,
+    EnqueueTask,
+    TaskAction,
+    TaskVerdicts,
+    Verdict,
+)
 from microos.task._handle import TIMEOUT, TaskHandle
 from microos.task._inspector import ListTasks, SelectTasks, TaskInspector, TaskReading
 from microos.task._record import (
@@ -186,6 +194,92 @@ class Tasks(Handle):
         encode_call = partial(_encode_arguments, contract, arguments, keywords, assumed_options)
         return await self._enqueue_with(contract, encode_call, **options)
 
+    @in_caller
+    async def enqueue_many(
+        self,
+        task: Callable[[*Arguments], Any],
+        arguments: Iterable[tuple[*Arguments]],
+        *,
+        ids: Sequence[str] = (),
+        delay: Duration | None = None,
+        at: Instant | None = None,
+        priority: int = 0,
+        expires: Duration | Instant | None = None,
+        after: Iterable[TaskHandle[Any] | str] = (),
+        timeout: float = TIMEOUT,
+    ) -> list[str]:
+        """Store several tasks of one function, with one commit for up to 1,024 of them.
+
+        All arguments are checked first, but the tasks aren't stored atomically. If you cancel the
+        call, some of them may still be enqueued.
+
+        Args:
+            task: A function declared with `Service.task`, or a stub from `microos.remote`.
+            arguments: One tuple of positional arguments per task.
+            ids: One idempotency key per task. By default unique IDs are generated.
+            delay: How long to hold the tasks back, as for `with_options`.
+            at: When to run the tasks, as for `with_options`.
+            priority: The priority of all tasks, as for `with_options`.
+            expires: When to cancel those that are still waiting, as for `with_options`.
+            after: The tasks that must succeed first, as for `with_options`.
+            timeout: Seconds to wait for each commit. Defaults to 5.
+
+        Returns:
+            The IDs of the tasks, in the order of `arguments`. `get` turns one into a handle.
+
+        Raises:
+            UncertainError: If only some tasks were stored, or the outcome is unknown.
+                `error.facts["stored"]` is the number that definitely were, and `"remaining"` lists
+                the indexes of the others. It is safe to retry with `ids=error.facts["ids"]`.
+            ValueError: If `ids` doesn't have one item per task, or an option is invalid.
+            NoQuorumError, NoMemberError, RejectedError, TypeError: As for `enqueue`, if no task
+                was stored.
+        """
+        require_seconds("timeout", timeout)
+        contract = _contract_of(task)
+        self._require_cluster(contract.name)
+        requests = prepare_many(
+            self,
+            task,
+            arguments,
+            ids,
+            delay=delay,
+            at=at,
+            priority=priority,
+            expires=expires,
+            after=after,
+        )
+        batches = []
+        for batch in in_batches(requests, lambda request: (encode(request),)):
+            batches.append(batch)
+            await checkpoint()
+        all_ids = [request.id for batch in batches for request in batch]
+
+        verdicts: list[Verdict] = []
+        try:
+            for batch in batches:
+                result = await self._store.submit(batch, timeout)
+                verdicts += result.verdicts
+                for request, verdict in zip(batch, result.verdicts, strict=True):
+                    if verdict not in ACCEPTED:
+                        raise enqueue_error(request, verdict, result)
+        except MicroosError as error:
+            stored = {index for index, verdict in enumerate(verdicts) if verdict in ACCEPTED}
+            if not stored and not isinstance(error, UncertainError):
+                raise
+            raise UncertainError(
+                f"only {len(stored)} of {len(all_ids)} tasks of {contract.name} were acknowledged: "
+                f'{error}; it is safe to retry with ids=error.facts["ids"]',
+                stored=len(stored),
+                remaining=[index for index in range(len(all_ids)) if index not in stored],
+                ids=all_ids,
+            ) from error
+
+        if self._store.after_enqueue is not None:
+            for id in all_ids:
+                await in_node(self._store.after_enqueue(self.get(id, task)))
+        return all_ids
+
     @any_thread
     def with_options(
         self,
@@ -250,36 +344,13 @@ class Tasks(Handle):
         timeout: float | None = None,
     ) -> TaskHandle[Any]:
         """Validate the options of `with_options`, and enqueue a task once it is its turn."""
-        if id != "":  # Any other false value, such as None, is a mistake.
-            _check_id(id)
         if timeout is not None:
             require_seconds("timeout", timeout)
-        require_bool("replace", replace)
-        if replace and not id:
-            raise ValueError("`replace` requires the `id` of the task to replace")
-        _check_priority(priority)
-
-        due = due_time(self._clock, delay, at)
-        is_delayed = due > 0
-        expiry = expiry_time(self._clock, expires)
-        dependencies = _references_to(after)
-        if is_delayed and expiry is not None and expiry <= due:
-            raise ValueError("the task would expire before it is due; raise `expires`")
+        template = self._template(contract, id, delay, at, priority, expires, after, replace)
 
         def enqueue(body: bytes, time_left: float) -> Awaitable[TaskHandle[Any]]:
             _check_arguments(contract, body)
-            request = EnqueueTask(
-                id=id,
-                name=contract.name,
-                arguments=body,
-                due=due if is_delayed else None,
-                has_own_id=bool(id),
-                priority=priority,
-                expires=expiry,
-                after=dependencies,
-                replace=replace,
-                region=self._store.region,
-            )
+            request = msgspec.structs.replace(template, arguments=body)
             return self._enqueue(contract, request, time_left)
 
         handle = await self._kernel.log.large_writes.run(
@@ -304,10 +375,7 @@ class Tasks(Handle):
         # even if the response is lost.
         id = request.id or new_id(self._kernel)
         self._kernel.access.require("task.write", name)
-        # A script that is alone in its own cluster would take the task with it when it exits.
-        is_alone = len(self._kernel.members.all()) == 1
-        if is_alone and self._store.is_stray():
-            raise self._stray_error(name)
+        self._require_cluster(name)
 
         with self._kernel.telemetry.recorder.span("publish", name, {"task": id}) as span:
             operation = msgspec.structs.replace(request, id=id, span=span.encode_event_context())
@@ -321,8 +389,8 @@ class Tasks(Handle):
                 ) from error
             verdict = result.verdicts[0]
             # An ignored request is no error. Its ID was taken, and the handle is that task's.
-            if verdict not in ("done", "ignored"):
-                raise _enqueue_error(operation, result)
+            if verdict not in ACCEPTED:
+                raise enqueue_error(operation, verdict, result)
 
         handle = TaskHandle[Any](self._store, self._results, id, contract)
         handle.created = verdict == "done"
@@ -332,14 +400,56 @@ class Tasks(Handle):
         handle._is_original = not request.has_own_id
         return handle
 
-    def _stray_error(self, name: str) -> NoMemberError:
-        """Return the error for a script that is alone in a cluster where no task will ever run."""
+    def _template(
+        self,
+        contract: TypedContract,
+        id: str = "",
+        delay: Duration | None = None,
+        at: Instant | None = None,
+        priority: int = 0,
+        expires: Duration | Instant | None = None,
+        after: Iterable[TaskHandle[Any] | str] = (),
+        replace: bool = False,
+    ) -> EnqueueTask:
+        """Validate the options of `with_options`, and return a request without arguments."""
+        if id != "":  # Any other false value, such as None, is a mistake.
+            _check_id(id)
+        require_bool("replace", replace)
+        if replace and not id:
+            raise ValueError("`replace` requires the `id` of the task to replace")
+        _check_priority(priority)
+
+        due = due_time(self._clock, delay, at)
+        is_delayed = due > 0
+        expiry = expiry_time(self._clock, expires)
+        dependencies = _references_to(after)
+        if is_delayed and expiry is not None and expiry <= due:
+            raise ValueError("the task would expire before it is due; raise `expires`")
+
+        return EnqueueTask(
+            id=id,
+            name=contract.name,
+            arguments=b"",
+            due=due if is_delayed else None,
+            has_own_id=bool(id),
+            priority=priority,
+            expires=expiry,
+            after=dependencies,
+            replace=replace,
+            region=self._store.region,
+        )
+
+    def _require_cluster(self, name: str) -> None:
+        """Raise if this is a script in a cluster of its own, which would take the task with it."""
+        is_alone = len(self._kernel.members.all()) == 1
+        if not (is_alone and self._store.is_stray()):
+            return
         data_dir = self._kernel.settings.data_dir
         if data_dir is None:
             problem = "hasn't joined a cluster"
         else:
             problem = f"no application has ever run in {data_dir.absolute()}"
-        return NoMemberError(
+        raise NoMemberError(
             f"task {name} would be lost, because this process provides no services and "
             f"{problem}; set MICROOS_DATA_DIR, MICROOS_NODE or MICROOS_SEEDS as for your "
             "application, or open the node with client=True"
@@ -558,6 +668,67 @@ async def enqueue_json(
     return await tasks._enqueue_with(contract, partial(msgspec.json.encode, sent), **options)
 
 
+def prepare(
+    tasks: Tasks, task: object, arguments: tuple[Any, ...], keywords: dict[str, Any]
+) -> Iterator[EnqueueTask]:
+    """Yield the one request for the arguments of `Outbox.enqueue`."""
+    contract = _contract_of(task)
+    names = OPTION_NAMES - {"timeout"}
+    options, assumed_options = take_options(contract, len(arguments), keywords, names)
+    template = tasks._template(contract, **options)
+    body = _encode_arguments(contract, arguments, keywords, assumed_options)
+    yield from _complete(tasks, contract, template, [(template.id, body)])
+
+
+def prepare_many(
+    tasks: Tasks, task: object, arguments: Iterable[object], ids: Sequence[str], **options: Any
+) -> Iterator[EnqueueTask]:
+    """Yield the requests for the arguments of an `enqueue_many`."""
+    contract = _contract_of(task)
+    template = tasks._template(contract, **options)
+    if isinstance(ids, str):
+        raise TypeError(f"ids must be a list with one ID per task, got {ids!r}")
+    calls = list(arguments)
+    ids = list(ids)
+    if ids and len(ids) != len(calls):
+        raise ValueError(
+            f"cannot enqueue {contract.name}: `ids` must have the same length as `arguments` "
+            f"(expected {len(calls)}, got {len(ids)})"
+        )
+    for id in ids:
+        _check_id(id)
+
+    def encode_call(call: object) -> bytes:
+        if not isinstance(call, tuple):
+            raise TypeError(
+                f"cannot enqueue {contract.name}: each item of `arguments` must be a tuple, got "
+                f"{type(call).__name__}; write `(value,)` for a single argument"
+            )
+        return _encode_arguments(contract, call, {})
+
+    bodies = zip(ids or [""] * len(calls), map(encode_call, calls), strict=True)
+    yield from _complete(tasks, contract, template, bodies)
+
+
+def _complete(
+    tasks: Tasks,
+    contract: TypedContract,
+    template: EnqueueTask,
+    bodies: Iterable[tuple[str, bytes]],
+) -> Iterator[EnqueueTask]:
+    """Authorize and trace requests, given each one's encoded arguments and its ID, if any."""
+    kernel = tasks._kernel
+    kernel.access.require("task.write", contract.name)
+    for own_id, body in bodies:
+        _check_arguments(contract, body)
+        id = own_id or new_id(kernel)
+        with kernel.telemetry.recorder.span("publish", contract.name, {"task": id}) as span:
+            context = span.encode_event_context()
+        yield msgspec.structs.replace(
+            template, id=id, has_own_id=bool(own_id), arguments=body, span=context
+        )
+
+
 def _next_page_request(request: SelectTasks, page: TaskReading) -> SelectTasks:
     """Return the request for the tasks that follow a page, which must not be empty."""
     # Stop at the last task that existed when the first page was read. A retried task moves to the
@@ -565,10 +736,10 @@ def _next_page_request(request: SelectTasks, page: TaskReading) -> SelectTasks:
     return msgspec.structs.replace(request, after=page.selected[-1].serial, until=page.last_serial)
 
 
-def _enqueue_error(request: EnqueueTask, result: TaskVerdicts) -> MicroosError:
+def enqueue_error(request: EnqueueTask, verdict: Verdict, result: TaskVerdicts) -> MicroosError:
     """Return the error for a request that the state machine has turned down."""
     problem = f"cannot enqueue {request.name}"
-    match result.verdicts[0]:
+    match verdict:
         case "conflict":
             return ConflictError(
                 f"{problem}: the ID {request.id!r} belongs to a task with a different function; "

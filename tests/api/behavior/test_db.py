@@ -93,7 +93,7 @@ async def test_invalid_arguments_of_serve_are_rejected(app: App) -> None:
             await db.serve(name, "sqlite://", threads=threads)
 
 
-async def test_an_event_is_committed_in_the_applications_own_session(
+async def test_events_and_tasks_are_committed_in_the_applications_own_session(
     app: App, tmp_path: Path
 ) -> None:
     engine = sqlalchemy.create_engine(
@@ -102,6 +102,7 @@ async def test_an_event_is_committed_in_the_applications_own_session(
     table = microos.db.outbox_table(sqlalchemy.MetaData())
     table.create(engine)
     node = await app.open(microos.Service("orders"))
+    ship = microos.remote("depot.ship", returns=None)
     outbox = await node.db.outbox(engine, table)
     placed, order = node.events.topic("order.placed", Order), Order(customer="ann", total=12)
 
@@ -113,6 +114,8 @@ async def test_an_event_is_committed_in_the_applications_own_session(
             with pytest.raises(TypeError):
                 outbox.publish(session, placed, 12)
             id = outbox.publish(session, placed, order, key="o-1", metadata={"tenant": "eu"})
+            first = outbox.enqueue(session, ship, 1)
+            (second,) = outbox.enqueue_many(session, ship, [(2,)], after=[node.tasks.get(first)])
             session.commit()
         event = await anext(events)
 
@@ -123,3 +126,7 @@ async def test_an_event_is_committed_in_the_applications_own_session(
         trace,
     )
     assert node.db.all() == ()
+
+    await app.eventually(lambda: node.tasks.search(ship, state="blocked"))
+    details = await node.tasks.get(second).details()
+    assert (details.arguments, details.after, details.trace) == ({0: 2}, [first], trace)

@@ -173,3 +173,33 @@ async def test_a_task_and_its_caller_get_the_secrets_that_its_details_mask(app: 
     assert await handle.result(timeout=PATIENCE) == SecretStr("cba")
     details = await handle.details()
     assert (details.arguments, details.result) == ({"user": "ann", "key": "*" * 10}, "*" * 10)
+
+
+async def test_a_batch_says_which_of_its_tasks_were_stored(app: App) -> None:
+    mailer = Service("mailer")
+
+    @mailer.task
+    async def measure(text: str) -> int:
+        return len(text)
+
+    tasks = (await app.open(mailer)).tasks
+    with pytest.raises(TypeError, match="must be a tuple"):
+        await tasks.enqueue_many(measure, [("a",), "b"])
+    with pytest.raises(ValueError, match="same length"):
+        await tasks.enqueue_many(measure, [("a",)], ids=["a", "b"])
+    rival = await tasks.enqueue(microos.remote("mailer.other", returns=None), id="b")
+    with pytest.raises(ConflictError):
+        await tasks.enqueue_many(measure, [("b",)], ids=["b"])
+    assert await tasks.enqueue_many(measure, []) == []
+    assert await tasks.search(measure) == []
+
+    lengths = [1, 2, 3, 600_000]  # The last task needs a commit of its own.
+    calls = [("." * length,) for length in lengths]
+    with pytest.raises(UncertainError, match=r"only 2 of 4 .* the ID 'b'") as caught:
+        await tasks.enqueue_many(measure, calls, ids=[*"abcd"], timeout=PATIENCE)
+    assert caught.value.facts == {"stored": 2, "remaining": [1, 3], "ids": [*"abcd"]}
+    assert [each.id for each in await tasks.search(measure)] == ["c", "a"]
+
+    await rival.cancel()
+    ids = await tasks.enqueue_many(measure, calls, ids=[*"abcd"], timeout=PATIENCE)
+    assert [await tasks.get(id, measure).result(timeout=PATIENCE) for id in ids] == lengths

@@ -10,7 +10,9 @@ from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
+import msgspec
 import pytest
 import sqlalchemy as sa
 import sqlmodel
@@ -32,17 +34,19 @@ from sqlmodel.ext.asyncio.session import AsyncSession as AsyncSQLModelSession
 import microos.aio
 from microos._base import limits
 from microos._kernel import engines
-from microos.db import _outbox_table, _service, copy_database, outbox_table
+from microos.db import _outbox_table, _outbox_tasks, _service, copy_database, outbox_table
 from microos.db._sql_connections import SQLConnections
 from microos.db._workers import DatabaseThreadPool
 from microos.errors import (
     ConflictError,
+    LimitError,
     RejectedError,
     UnauthorizedError,
     UnavailableError,
     UncertainError,
 )
 from microos.service import Service
+from microos.task._store import TaskStore
 from tests.support.processes import free_port
 from tests.support.scenarios.admission import SETTINGS, form_cluster
 from tests.support.scenarios.untrusted_clients import join_client
@@ -64,6 +68,9 @@ class Account(Base):
 
 
 OUTBOX = outbox_table(Base.metadata)
+
+ship = microos.remote("depot.ship", returns=None)
+pack = microos.remote("depot.pack", returns=None)
 
 SERVERS = [
     pytest.param(name, marks=(pytest.mark.srv, pytest.mark.xdist_group(f"outbox-{name}")))
@@ -121,14 +128,18 @@ async def until(condition: Callable[[], object]) -> None:
         await asyncio.sleep(0.02)
 
 
-def is_drained(engine: sa.Engine) -> bool:
+def count_rows(engine: sa.Engine) -> int:
     with engine.connect() as connection:
-        return connection.execute(OUTBOX.select()).first() is None
+        return connection.execute(sa.select(sa.func.count()).select_from(OUTBOX)).scalar_one()
+
+
+async def enqueued(node: microos.Node, task: Any) -> list[str]:
+    return [status.id for status in reversed(await node.tasks.search(task, limit=500))]
 
 
 async def published(node: microos.Node, engine: sa.Engine, topic: str = "paid") -> list[Any]:
     """Wait until the relay has deleted all committed rows, and return the topic's values."""
-    await until(lambda: is_drained(engine))
+    await until(lambda: count_rows(engine) == 0)
     return [event.value for event in await node.events.search(topic, limit=100_000)]
 
 
@@ -185,10 +196,13 @@ def test_async_sessions_and_their_urls_work(engine: sa.Engine) -> None:
                 await outbox.publish(connection, "paid", 2)
             scoped = async_scoped_session(async_sessionmaker(own), asyncio.current_task)
             await outbox.publish(scoped, "paid", 3)
+            ids = await outbox.enqueue_many(scoped, ship, [(1,), (2,)])
+            ids.append(await outbox.enqueue(scoped, ship, 3))
             await scoped.commit()
             await scoped.remove()
 
             assert await published(node, engine) == [0, 1, 2, 3]
+            assert await enqueued(node, ship) == ids
 
     asyncio.run(main())
 
@@ -421,12 +435,8 @@ def test_a_copy_replaces_a_sqlite_database(engine: sa.Engine, tmp_path: Path) ->
         asyncio.run(main())
 
 
-@pytest.mark.guarantee("databases", "Outboxes")
-@pytest.mark.sim
-@pytest.mark.slow
-def test_untrusted_instances_relay_in_order_despite_skew_a_full_topic_and_a_crash(
-    engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def in_virtual_time(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     async def run_inline(self: object, function: Callable[[], Any]) -> Any:
         return function()
 
@@ -443,6 +453,18 @@ def test_untrusted_instances_relay_in_order_despite_skew_a_full_topic_and_a_cras
     monkeypatch.setattr(DatabaseThreadPool, "run", run_inline)
     monkeypatch.setattr(engines.EngineMonitor, "_watch", forever)
     monkeypatch.setattr(_outbox_table, "SQLConnections", connections)
+    yield
+    for each in opened:
+        each.close()  # A crashed node doesn't close its connections.
+
+
+@pytest.mark.guarantee("databases", "Outboxes")
+@pytest.mark.usefixtures("in_virtual_time")
+@pytest.mark.sim
+@pytest.mark.slow
+def test_untrusted_instances_relay_in_order_despite_skew_a_full_topic_and_a_crash(
+    engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limits, "DB_PAGE_MAX", 3)
 
     async def scenario(cluster: Cluster) -> None:
@@ -488,8 +510,6 @@ def test_untrusted_instances_relay_in_order_despite_skew_a_full_topic_and_a_cras
         return [Service("billing")] * (number >= 3)
 
     run_cluster(scenario, 5, settings=SETTINGS, services=services, first=0, within=300.0)
-    for each in opened:
-        each.close()  # A crashed node doesn't close its connections.
 
 
 def test_an_outage_does_not_keep_a_member_from_restarting(
@@ -507,3 +527,172 @@ def test_an_outage_does_not_keep_a_member_from_restarting(
     with pytest.raises(UnavailableError):
         asyncio.run(start())
     asyncio.run(start())
+
+
+@pytest.mark.guarantee("databases", "Outboxes")
+@everywhere
+def test_only_committed_tasks_are_enqueued_and_rejected_ones_let_them_pass(
+    engine: sa.Engine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(_outbox_tasks, "PAGE_SIZE", 2)
+    monkeypatch.setattr(_outbox_tasks, "REPORT_INTERVAL", 0.0)
+    poison = {"id": "poison", "topic": _outbox_tasks.band_of("depot.ship"), "record": b"?"}
+
+    async def main() -> None:
+        async with open_node() as node:
+            outbox = await node.db.outbox(engine, OUTBOX)
+            rival = await node.tasks.enqueue(pack, 0, id="taken")
+            with orm.Session(engine) as session:
+                outbox.enqueue(session, ship, "rolled back")
+                session.rollback()
+                session.execute(OUTBOX.insert(), poison)
+                outbox.enqueue(session, ship, 0, delay=3600)
+                outbox.enqueue(session, ship, 0, id="taken")
+                dependent = outbox.enqueue(session, ship, 0, after=["late"])
+                savepoint = session.begin_nested()
+                outbox.enqueue_many(session, ship, [("rolled back to a savepoint",)])
+                savepoint.rollback()
+                with pytest.raises(LimitError):
+                    outbox.enqueue_many(session, ship, [(0,), (bytes(2 * limits.MIB),)])
+                assert outbox.enqueue_many(session, ship, []) == []
+                ids = outbox.enqueue_many(session, ship, [(bytes(limits.TASK_VALUE_MAX),)] * 2)
+                ids.append(outbox.enqueue(session, ship, 0, id="reminder", delay=3600))
+                outbox.enqueue(session, ship, 0, id="reminder", replace=True, priority=7)
+                session.commit()
+
+            await until(lambda: count_rows(engine) == 4)
+            assert await enqueued(node, ship) == ids
+            assert (await node.tasks.get("reminder").status()).priority == 7
+            for problem in ("the ID 'poison'", "a different function", "dependencies ('late')"):
+                await until(lambda: problem in caplog.text)  # noqa: B023 - it is awaited at once
+
+            await rival.cancel()
+            await node.tasks.enqueue(pack, 0, id="late")
+            await until(lambda: count_rows(engine) == 2)
+            assert {*await enqueued(node, ship)} == {*ids, "taken", dependent}
+            assert "db.outbox_not_indexed" not in caplog.text
+
+    asyncio.run(main())
+
+
+def test_a_table_without_the_indexes_takes_tasks_and_asks_for_a_migration(
+    engine: sa.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    for index in OUTBOX.indexes:
+        index.drop(engine)
+
+    async def main() -> None:
+        async with open_node() as node:
+            outbox = await node.db.outbox(engine, OUTBOX)
+            with engine.begin() as connection:
+                changes = compare_metadata(MigrationContext.configure(connection), Base.metadata)
+                assert [change[0] for change in changes] == ["add_index", "add_index"]
+                id = outbox.enqueue(connection, ship, 1)
+            await until(lambda: count_rows(engine) == 0 and "db.outbox_not_indexed" in caplog.text)
+            assert await enqueued(node, ship) == [id]
+
+    asyncio.run(main())
+
+
+def test_a_script_in_a_cluster_of_its_own_leaves_its_tasks_in_the_table(
+    engine: sa.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def main() -> None:
+        async with open_node() as node:
+            node.tasks._store.is_stray = lambda: True
+            outbox = await node.db.outbox(engine, OUTBOX)
+            with engine.begin() as connection:
+                outbox.enqueue(connection, ship, 1)
+            await until(lambda: "would be lost" in caplog.text)
+            assert count_rows(engine) == 1
+
+    asyncio.run(main())
+
+
+@pytest.mark.guarantee("databases", "Outboxes")
+@pytest.mark.usefixtures("in_virtual_time")
+@pytest.mark.sim
+@pytest.mark.slow
+def test_a_backlog_waits_for_room_and_is_enqueued_once_although_relays_crash(
+    engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_outbox_tasks, "PAGE_SIZE", 10)
+    monkeypatch.setattr("microos.task._store.OUTBOX_WINDOW", 20)
+    runs: list[int] = []
+    depot = Service("depot")
+    label = microos.remote("depot.label", returns=None)
+
+    @depot.task(name="ship")
+    async def run(number: int) -> None:
+        runs.append(number)
+
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster, 1, 2)
+        admin = cluster[0]
+        await admin.auth.accounts.create("admin", scopes=["microos:admin"])
+        for rule in ("event.write/paid", "task.write/depot.*", "event.read/*", "task.read/*"):
+            await admin.auth.policy.allow(rule, scope="")
+        await admin.auth.policy.allow("lock.write/billing.outbox-*", scope="", source="billing")
+        await admin.auth.policy.set_mode("enforce")
+        for number in (3, 4, 5):
+            await join_client(cluster, number, "billing")
+            outbox = await cluster[number].db.outbox(engine, OUTBOX)
+        numbers = {cluster[number].name: number for number in (3, 4, 5)}
+        (name,) = cluster[3].db._outboxes
+
+        async def crash_before_deleting() -> None:
+            has_enqueued = trio.Event()
+
+            async def hang(*_: object) -> None:
+                has_enqueued.set()
+                await trio.sleep_forever()
+
+            with monkeypatch.context() as patch:
+                patch.setattr(_outbox_table.ApplicationOutbox, "remove", hang)
+                await has_enqueued.wait()
+            leader = admin.sync.leader_of(f"billing.{name}")
+            assert leader is not None
+            cluster.crash(numbers.pop(leader.node))
+
+        with engine.begin() as connection:
+            with pytest.raises(UnauthorizedError):
+                outbox.enqueue(connection, microos.remote("bank.pay", returns=None))
+            ids = outbox.enqueue_many(connection, ship, [(number,) for number in range(200)])
+            outbox.enqueue(connection, ship, 200, delay=30)
+            outbox.enqueue_many(connection, pack, [(bytes(100_000),)] * 15)
+        await crash_before_deleting()
+        await admin.tasks.get(ids[0], ship).cancel()
+        await admin.tasks.get(ids[1], ship).delete()
+
+        # One function is held back by its count and one by its size, but nothing else is.
+        outbox = await cluster[min(numbers.values())].db.outbox(engine, OUTBOX)
+        while len(await enqueued(admin, ship)) < 29:
+            await cluster.sleep(0.5)
+        with engine.begin() as connection:
+            outbox.publish(connection, "paid", 1)
+            other = outbox.enqueue(connection, label, 1)
+        await cluster.sleep(1.0)
+        assert await enqueued(admin, label) == [other]
+        assert len(await admin.events.search("paid")) == 1
+        with monkeypatch.context() as patch:
+            patch.setattr(TaskStore, "submit", submit := Mock())
+            await cluster.sleep(2.0)
+            submit.assert_not_called()
+        assert await enqueued(admin, ship) == [ids[0], *ids[2:30]]
+        assert len(await enqueued(admin, pack)) == 6
+        await admin.tasks.enqueue(pack, bytes(100_000))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(crash_before_deleting)
+            await join_client(cluster, 6, "depot")
+        cluster.crash(1)
+        while 200 not in runs or count_rows(engine) > 15 - 6:
+            await cluster.sleep(0.5)
+        assert sorted(runs) == [*range(2, 201)]
+
+    def services(number: int) -> list[Service]:
+        return [depot] if number == 6 else [Service("billing")] * (number >= 3)
+
+    quota = msgspec.structs.replace(SETTINGS.task, quota=limits.MIB)
+    settings = msgspec.structs.replace(SETTINGS, task=quota)
+    run_cluster(scenario, 7, settings=settings, services=services, first=0, within=300.0)
