@@ -216,8 +216,12 @@ class ApplicationOutbox:
         query = query.where(sa.text(IS_EVENT))
         if skipped:
             query = query.where(columns.topic.not_in([int(topic) for topic in skipped]))
+        query = query.order_by(columns.position)
+        if self._connections.kind == "postgresql":
+            # This changes no order, but selects the index even if the statistics predate a backlog.
+            query = query.order_by(columns.topic)
         with self._connections.connect() as connection:
-            rows = connection.execute(query.order_by(columns.position).limit(limit)).all()
+            rows = connection.execute(query.limit(limit)).all()
         return [OutboxRow(id, str(topic), record, position) for id, topic, record, position in rows]
 
     def _has_task_index(self) -> bool:

@@ -330,6 +330,8 @@ RESOURCES = [
         ],
         [
             lambda node: node.tasks.enqueue(TASK, ""),
+            lambda node: node.tasks.enqueue_many(TASK, [("",)]),
+            lambda node: node.tasks._store.room_for(TASK.name, node.tasks._clock.now() + 2.0),
             lambda node: node.tasks.get(SECRET, TASK).cancel(),
             lambda node: node.tasks.get(SECRET, TASK).retry(),
             lambda node: node.tasks.get("absent", TASK).delete(),
