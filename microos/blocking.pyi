@@ -929,6 +929,19 @@ class Tasks:
     def enqueue(
         self, task: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
     ) -> TaskHandle[R]: ...
+    def enqueue_many(
+        self,
+        task: Callable[[*Arguments], Any],
+        arguments: Iterable[tuple[*Arguments,]],
+        *,
+        ids: Sequence[str] = ...,
+        delay: Duration | None = ...,
+        at: Instant | None = ...,
+        priority: int = ...,
+        expires: Duration | Instant | None = ...,
+        after: Iterable[TaskHandle[Any] | str] = ...,
+        timeout: float = ...,
+    ) -> list[str]: ...
     def with_options(
         self,
         *,
