@@ -220,7 +220,7 @@ def build_features(
         config,
         events,
         event_parts.writer,
-        tasks,
+        task_store,
         leader_tasks,
         name=kernel.name,
         offer=host.serve_builtin,

@@ -42,7 +42,7 @@ from microos.event._writer import EventWriter
 from microos.router._routing import Routing
 from microos.service._service import Service
 from microos.sync._leader_task import LeaderTasks
-from microos.task._tasks import Tasks
+from microos.task._store import TaskStore
 
 T = TypeVar("T")
 
@@ -122,7 +122,7 @@ class Databases(Handle):
         config: Config,
         events: Events,
         writer: EventWriter,
-        tasks: Tasks,
+        tasks: TaskStore,
         leader_tasks: LeaderTasks,
         *,
         name: str,

@@ -28,8 +28,8 @@ from microos.db._workers import DatabaseThreadPool, run_unattended
 from microos.errors import MicroosError, RejectedError, UnavailableError
 from microos.event._writer import EventWriter
 from microos.sync._leader_task import LeaderTask
+from microos.task._store import TaskStore
 from microos.task._table import RECORD_OVERHEAD
-from microos.task._tasks import Tasks
 
 T = TypeVar("T")
 
@@ -82,7 +82,7 @@ def _partial_index(name: str, condition: str, *columns: str) -> sa.Index:
 
 
 class ApplicationOutbox:
-    """The `OutboxStore` for a table in the application's database.
+    """The `OutboxStore` and `TaskOutbox` for a table in the application's database.
 
     Args:
         sqlalchemy_engine: The application's `Engine`, or just its URL. Only the URL is used.
@@ -128,7 +128,7 @@ class ApplicationOutbox:
         parts = (machine, url.username, url.host, url.port, url.database, self._table.fullname)
         return repr((*parts, sorted(url.query.items())))
 
-    def leader_task(self, writer: EventWriter, tasks: Tasks) -> LeaderTask:
+    def leader_task(self, writer: EventWriter, tasks: TaskStore) -> LeaderTask:
         """Return the relay. A node that can't use the table leaves the election to the others."""
 
         async def relay_both() -> None:
@@ -185,7 +185,7 @@ class ApplicationOutbox:
         await self._run(partial(self._delete, rows))
 
     async def due_bands(self, now: float) -> list[int]:
-        """Return the bands with due tasks. The oldest is first, as the others may depend on it."""
+        """See `TaskOutbox`."""
         bands = await self._run(partial(self._select_bands, now))
         if bands and not self._has_checked_indexes:
             self._has_checked_indexes = True
@@ -195,11 +195,11 @@ class ApplicationOutbox:
         return bands
 
     async def due_tasks(self, band: int, now: float, count: int, size: int) -> list[OutboxRow]:
-        """Return up to `count` due rows: one, or as many as take `size` bytes in the queue."""
+        """See `TaskOutbox`."""
         return await self._run(partial(self._select_tasks, band, now, count, size))
 
     async def move(self, rows: Sequence[OutboxRow], topic: int) -> None:
-        """Change the `topic` of rows."""
+        """See `TaskOutbox`."""
         await self._run(partial(self._update, rows, topic))
 
     async def close(self) -> None:

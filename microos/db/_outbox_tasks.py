@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import inf
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import msgspec
 
@@ -29,10 +29,8 @@ from microos.errors import MicroosError, RemoteProtocolError
 from microos.task._commands import ACCEPTED, EnqueueTask
 from microos.task._handle import TIMEOUT
 from microos.task._record import UnixTime
-from microos.task._tasks import Tasks, enqueue_error
-
-if TYPE_CHECKING:
-    from microos.db._outbox_table import ApplicationOutbox
+from microos.task._store import TaskStore
+from microos.task._tasks import enqueue_error
 
 BAND_WIDTH = 1 << 32
 
@@ -63,14 +61,31 @@ def topic_at(band: int, due: float) -> int:
     return band + min(int(due), BAND_WIDTH - 1)
 
 
+class TaskOutbox(Protocol):
+    """The table that a `TaskRelay` drains. `now` is a Unix time."""
+
+    table_name: str
+
+    async def due_bands(self, now: float) -> list[int]:
+        """Return the bands with due tasks. The oldest is first, as the others may depend on it."""
+
+    async def due_tasks(self, band: int, now: float, count: int, size: int) -> list[OutboxRow]:
+        """Return up to `count` due rows: one, or as many as take `size` bytes in the queue."""
+
+    async def move(self, rows: Sequence[OutboxRow], topic: int) -> None:
+        """Change the `topic` of rows."""
+
+    async def remove(self, rows: Sequence[OutboxRow]) -> None:
+        """Delete rows whose tasks have been enqueued."""
+
+
 class TaskRelay:
     """Moves tasks from an outbox to the queue."""
 
-    def __init__(self, outbox: ApplicationOutbox, tasks: Tasks) -> None:
+    def __init__(self, outbox: TaskOutbox, tasks: TaskStore) -> None:
         self._outbox = outbox
         self._tasks = tasks
-        self._queue = tasks._store
-        self._runtime = tasks._kernel.runtime
+        self._runtime = tasks.kernel.runtime
         self._clock = self._runtime.clock
         self._paused_until: dict[int, float] = {}
         """When to return to each band that has failed as a whole."""
@@ -103,8 +118,8 @@ class TaskRelay:
             return False
         (first,) = head.values()
         name = first.request.name
-        self._tasks._require_cluster(name)
-        room = await self._queue.room_for(name, self._clock.now() + TIMEOUT)
+        self._tasks.require_cluster(name)
+        room = await self._tasks.room_for(name, self._clock.now() + TIMEOUT)
         if not room:
             return False
 
@@ -112,7 +127,7 @@ class TaskRelay:
         requests = [
             msgspec.structs.replace(task.request, receipt=row.id) for row, task in page.items()
         ]
-        result = await self._queue.submit(requests, TIMEOUT)
+        result = await self._tasks.submit(requests, TIMEOUT)
 
         accepted: list[OutboxRow] = []
         ages_of_rejected: dict[OutboxRow, float] = {}

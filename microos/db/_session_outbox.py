@@ -19,7 +19,8 @@ from microos.db._outbox_tasks import OutboxTask, band_of, topic_at
 from microos.event._events import Events
 from microos.event._topic_handle import Topic, outbox_record
 from microos.task._commands import EnqueueTask
-from microos.task._tasks import Tasks, prepare, prepare_many
+from microos.task._store import TaskStore
+from microos.task._tasks import prepare, prepare_many
 
 T = TypeVar("T")
 
@@ -58,7 +59,7 @@ class Outbox:
     """
 
     def __init__(
-        self, events: Events, tasks: Tasks, table: Any, entropy: Callable[[int], bytes]
+        self, events: Events, tasks: TaskStore, table: Any, entropy: Callable[[int], bytes]
     ) -> None:
         self._events = events
         self._tasks = tasks
@@ -236,7 +237,7 @@ class Outbox:
         return self._in_transaction(session, insert)
 
     def _insert_tasks(self, connection: Any, requests: Iterable[EnqueueTask]) -> list[str]:
-        now = self._tasks._clock.wall()
+        now = self._tasks.kernel.runtime.clock.wall()
         ids = []
         rows = []
         for request in requests:

@@ -21,7 +21,7 @@ from microos._kernel.execution.handle import in_caller
 from microos._kernel.execution.portal.front_ends import FrontEnds
 from microos._kernel.kernel import Kernel
 from microos._kernel.shutdown.handover import HandoverBacklog
-from microos.errors import ConflictError, MicroosError, RejectedError, UncertainError
+from microos.errors import ConflictError, MicroosError, NoMemberError, RejectedError, UncertainError
 from microos.task._commands import TaskBatch, TaskOperation, TaskVerdicts, Verdict
 from microos.task._record import WAITING, TaskName, TaskRecord, TaskReference, TaskStatus, task_key
 from microos.task._state_machine import TasksChanged, TaskStateMachine
@@ -159,6 +159,22 @@ class TaskStore:
             ConflictError: If the lookup has no name, and several services use the ID.
         """
         return self._require_readable(await self._lookups.query(lookup, deadline))
+
+    def require_cluster(self, name: str) -> None:
+        """Raise if this is a script in a cluster of its own, which would take the task with it."""
+        is_alone = len(self.kernel.members.all()) == 1
+        if not (is_alone and self.is_stray()):
+            return
+        data_dir = self.kernel.settings.data_dir
+        if data_dir is None:
+            problem = "hasn't joined a cluster"
+        else:
+            problem = f"no application has ever run in {data_dir.absolute()}"
+        raise NoMemberError(
+            f"task {name} would be lost, because this process provides no services and "
+            f"{problem}; set MICROOS_DATA_DIR, MICROOS_NODE or MICROOS_SEEDS as for your "
+            "application, or open the node with client=True"
+        )
 
     async def room_for(self, name: str, deadline: float) -> int:
         """Return how many bytes of a function's tasks an outbox may enqueue, without a commit."""

@@ -44,7 +44,6 @@ from microos.errors import (
     ConflictError,
     LimitError,
     MicroosError,
-    NoMemberError,
     RejectedError,
     UncertainError,
 )
@@ -237,9 +236,9 @@ class Tasks(Handle):
         """
         require_seconds("timeout", timeout)
         contract = _contract_of(task)
-        self._require_cluster(contract.name)
+        self._store.require_cluster(contract.name)
         requests = prepare_many(
-            self,
+            self._store,
             task,
             arguments,
             ids,
@@ -346,7 +345,9 @@ class Tasks(Handle):
         """Validate the options of `with_options`, and enqueue a task once it is its turn."""
         if timeout is not None:
             require_seconds("timeout", timeout)
-        template = self._template(contract, id, delay, at, priority, expires, after, replace)
+        template = _template(
+            self._store, contract, id, delay, at, priority, expires, after, replace
+        )
 
         def enqueue(body: bytes, time_left: float) -> Awaitable[TaskHandle[Any]]:
             _check_arguments(contract, body)
@@ -375,7 +376,7 @@ class Tasks(Handle):
         # even if the response is lost.
         id = request.id or new_id(self._kernel)
         self._kernel.access.require("task.write", name)
-        self._require_cluster(name)
+        self._store.require_cluster(name)
 
         with self._kernel.telemetry.recorder.span("publish", name, {"task": id}) as span:
             operation = msgspec.structs.replace(request, id=id, span=span.encode_event_context())
@@ -399,61 +400,6 @@ class Tasks(Handle):
         # With a generated ID, the handle means this very task, not a later one that reuses the ID.
         handle._is_original = not request.has_own_id
         return handle
-
-    def _template(
-        self,
-        contract: TypedContract,
-        id: str = "",
-        delay: Duration | None = None,
-        at: Instant | None = None,
-        priority: int = 0,
-        expires: Duration | Instant | None = None,
-        after: Iterable[TaskHandle[Any] | str] = (),
-        replace: bool = False,
-    ) -> EnqueueTask:
-        """Validate the options of `with_options`, and return a request without arguments."""
-        if id != "":  # Any other false value, such as None, is a mistake.
-            _check_id(id)
-        require_bool("replace", replace)
-        if replace and not id:
-            raise ValueError("`replace` requires the `id` of the task to replace")
-        _check_priority(priority)
-
-        due = due_time(self._clock, delay, at)
-        is_delayed = due > 0
-        expiry = expiry_time(self._clock, expires)
-        dependencies = _references_to(after)
-        if is_delayed and expiry is not None and expiry <= due:
-            raise ValueError("the task would expire before it is due; raise `expires`")
-
-        return EnqueueTask(
-            id=id,
-            name=contract.name,
-            arguments=b"",
-            due=due if is_delayed else None,
-            has_own_id=bool(id),
-            priority=priority,
-            expires=expiry,
-            after=dependencies,
-            replace=replace,
-            region=self._store.region,
-        )
-
-    def _require_cluster(self, name: str) -> None:
-        """Raise if this is a script in a cluster of its own, which would take the task with it."""
-        is_alone = len(self._kernel.members.all()) == 1
-        if not (is_alone and self._store.is_stray()):
-            return
-        data_dir = self._kernel.settings.data_dir
-        if data_dir is None:
-            problem = "hasn't joined a cluster"
-        else:
-            problem = f"no application has ever run in {data_dir.absolute()}"
-        raise NoMemberError(
-            f"task {name} would be lost, because this process provides no services and "
-            f"{problem}; set MICROOS_DATA_DIR, MICROOS_NODE or MICROOS_SEEDS as for your "
-            "application, or open the node with client=True"
-        )
 
     @overload
     def get(self, id: str, task: Callable[..., Coroutine[Any, Any, R]]) -> TaskHandle[R]: ...
@@ -669,24 +615,65 @@ async def enqueue_json(
     return await tasks._enqueue_with(contract, partial(msgspec.json.encode, sent), **options)
 
 
+def _template(
+    store: TaskStore,
+    contract: TypedContract,
+    id: str = "",
+    delay: Duration | None = None,
+    at: Instant | None = None,
+    priority: int = 0,
+    expires: Duration | Instant | None = None,
+    after: Iterable[TaskHandle[Any] | str] = (),
+    replace: bool = False,
+) -> EnqueueTask:
+    """Validate the options of `with_options`, and return a request without arguments."""
+    if id != "":  # Any other false value, such as None, is a mistake.
+        _check_id(id)
+    require_bool("replace", replace)
+    if replace and not id:
+        raise ValueError("`replace` requires the `id` of the task to replace")
+    _check_priority(priority)
+
+    clock = store.kernel.runtime.clock
+    due = due_time(clock, delay, at)
+    is_delayed = due > 0
+    expiry = expiry_time(clock, expires)
+    dependencies = _references_to(after)
+    if is_delayed and expiry is not None and expiry <= due:
+        raise ValueError("the task would expire before it is due; raise `expires`")
+
+    return EnqueueTask(
+        id=id,
+        name=contract.name,
+        arguments=b"",
+        due=due if is_delayed else None,
+        has_own_id=bool(id),
+        priority=priority,
+        expires=expiry,
+        after=dependencies,
+        replace=replace,
+        region=store.region,
+    )
+
+
 def prepare(
-    tasks: Tasks, task: object, arguments: tuple[Any, ...], keywords: dict[str, Any]
+    store: TaskStore, task: object, arguments: tuple[Any, ...], keywords: dict[str, Any]
 ) -> Iterator[EnqueueTask]:
     """Yield the one request for the arguments of `Outbox.enqueue`."""
     contract = _contract_of(task)
     names = OPTION_NAMES - {"timeout"}
     options, assumed_options = take_options(contract, len(arguments), keywords, names)
-    template = tasks._template(contract, **options)
+    template = _template(store, contract, **options)
     body = _encode_arguments(contract, arguments, keywords, assumed_options)
-    yield from _complete(tasks, contract, template, [(template.id, body)])
+    yield from _complete(store, contract, template, [(template.id, body)])
 
 
 def prepare_many(
-    tasks: Tasks, task: object, arguments: Iterable[object], ids: Sequence[str], **options: Any
+    store: TaskStore, task: object, arguments: Iterable[object], ids: Sequence[str], **options: Any
 ) -> Iterator[EnqueueTask]:
     """Yield the requests for the arguments of an `enqueue_many`."""
     contract = _contract_of(task)
-    template = tasks._template(contract, **options)
+    template = _template(store, contract, **options)
     if isinstance(ids, str):
         raise TypeError(f"ids must be a list with one ID per task, got {ids!r}")
     calls = list(arguments)
@@ -708,17 +695,17 @@ def prepare_many(
         return _encode_arguments(contract, call, {})
 
     bodies = zip(ids or [""] * len(calls), map(encode_call, calls), strict=True)
-    yield from _complete(tasks, contract, template, bodies)
+    yield from _complete(store, contract, template, bodies)
 
 
 def _complete(
-    tasks: Tasks,
+    store: TaskStore,
     contract: TypedContract,
     template: EnqueueTask,
     bodies: Iterable[tuple[str, bytes]],
 ) -> Iterator[EnqueueTask]:
     """Authorize and trace requests, given each one's encoded arguments and its ID, if any."""
-    kernel = tasks._kernel
+    kernel = store.kernel
     kernel.access.require("task.write", contract.name)
     for own_id, body in bodies:
         _check_arguments(contract, body)

@@ -190,6 +190,7 @@ def test_no_two_public_classes_share_a_name() -> None:
 def signatures() -> Iterator[tuple[str, Any]]:
     """Yield every public function, method and class that has annotations."""
     made_by_microos = (
+        microos.db.Outbox,
         Handle,
         LazyNode,
         SelectedInstance,

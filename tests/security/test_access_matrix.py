@@ -331,7 +331,6 @@ RESOURCES = [
         [
             lambda node: node.tasks.enqueue(TASK, ""),
             lambda node: node.tasks.enqueue_many(TASK, [("",)]),
-            lambda node: node.tasks._store.room_for(TASK.name, node.tasks._clock.now() + 2.0),
             lambda node: node.tasks.get(SECRET, TASK).cancel(),
             lambda node: node.tasks.get(SECRET, TASK).retry(),
             lambda node: node.tasks.get("absent", TASK).delete(),
@@ -490,6 +489,7 @@ MEMBER_METHODS: list[Attempt] = [
 DURABLE_KEY = name_of(f"{SECRET}-durable", SECRET.encode())
 AUDIT = AuditContext(1, "web", "n3")
 RAW_REQUESTS: list[Attempt] = [
+    lambda node: node.tasks._store.room_for(TASK.name, node.tasks._clock.now() + 2.0),
     lambda node: submit(node, AuthStateMachine, DeleteAccount(AUDIT, SECRET)),
     lambda node: submit(node, AuthStateMachine, UpdateAccount(AUDIT, StoredAccount(SECRET))),
     lambda node: submit(node, AuthStateMachine, RemoveRule(AUDIT, 1)),

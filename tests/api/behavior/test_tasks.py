@@ -184,7 +184,7 @@ async def test_a_batch_says_which_of_its_tasks_were_stored(app: App) -> None:
 
     tasks = (await app.open(mailer)).tasks
     with pytest.raises(TypeError, match="must be a tuple"):
-        await tasks.enqueue_many(measure, [("a",), "b"])
+        await tasks.enqueue_many(measure, [("a",), "b"])  # type: ignore[list-item]
     with pytest.raises(ValueError, match="same length"):
         await tasks.enqueue_many(measure, [("a",)], ids=["a", "b"])
     rival = await tasks.enqueue(microos.remote("mailer.other", returns=None), id="b")
