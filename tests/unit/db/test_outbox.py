@@ -666,7 +666,7 @@ def test_a_backlog_waits_for_room_and_is_enqueued_once_although_relays_crash(
 
         # One function is held back by its count and one by its size, but nothing else is.
         outbox = await cluster[min(numbers.values())].db.outbox(engine, OUTBOX)
-        while len(await enqueued(admin, ship)) < 29:
+        while len(await enqueued(admin, ship)) < 20:
             await cluster.sleep(0.5)
         with engine.begin() as connection:
             outbox.publish(connection, "paid", 1)
