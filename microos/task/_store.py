@@ -21,9 +21,9 @@ from microos._kernel.execution.handle import in_caller
 from microos._kernel.execution.portal.front_ends import FrontEnds
 from microos._kernel.kernel import Kernel
 from microos._kernel.shutdown.handover import HandoverBacklog
-from microos.errors import ConflictError, MicroosError, RejectedError, UncertainError
+from microos.errors import ConflictError, MicroosError, NoMemberError, RejectedError, UncertainError
 from microos.task._commands import TaskBatch, TaskOperation, TaskVerdicts, Verdict
-from microos.task._record import WAITING, TaskRecord, TaskReference, TaskStatus, task_key
+from microos.task._record import WAITING, TaskName, TaskRecord, TaskReference, TaskStatus, task_key
 from microos.task._state_machine import TasksChanged, TaskStateMachine
 from microos.task._submission import charged_machine
 
@@ -32,6 +32,9 @@ POLL_WAIT = 10.0
 
 STALE_CHECK_INTERVAL = 2.0
 """Seconds between the checks of a waiting long poll that its member still has a leader."""
+
+OUTBOX_WINDOW = 1000
+"""An outbox holds back a function's tasks while this many of them are queued."""
 
 
 class TaskLookup(msgspec.Struct, frozen=True, array_like=True):
@@ -84,6 +87,14 @@ class TaskStore:
             authorize=lambda lookup: None,
             redact=self._require_readable,
             final=RejectedError,
+        )
+        self._rooms = MemberQuery(
+            kernel,
+            "microos.task.room",
+            Decoder[str](TaskName),
+            Decoder[int](int),
+            self._measure_room,
+            authorize=lambda name: kernel.access.require("task.write", name),
         )
 
         # A client keeps no copy of the state, and sends its lookups to a member instead.
@@ -148,6 +159,26 @@ class TaskStore:
             ConflictError: If the lookup has no name, and several services use the ID.
         """
         return self._require_readable(await self._lookups.query(lookup, deadline))
+
+    def require_cluster(self, name: str) -> None:
+        """Raise if this is a script in a cluster of its own, which would take the task with it."""
+        is_alone = len(self.kernel.members.all()) == 1
+        if not (is_alone and self.is_stray()):
+            return
+        data_dir = self.kernel.settings.data_dir
+        if data_dir is None:
+            problem = "hasn't joined a cluster"
+        else:
+            problem = f"no application has ever run in {data_dir.absolute()}"
+        raise NoMemberError(
+            f"task {name} would be lost, because this process provides no services and "
+            f"{problem}; set MICROOS_DATA_DIR, MICROOS_NODE or MICROOS_SEEDS as for your "
+            "application, or open the node with client=True"
+        )
+
+    async def room_for(self, name: str, deadline: float) -> int:
+        """Return how many bytes of a function's tasks an outbox may enqueue, without a commit."""
+        return await self._rooms.query(name, deadline)
 
     def _require_readable(self, found: FoundTask | None) -> FoundTask | None:
         if found is not None:
@@ -239,6 +270,15 @@ class TaskStore:
                 watcher.set()
         if self.kernel.log.leads():  # The timers have nothing to do on the other members.
             self.wake()
+
+    async def _measure_room(self, name: str) -> int:
+        tasks = self.state_machine.tasks
+        if tasks.counts[name, "queued"] >= OUTBOX_WINDOW:
+            return 0
+        # An outbox stops once the function takes as much as it leaves free. The rest of its share
+        # is for what has nowhere else to wait, such as cron ticks and the steps of running tasks.
+        free = tasks.state.limits.quota - tasks.backlog_size
+        return max(0, (free - tasks.backlogs[name]) // 2)
 
     async def _look_up(self, lookup: TaskLookup) -> FoundTask | None:
         key = self._key_of(lookup.task)
