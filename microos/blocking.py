@@ -36,7 +36,7 @@ from microos._node.startup.open import opener
 from microos._node.startup.supervision import supervise
 from microos.service._service import Service
 from microos.settings import Settings
-from microos.task._current import current_task
+from microos.task import _current
 
 __all__ = ["LazyNode", "Node", "current_node", "current_task", "lazy", "open"]
 __dir__ = dir_of_exports(globals())
@@ -146,6 +146,15 @@ def current_node() -> Any:
         RuntimeError: If no node is open, or if more than one node is open.
     """
     return front_ends_of(_node.current_node()).node_for_threads
+
+
+def current_task() -> Any:
+    """Return `microos.current_task()`, typed for a `def` task, whose steps aren't awaited.
+
+    Raises:
+        RuntimeError: If called outside a task.
+    """
+    return _current.current_task()
 
 
 def __getattr__(name: str) -> Any:

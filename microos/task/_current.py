@@ -165,7 +165,7 @@ class CurrentTask(Handle):
     def on_failure(
         self, name: str, task: Callable[P, Any], /, *arguments: P.args, **keywords: P.kwargs
     ) -> Coroutine[Any, Any, None]:
-        """Register a compensation, which runs if this task fails for good, expires or is cancelled.
+        """Register a compensation to run if this task fails permanently, expires or is cancelled.
 
         Register it *before* the step that it undoes, and let it cope with a step that never ran.
         Compensations run one at a time, latest first, once this task's last attempt has ended.
@@ -179,6 +179,9 @@ class CurrentTask(Handle):
             task: A function declared with `Service.task`, or a stub from `microos.remote`.
             arguments: The function's positional arguments.
             keywords: The function's keyword arguments.
+
+        Returns:
+            None, once the compensation is stored durably.
 
         Raises:
             UnauthorizedError: If the access policy denies `task.write/NAME`.

@@ -102,7 +102,7 @@ class AttemptSteps:
     def cancel_stragglers(self) -> None:
         """Cancel the steps that the task's function has left running, as `asyncio.gather` does."""
         with self._mutex:
-            stragglers = {each for each in self._running.values() if each is not None}
+            stragglers = [each for each in self._running.values() if each is not None]
         for straggler in stragglers:
             with suppress(RuntimeError):  # Its loop has been closed.
                 straggler.get_loop().call_soon_threadsafe(straggler.cancel)
@@ -143,7 +143,7 @@ class AttemptSteps:
 
     @contextmanager
     def _claiming(self, name: str, subject: str) -> Iterator[None]:
-        """Take a step's name for good, and count the step as running inside the block."""
+        """Take a step's name, and count the step as running while inside the block."""
         with self._mutex:
             self._require_current(subject)
             _claim_name(

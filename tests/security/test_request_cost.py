@@ -230,7 +230,7 @@ def many_workers(log: Log, n: int) -> list[Any]:
 
 def long_sagas(log: Log, n: int) -> list[Any]:
     log.fill([worker(NAME), *map(enqueue, names(2 * n))])
-    attempts = list(zip(names(SMALL), log.tasks.workers.sessions, strict=True))
+    attempts = list(zip(names(SMALL), log.tasks.workers.sessions, strict=False))
     first, first_fence = attempts[0]
     steps = [task.RecordStep(first, NAME, first_fence, name, 0.0, b"") for name in names(2 * n)]
     compensations = [

@@ -14,6 +14,7 @@ from pydantic import BaseModel
 import microos
 from microos import ConflictError, LimitError, RejectedError, RemoteError, Service
 from tests.support.app import PATIENCE, App
+from tests.support.tuning import set_limits
 
 
 class Receipt(BaseModel):
@@ -147,7 +148,7 @@ async def test_mistakes_name_their_step(app: App) -> None:
 async def test_steps_run_concurrently_up_to_their_limit(
     app: App, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("microos._base.limits.TASK_STEPS_MAX", 3)
+    set_limits(monkeypatch, TASK_STEPS_MAX=3)
     orders = Service("orders")
     started: list[str] = []
 
