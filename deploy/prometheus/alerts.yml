@@ -109,6 +109,17 @@ groups:
           description: They won't run again unless you retry them.
           runbook: docs/runbooks/alerts/failed-tasks.md
 
+      - alert: MicroosFailedCompensations
+        expr: max by (job, subject) (microos_health_findings{check="failed_compensations"}) > 0
+        for: 15s
+        keep_firing_for: 30s
+        labels:
+          severity: warning
+        annotations:
+          summary: Compensations of {{ $labels.subject }} have failed or been cancelled.
+          description: The work of a failed task stays half done until you retry them.
+          runbook: docs/runbooks/alerts/failed-compensations.md
+
       - alert: MicroosLockStuck
         expr: max by (job, subject) (microos_health_findings{check="lock_held"}) > 0
         for: 1m
@@ -142,7 +153,8 @@ groups:
           max by (job, check, subject) (microos_health_findings) > 0
           and on (job, check, subject) last_over_time(microos_health_findings{
             level="warning",
-            check!~"crash_loop|slow_instance|failing_events|dead_letters|failed_tasks|lock_held"
+            check!~"crash_loop|slow_instance|failing_events|dead_letters|failed_tasks|lock_held",
+            check!="failed_compensations"
           }[3m])
         for: 10m
         keep_firing_for: 30s

@@ -503,6 +503,7 @@ TASK_COMPENSATIONS_MAX = 100
 TASK_STEP_NAME_LENGTH = 128
 
 TASK_PROGRESS_LENGTH = 200
+TASK_PROGRESS_DATA_MAX = 1024
 TASK_RATE_MIN = 1e-7
 TASK_RATE_MAX = 1e6
 """The range of a function's rate limit, in tasks per second."""

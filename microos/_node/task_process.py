@@ -233,8 +233,8 @@ class _Parent:
                 data += chunk
         return bytes(data) if len(data) == size else b""
 
-    def on_progress(self, fraction: float, message: str) -> None:
-        self.send(ChildProgress(fraction, message))
+    def on_progress(self, fraction: float, message: str, data: bytes) -> None:
+        self.send(ChildProgress(fraction, message, data))
 
     def on_return(self) -> None:
         self.send(ChildReturned())

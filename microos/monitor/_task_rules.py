@@ -25,20 +25,48 @@ FORGOTTEN_WINDOW = 3600.0
 
 def _check_failed_tasks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     for each in snapshot.tasks.counts:
-        if not each.failed:
+        compensations = each.failed_compensations - each.cancelled_compensations
+        failed = each.failed - compensations  # Those have a finding of their own.
+        if not failed:
             continue
         name = each.name
-        problem = f"{name} has {pluralize(each.failed, 'failed task')}"
+        problem = f"{name} has {pluralize(failed, 'failed task')}"
         if each.held:
             problem += f", {each.held} because of a changed signature"
+        if each.compensated:
+            problem += f", {each.compensated} of them compensated"
+
+        remedy = f"`microos task bulk delete {name} failed`"
+        if compensations:
+            remedy = "`microos task delete ID`"  # Deleting in bulk would give those up too.
+        if failed > each.compensated:
+            remedy = f"`microos task bulk retry {name} failed` or {remedy}"
+        advice = f"run `microos task list {name} --state failed` to see the errors, then {remedy}"
+        if each.compensated:
+            advice += "; a compensated task can't run again"
+        yield Finding("failed_tasks", "warning", "task", name, problem, advice)
+
+
+def _check_failed_compensations(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    for each in snapshot.tasks.counts:
+        if not each.failed_compensations:
+            continue
+        name = each.name
+        by_state = {
+            "failed": each.failed_compensations - each.cancelled_compensations,
+            "cancelled": each.cancelled_compensations,
+        }
+        states = [state for state, count in by_state.items() if count]
+        amounts = [pluralize(by_state[state], f"{state} compensation") for state in states]
+        listings = [f"`microos task list {name} --state {state}`" for state in states]
         yield Finding(
-            "failed_tasks",
+            "failed_compensations",
             "warning",
             "task",
             name,
-            problem,
-            f"run `microos task list {name} --state failed` to see the errors, then "
-            f"`microos task bulk retry {name} failed` or `microos task bulk delete {name} failed`",
+            f"{name} has {' and '.join(amounts)}, so some work may not have been undone",
+            f"see {' and '.join(listings)}; fix the cause and run `microos task retry ID`, or undo "
+            "the work by hand and run `microos task delete ID`",
         )
 
 
@@ -245,6 +273,7 @@ TASK_RULES = (
     _check_remembered_ids,
     _check_postponed,
     _check_schedules,
+    _check_failed_compensations,
     _check_failed_tasks,
     _check_overdue_tasks,
     _check_backlog,

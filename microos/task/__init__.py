@@ -19,18 +19,27 @@ from microos._base.exports import export_lazily
 if TYPE_CHECKING:
     from microos.task._current import CurrentTask, RetryLater, current_task
     from microos.task._handle import TaskHandle
-    from microos.task._record import TaskAttempt, TaskDetails, TaskState, TaskStatus
+    from microos.task._record import (
+        TaskAttempt,
+        TaskCompensation,
+        TaskDetails,
+        TaskState,
+        TaskStatus,
+        TaskStep,
+    )
     from microos.task._tasks import TaskEnqueuer, Tasks
 
 __all__ = [
     "CurrentTask",
     "RetryLater",
     "TaskAttempt",
+    "TaskCompensation",
     "TaskDetails",
     "TaskEnqueuer",
     "TaskHandle",
     "TaskState",
     "TaskStatus",
+    "TaskStep",
     "Tasks",
     "current_task",
 ]

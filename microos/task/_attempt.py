@@ -82,7 +82,7 @@ def _sentry_tags(assignment: Assignment, outcome: str) -> dict[str, str]:
 class AttemptListener(Protocol):
     """Hears from a running attempt, in the node's thread unless noted."""
 
-    def on_progress(self, fraction: float, message: str) -> None: ...
+    def on_progress(self, fraction: float, message: str, data: bytes) -> None: ...
     def on_overdue(self) -> None: ...
     def on_return(self) -> None:
         """Called in the function's thread, before its return value is encoded."""
@@ -145,8 +145,8 @@ class LocalAttempt:
         """Whether the function has returned, which is before its value is encoded as `_result`."""
         self._result: tuple[bytes, Exception | None] | None = None
         """The encoded return value, and the error if it couldn't be encoded."""
-        self._progress = (0.0, "")
-        """The latest fraction and message."""
+        self._progress = (0.0, "", b"")
+        """The latest fraction, message and data."""
         self._is_progress_posted = False
         """Whether the node's thread has been asked to pass `_progress` on, and hasn't yet."""
 
@@ -300,8 +300,8 @@ class LocalAttempt:
     def note_result(self, data: bytes, error: Exception | None = None) -> None:
         self._result = (data, error)
 
-    def set_progress(self, fraction: float, message: str) -> None:
-        self._progress = (fraction, message)
+    def set_progress(self, fraction: float, message: str, data: bytes) -> None:
+        self._progress = (fraction, message, data)
         if not self._is_progress_posted:
             self._is_progress_posted = True
             self._kernel.tasks.portal.post(self._pass_on_progress)

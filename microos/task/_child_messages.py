@@ -122,6 +122,7 @@ class ChildLog(NamedTuple):
 class ChildProgress(NamedTuple):
     fraction: float
     message: str
+    data: bytes
 
 
 class ChildReturned(NamedTuple):

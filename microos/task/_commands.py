@@ -175,6 +175,7 @@ class UpdateAttempt(msgspec.Struct, frozen=True, array_like=True, tag=8):
     progress: Annotated[float, msgspec.Meta(ge=0, le=1)] | None
     progress_message: Annotated[str, msgspec.Meta(max_length=limits.TASK_PROGRESS_LENGTH)]
     is_overdue: bool
+    progress_data: Annotated[bytes, msgspec.Meta(max_length=limits.TASK_PROGRESS_DATA_MAX)] = b""
 
 
 class RecordStep(msgspec.Struct, frozen=True, array_like=True, tag=9):

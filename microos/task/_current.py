@@ -12,6 +12,7 @@ from microos._base.arguments import require_seconds, require_str
 from microos._base.telemetry.log_record import safe_str
 from microos._base.values.times import Duration, to_seconds
 from microos._kernel.execution.handle import Handle, any_thread
+from microos.task._progress import encode_progress
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -87,7 +88,7 @@ class RunningAttempt(Protocol):
         """What `steps` has returned, if anything. Most tasks needn't pay for that object."""
 
     def steps(self) -> Steps: ...
-    def set_progress(self, fraction: float, message: str) -> None: ...
+    def set_progress(self, fraction: float, message: str, data: bytes) -> None: ...
     def note_ignored_field(self, problem: str) -> None: ...
     def note_return(self) -> None: ...
     def note_result(self, data: bytes, error: Exception | None = None) -> None: ...
@@ -181,7 +182,8 @@ class CurrentTask(Handle):
         Args:
             name: Identifies the compensation within this task, with up to 128 characters. If an
                 earlier attempt has registered it, that one's function and arguments stay.
-            task: A function declared with `Service.task`, or a stub from `microos.remote`.
+            task: A function declared with `Service.task`, a stub from `microos.remote`, or a task
+                of `django.tasks`, whose own priority and `run_after` don't apply.
             arguments: The function's positional arguments.
             keywords: The function's keyword arguments.
 
@@ -210,7 +212,7 @@ class CurrentTask(Handle):
         return self._running.steps().idempotency_key(step)
 
     @any_thread
-    def report_progress(self, fraction: float, message: str = "") -> None:
+    def report_progress(self, fraction: float, message: str = "", *, data: Any = None) -> None:
         """Set the progress that `TaskStatus`, the command line and the console show.
 
         This method returns immediately, so don't await it. You can call it as often as you like,
@@ -219,9 +221,11 @@ class CurrentTask(Handle):
         Args:
             fraction: How much of the work is done, from 0 to 1.
             message: What the task is doing. It is cut to 200 characters, and empty by default.
+            data: A value such as a dict or a model, of up to 1 KiB as JSON. It becomes
+                `TaskStatus.progress_data`, with its secrets masked. Defaults to None.
 
         Raises:
-            TypeError, ValueError: If an argument is invalid.
+            TypeError, ValueError: If an argument is invalid, or `data` is too large.
         """
         if not isinstance(fraction, Real):
             raise TypeError(f"fraction must be a number, got {fraction!r}")
@@ -229,7 +233,7 @@ class CurrentTask(Handle):
             raise ValueError(f"fraction must be between 0 and 1, got {fraction}")
         require_str("message", message)
         text = safe_str(message)[: limits.TASK_PROGRESS_LENGTH]
-        self._running.set_progress(float(fraction), text)
+        self._running.set_progress(float(fraction), text, encode_progress(data))
 
 
 def current_task() -> CurrentTask:

@@ -46,12 +46,14 @@ from microos.rpc.failure import frame_to_error, shown_fields
 from microos.rpc.messages import FailureFrame
 from microos.task._commands import ChangeTask, RescheduleTask, TaskAction
 from microos.task._current import running_attempt
+from microos.task._progress import UNDECODABLE
 from microos.task._record import (
     FINISHED,
     TaskAttempt,
     TaskDetails,
     TaskReference,
     TaskStatus,
+    TaskStep,
     has_json_arguments,
     id_of,
 )
@@ -129,9 +131,9 @@ class TaskHandle(Handle, Generic[R]):
         return (await self._find(self._clock.now() + timeout)).status
 
     async def details(self, *, timeout: float = TIMEOUT) -> TaskDetails:
-        """Return the task's status, arguments, result and traceback, and each attempt's error.
+        """Return the task's status, arguments, result, attempts, steps and compensations.
 
-        Secrets in the arguments and the result, such as a `SecretStr`, are replaced by asterisks.
+        Secrets in the arguments and results, such as a `SecretStr`, are replaced by asterisks.
 
         Args:
             timeout: Seconds to wait for a response. Defaults to 5.
@@ -153,6 +155,13 @@ class TaskHandle(Handle, Generic[R]):
             expires=task.expires or 0.0,
             trace=task.span[:16].hex(),
             error_fields=_shown_error_fields(task.data) if task.state == "failed" else {},
+            steps=[
+                TaskStep(
+                    each.name, each.attempt, each.started, each.finished, _shown_result(each.data)
+                )
+                for each in task.steps
+            ],
+            compensations=list(found.compensations),
         )
 
     @in_caller
@@ -445,7 +454,7 @@ def _untyped(data: bytes, *, is_json: bool = False) -> Any:
             return msgspec.json.decode(data)
         return UNTYPED.decode(data) if data else None
     except (RemoteProtocolError, ValueError, RecursionError):
-        return "(cannot be decoded)"
+        return UNDECODABLE
 
 
 def _arguments_by_name(data: bytes) -> dict[str | int, Any]:

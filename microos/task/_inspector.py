@@ -98,6 +98,7 @@ class SelectedTask(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: str
     state: TaskState
     serial: int
+    is_failed_compensation: bool = False
 
 
 class TaskReading(msgspec.Struct, frozen=True, array_like=True):
@@ -263,6 +264,11 @@ class TaskInspector:
         postponed_topics = {event.name for event in upcoming_events if _is_postponed(event)}
         has_due_event = any((event.due or 0.0) <= now for event in upcoming_events)
         has_due_task = state_machine.next_due <= now or state_machine.has_leftover_work
+        has_due_compensation = any(
+            attempt.compensations
+            for worker in state_machine.workers.state.workers.values()
+            for attempt in worker.attempts.values()
+        )
 
         schedules = [
             self._schedule_status(name, stored)
@@ -285,7 +291,7 @@ class TaskInspector:
             largest=largest,
             largest_size=table.backlogs[largest],
             postponed=sorted(postponed_topics),
-            has_due=has_due_event or has_due_task,
+            has_due=has_due_event or has_due_task or has_due_compensation,
             forgot_ago=self._seconds_since_id_forgotten(),
             forgotten_age=table.state.forgotten_age,
         )
@@ -378,7 +384,10 @@ class TaskInspector:
             request, oldest_first, SELECTED_MAX, lambda task: request.after < task.serial <= until
         )
         selected = [
-            SelectedTask(id_of(key), task.name, task.state, task.serial) for key, task in matches
+            SelectedTask(
+                id_of(key), task.name, task.state, task.serial, task.is_failed_compensation
+            )
+            for key, task in matches
         ]
         return TaskReading(self._clock.wall(), selected=selected, last_serial=until)
 
@@ -411,6 +420,7 @@ class TaskInspector:
                 # The record is a decoded copy, so this frees memory without changing the table.
                 task.payload = b""
                 task.data = b""
+                task.steps = ()
                 matches.append((key, task))
                 if len(matches) == limit:
                     break

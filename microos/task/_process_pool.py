@@ -418,9 +418,9 @@ class _Child:
             case ChildLog(record):
                 # The application's handlers may block. Waiting for them slows down only the child.
                 await trio.to_thread.run_sync(emit_forwarded, record, abandon_on_cancel=True)
-            case ChildProgress(fraction, text):
+            case ChildProgress(fraction, text, data):
                 if self.listener is not None:  # There is none before the first attempt.
-                    self.listener.on_progress(fraction, text)
+                    self.listener.on_progress(fraction, text, data)
             case ChildReturned():
                 self.has_returned = True
             case ChildFlushing():

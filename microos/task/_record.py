@@ -1,6 +1,6 @@
 """The application-facing and stored representations of a task."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Annotated, Any, Literal
 
@@ -8,6 +8,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
+from microos.task._progress import decode_progress
 
 TaskState = Literal[
     "scheduled", "blocked", "queued", "running", "retrying", "succeeded", "failed", "cancelled"
@@ -127,6 +128,16 @@ class TaskStatus:
     """The number of attempts whose process died, which `max_crashes` limits."""
     interruptions: int = 0
     """The number of attempts whose worker stopped, which `max_interruptions` limits."""
+    progress_data: Any = field(default=None, hash=False)
+    """The data that came with `progress`, as JSON values with secrets masked, or None."""
+    is_compensated: bool = False
+    """Whether the task's compensations have run or are going to, so that it can't be retried.
+    `TaskDetails.compensations` says whether they have succeeded.
+    """
+    compensates_id: str = ""
+    """If this task is a compensation, the ID of the task that has registered it."""
+    compensates_name: str = ""
+    """The name of that task's function."""
 
 
 @dataclass(frozen=True)
@@ -157,6 +168,77 @@ class TaskAttempt:
     """`succeeded`, `failed`, `crashed`, `interrupted` or `cancelled`."""
     error: str
     """What went wrong, or an empty string."""
+
+
+@dataclass(frozen=True)
+class TaskStep:
+    """A step whose result is stored, as listed in `TaskDetails.steps`.
+
+    Don't instantiate this class yourself.
+
+    Example:
+        >>> orders = microos.Service("orders")
+        >>> @orders.task
+        ... async def place() -> None:
+        ...     await microos.current_task().step("total", sum, [700, 295])
+        >>> handle = await node.tasks.enqueue(place)
+        >>> await handle.result()
+        >>> [(each.name, each.result) for each in (await handle.details()).steps]
+        [('total', 995)]
+    """
+
+    name: str
+    """The name that was passed to `CurrentTask.step`."""
+    attempt: int
+    """The number of the attempt that stored the result."""
+    started: float
+    """When that attempt started the step, as Unix time."""
+    finished: float
+    """When the result was stored, as Unix time."""
+    result: Any
+    """The untyped result, with secrets masked."""
+
+
+@dataclass(frozen=True)
+class TaskCompensation:
+    """A registered compensation, as listed in `TaskDetails.compensations`.
+
+    Don't instantiate this class yourself.
+
+    Example:
+        >>> orders = microos.Service("orders")
+        >>> @orders.task
+        ... async def refund() -> None: ...
+        >>> @orders.task
+        ... async def place() -> None:
+        ...     await microos.current_task().on_failure("refund", refund)
+        >>> handle = await node.tasks.enqueue(place)
+        >>> await handle.result()
+        >>> [(each.name, each.state) for each in (await handle.details()).compensations]
+        [('refund', 'not_needed')]
+    """
+
+    name: str
+    """The name that was passed to `CurrentTask.on_failure`."""
+    function: str
+    """The name of its function, as `service.function`."""
+    id: str
+    """The ID of the compensation's own task, for `Tasks.get`."""
+    attempt: int
+    """The number of the attempt that registered it."""
+    registered: float
+    """When it was registered, as Unix time."""
+    state: Literal[TaskState, "not_needed", "forgotten", "hidden"]
+    """The state of its task, which is `blocked` until its turn comes. It is `not_needed` if the
+    task that registered it has succeeded, `forgotten` if its record has expired, been deleted or
+    had to make room, and `hidden` if you may not read its function's tasks.
+    """
+    started: float = 0.0
+    """When its latest attempt started, as Unix time, or 0."""
+    finished: float = 0.0
+    """When it finished, as Unix time, or 0."""
+    error: str = ""
+    """As in `TaskStatus`."""
 
 
 @dataclass(frozen=True)
@@ -192,6 +274,10 @@ class TaskDetails:
     """The ID of the trace in which the task was enqueued."""
     error_fields: dict[str, Any]
     """The fields of your own error that failed the task, as JSON values with secrets masked."""
+    steps: list[TaskStep]
+    """The steps that have finished, oldest first."""
+    compensations: list[TaskCompensation]
+    """The compensations in the order of their registration. They run in reverse."""
 
 
 StoredAttempt = tuple[int, str, float, float, str, str]
@@ -345,6 +431,9 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     retried_origin: TaskOrigin | None = None
     """Preserves `origin` across a manual retry."""
 
+    progress_data: bytes = b""
+    """What the latest attempt has reported (`_progress.py`)."""
+
     @property
     def origin(self) -> TaskOrigin:
         return self.retried_origin or (self.serial, self.enqueued)
@@ -397,6 +486,10 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
             progress_message=self.progress_message,
             crashes=self.crashes,
             interruptions=self.interruptions,
+            progress_data=decode_progress(self.progress_data),
+            is_compensated=self.is_compensated,
+            compensates_id=self.compensates.id if self.compensates else "",
+            compensates_name=self.compensates.name if self.compensates else "",
         )
 
 

@@ -661,6 +661,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         task.started = self._wall_time
         task.progress = None
         task.progress_message = ""
+        task.progress_data = b""
         self.tasks.put(key, task)
         function = self.workers.offers[task.name][session]
         attempt = AssignedAttempt(key, function, task.is_isolated)
@@ -887,6 +888,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             task.error = task.error[:BRIEF_ERROR_LENGTH]
             task.traceback = ""
             task.history = ()
+            task.progress_data = b""
             task.data = b""
 
     def _requeue(self, task: TaskRecord) -> None:
@@ -912,6 +914,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             return
         task.progress = update.progress
         task.progress_message = update.progress_message
+        task.progress_data = update.progress_data
         task.is_overdue = update.is_overdue
         if update.is_overdue:
             task.error = "the attempt has exceeded its timeout, but can't be stopped"

@@ -188,7 +188,7 @@ class AttemptSteps:
         task = self._assignment
         subject = f"compensation {name!r} of {task.name}"
         try:
-            function, arguments = encode_task_call(call.function, call.arguments, call.keywords)
+            function, arguments = encode_task_call(*_as_microos_call(call))
         except LimitError:
             raise _too_large(subject) from None
         except (TypeError, RejectedError) as error:
@@ -272,6 +272,17 @@ class AttemptSteps:
                 return await self._store.submit([request], TIMEOUT)
             self._require_current(subject)
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+
+
+def _as_microos_call(call: FunctionCall) -> FunctionCall:
+    """Translate the call of a task of `django.tasks`, which runs as an argument of its queue."""
+    if not hasattr(call.function, "get_backend"):
+        return call
+    translate = getattr(call.function.get_backend(), "_as_microos_call", None)
+    if translate is None:
+        raise TypeError("a task of `django.tasks` must use `MicroosTaskBackend`")
+    queue, argument = translate(*call)
+    return FunctionCall(queue, (argument,), {})
 
 
 def _asyncio_loop() -> Any:

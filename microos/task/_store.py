@@ -7,6 +7,7 @@ lookup    ─▶ query, on this node or on a member
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -23,7 +24,16 @@ from microos._kernel.kernel import Kernel
 from microos._kernel.shutdown.handover import HandoverBacklog
 from microos.errors import ConflictError, MicroosError, RejectedError, UncertainError
 from microos.task._commands import TaskBatch, TaskOperation, TaskVerdicts, Verdict
-from microos.task._record import WAITING, TaskRecord, TaskReference, TaskStatus, task_key
+from microos.task._record import (
+    WAITING,
+    CompensatedTask,
+    StoredCompensation,
+    TaskCompensation,
+    TaskRecord,
+    TaskReference,
+    TaskStatus,
+    task_key,
+)
 from microos.task._state_machine import TasksChanged, TaskStateMachine
 from microos.task._submission import charged_machine
 
@@ -44,6 +54,7 @@ class FoundTask(msgspec.Struct, frozen=True, array_like=True):
     record: TaskRecord | None = None
     takes_secrets: bool = False
     """Whether a worker, even a paused one, declares a secret among the function's parameters."""
+    compensations: tuple[TaskCompensation, ...] = ()
 
 
 class TaskStore:
@@ -150,9 +161,17 @@ class TaskStore:
         return self._require_readable(await self._lookups.query(lookup, deadline))
 
     def _require_readable(self, found: FoundTask | None) -> FoundTask | None:
-        if found is not None:
-            self.kernel.access.require("task.read", found.status.name)
-        return found
+        if found is None:
+            return None
+        self.kernel.access.require("task.read", found.status.name)
+        compensations = tuple(map(self._hide_if_unreadable, found.compensations))
+        return msgspec.structs.replace(found, compensations=compensations)
+
+    def _hide_if_unreadable(self, compensation: TaskCompensation) -> TaskCompensation:
+        is_readable = self.kernel.access.may_see("task.read", compensation.function)
+        if is_readable or compensation.state == "not_needed":
+            return compensation
+        return replace(compensation, state="hidden", started=0.0, finished=0.0, error="")
 
     async def wait_until(self, condition: Callable[[], bool]) -> None:
         """Wait until `wake`, which follows each change on the leader, finds a condition true."""
@@ -252,7 +271,28 @@ class TaskStore:
             # The record isn't updated as its dependencies succeed (see `_dependencies.py`).
             task.after = tuple(self.state_machine.dependencies.state.unmet[key])
         declared = self.state_machine.workers.declarations.get(task.name, {})
-        return FoundTask(status, task, any(each.takes_secrets for each in declared.values()))
+        takes_secrets = any(each.takes_secrets for each in declared.values())
+        compensations = tuple(self._describe(each, status) for each in task.compensations)
+        return FoundTask(status, task, takes_secrets, compensations)
+
+    def _describe(self, stored: StoredCompensation, owner: TaskStatus) -> TaskCompensation:
+        described = partial(
+            TaskCompensation,
+            stored.name,
+            stored.function,
+            stored.id,
+            stored.attempt,
+            stored.registered,
+        )
+        if owner.state == "succeeded":
+            return described("not_needed")
+        task = self.state_machine.tasks.get(stored.key)
+        # Once a compensation is gone, any task of its service can take its ID.
+        expected = (stored.function, CompensatedTask(owner.id, owner.name))
+        if task is None or (task.name, task.compensates) != expected:
+            return described("forgotten")
+        status = self.status_of(stored.id, task)
+        return described(status.state, status.started, status.finished, status.error)
 
     def _key_of(self, reference: TaskReference) -> str | None:
         if reference.name is not None:

@@ -33,6 +33,21 @@ class TaskCounts(msgspec.Struct):
     """How many of the declined tasks no running worker understands."""
     failed_compensations: int = 0
     """How many of the failed and cancelled tasks are compensations, which never expire."""
+    cancelled_compensations: int = 0
+    """How many of `failed_compensations` are among the cancelled tasks."""
+    compensated: int = 0
+    """How many of the other failed tasks have compensations, and so can't be retried."""
+
+
+class TasksChangedInBulk(msgspec.Struct):
+    count: int = 0
+    """The number of tasks that were changed."""
+    spared: int = 0
+    """The number that weren't, because they are compensated, or are pending compensations."""
+    given_up: int = 0
+    """How many of the deleted tasks were compensations that hadn't succeeded."""
+    notice: str = ""
+    """Explains `spared` or `given_up` to an operator."""
 
 
 class ScheduleStatus(msgspec.Struct):

@@ -395,10 +395,14 @@ class TaskTable:
                 self._account_to_machine(key, task, size)
         if not is_event_key(key):
             add_to(self.counts, (task.name, task.state), count)
-        if task.is_held:
+        if task.is_held and task.compensates is None:
             add_to(self.counts, (task.name, "held"), count)
         if task.compensates is not None and task.is_failed_compensation:
             add_to(self.counts, (task.name, "failed_compensations"), count)
+            if task.state == "cancelled":
+                add_to(self.counts, (task.name, "cancelled_compensations"), count)
+        elif task.compensations and task.state == "failed":
+            add_to(self.counts, (task.name, "compensated"), count)
         if task.is_overdue:
             add_to(self.counts, (task.name, "overdue"), count)
         if task.was_handed_back and task.state not in FINISHED:

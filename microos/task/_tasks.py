@@ -60,6 +60,7 @@ from microos.task._record import (
 from microos.task._results import TaskResults
 from microos.task._store import TaskStore
 from microos.task._submission import due_time, expiry_time, new_id, quota_error
+from microos.task._summary import TasksChangedInBulk
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -424,7 +425,7 @@ class Tasks(Handle):
             UncertainError: If only some of the tasks may have been changed.
             TypeError, ValueError: If an argument is invalid.
         """
-        return await self._change_all("cancel", task, state, timeout)
+        return (await self._change_all("cancel", task, state, timeout)).count
 
     async def retry_all(
         self,
@@ -447,7 +448,7 @@ class Tasks(Handle):
             UnauthorizedError, NoQuorumError, UncertainError: As for `cancel_all`.
             TypeError, ValueError: If an argument is invalid.
         """
-        return await self._change_all("retry", task, state, timeout)
+        return (await self._change_all("retry", task, state, timeout)).count
 
     async def delete_all(
         self, task: Callable[..., Any] | str, *, state: TaskState, timeout: float = TIMEOUT
@@ -466,7 +467,7 @@ class Tasks(Handle):
             TypeError, ValueError: If an argument is invalid.
         """
         require_str("state", state)
-        return await self._change_all("delete", task, state, timeout)
+        return (await self._change_all("delete", task, state, timeout)).count
 
     async def _change_all(
         self,
@@ -474,8 +475,8 @@ class Tasks(Handle):
         task: Callable[..., Any] | str,
         state: TaskState | None,
         timeout: float,
-    ) -> int:
-        """Apply an action to a function's tasks, page by page, and return how many it changed."""
+    ) -> TasksChangedInBulk:
+        """Apply an action to a function's tasks, page by page."""
         require_seconds("timeout", timeout)
         name = _name_of(task)
         if name is None:
@@ -483,7 +484,7 @@ class Tasks(Handle):
         self._kernel.access.require("task.write", name)
 
         request = SelectTasks(frozenset([name]), _states_among(STATES_BY_ACTION[action], state))
-        changed_count = 0
+        changed = TasksChangedInBulk()
         # Once there is progress, an error must no longer claim that the call had no effect.
         with MultiStepChange() as steps:
             while True:
@@ -493,16 +494,22 @@ class Tasks(Handle):
 
                 # Passing `state` spares a task that has left that state since it was selected.
                 operations = [ChangeTask(each.id, name, action, state) for each in page.selected]
+                owed = {each.id for each in page.selected if each.is_failed_compensation}
                 for batch in in_batches(operations, lambda operation: (encode(operation),)):
                     result = await self._store.submit(batch, timeout)
-                    changed_count += result.verdicts.count("done")
-                    if changed_count > 0:
-                        steps.progress = f"{changed_count} tasks of {name} have been changed"
+                    verdicts = zip(batch, result.verdicts, strict=True)
+                    done = {each.id for each, verdict in verdicts if verdict == "done"}
+                    changed.count += len(done)
+                    changed.spared += result.verdicts.count("forbidden")
+                    if action == "delete":
+                        changed.given_up += len(done & owed)
+                    if changed.count > 0:
+                        steps.progress = f"{changed.count} tasks of {name} have been changed"
                     if result.lacks_room:  # Only a retry needs room.
                         raise quota_error(f"cannot retry the tasks of {name}", result)
 
                 request = _next_page_request(request, page)
-        return changed_count
+        return changed
 
 
 class TaskEnqueuer(Handle):
@@ -557,6 +564,13 @@ async def enqueue_json(
     sent = {"p": arguments} if isinstance(arguments, list) else {"p": [], "k": arguments}
     contract = _contract_of(remote(name, returns=Any))
     return await tasks._enqueue_with(contract, partial(msgspec.json.encode, sent), **options)
+
+
+async def change_all(
+    tasks: Tasks, action: TaskAction, name: str, state: TaskState, timeout: float
+) -> TasksChangedInBulk:
+    """Like `Tasks.cancel_all` and its siblings, but also count what was spared or given up."""
+    return await tasks._change_all(action, name, state, timeout)
 
 
 def _next_page_request(request: SelectTasks, page: TaskReading) -> SelectTasks:

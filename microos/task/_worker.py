@@ -477,13 +477,15 @@ class _ProgressReporter:
         self._commit = commit
         self._progress: float | None = None
         self._message = ""
+        self._data = b""
         self._is_overdue = False
         self._has_news = False
         self._is_sending = False
 
-    def on_progress(self, fraction: float, message: str) -> None:
+    def on_progress(self, fraction: float, message: str, data: bytes) -> None:
         self._progress = fraction
         self._message = message
+        self._data = data
         self._send_soon()
 
     def on_overdue(self) -> None:
@@ -524,6 +526,7 @@ class _ProgressReporter:
                 progress=self._progress,
                 progress_message=self._message,
                 is_overdue=self._is_overdue,
+                progress_data=self._data,
             )
             if not await self._commit(update):
                 self._has_news = True

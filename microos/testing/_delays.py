@@ -35,9 +35,10 @@ def run_tasks(node: blocking.Node, *, timeout: float = ...) -> None: ...
 def run_tasks(node: Any, *, timeout: float = TIMEOUT) -> Any:
     """Let the cluster run every task that is due, and return once its queue is idle.
 
-    That includes the tasks that those tasks enqueue or unblock, but not those that are waiting for
-    a delay or a backoff. A task that fails doesn't raise here, so check its `result`. Await the
-    result unless the node has the blocking API. Cancelling the call has no side effects.
+    That includes the tasks that those tasks enqueue or unblock, and compensations, but not those
+    that are waiting for a delay or a backoff. A task that fails doesn't raise here, so check its
+    `result`. Await the result unless the node has the blocking API. Cancelling the call has no side
+    effects.
 
     Args:
         node: Any node of the cluster.
@@ -89,7 +90,7 @@ async def _run_tasks(node: Node, timeout: float) -> None:
                     f"no running worker understands a task of {each.name}; its status says why"
                 )
         if is_late:
-            names = ", ".join(each.name for each in busy)
+            names = ", ".join(each.name for each in busy) or "a cancelled task that hasn't stopped"
             raise AssertionError(f"the queue is still busy after {timeout:g} s, with {names}")
         await clock.sleep_until(clock.now() + POLL_INTERVAL)
 

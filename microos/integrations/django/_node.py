@@ -184,7 +184,7 @@ def _block(settings: Settings, services: list[Service], *, is_test: bool = False
         store = features_of(opened).task_store
         if is_test:
             served = {each.endpoint.name for each in features_of(opened).host.tasks()}
-            store.after_enqueue = partial(_testing.run_within_test, served)
+            store.after_enqueue = partial(_testing.run_within_test, opened.tasks, served)
         if settings.data_dir is not None and settings.data_dir.is_absolute():
             # The server has the same settings, so it will find what the first `migrate` enqueues.
             store.is_stray = lambda: False

@@ -158,6 +158,15 @@ class MicroosTaskBackend(BaseTaskBackend):  # type: ignore[misc]
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """Store a task, and return its `TaskResult`."""
+        function, call = self._as_microos_call(task, args, kwargs)
+        due = None if call.run_after is None else call.run_after.timestamp()
+        tasks = process_node().tasks.with_options(priority=call.priority, at=due)
+        result = call.result(task, tasks.enqueue(function, call).id)
+        signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def _as_microos_call(self, task: Any, args: Any, kwargs: Any) -> tuple[Any, QueuedCall]:
+        """Return the microos task of a call's queue, and its argument. `on_failure` uses it too."""
         self.validate_task(task)
         # The worker only receives the path, so that has to lead back to this function.
         if _declared_task(task.module_path).func is not task.func:
@@ -175,22 +184,11 @@ class MicroosTaskBackend(BaseTaskBackend):  # type: ignore[misc]
             run_after=task.run_after,
             enqueued_at=timezone.now(),
         )
-        task_id = self._store(call, is_async=iscoroutinefunction(task.func))
-
-        result = call.result(task, task_id)
-        signals.task_enqueued.send(type(self), task_result=result)
-        return result
-
-    def _store(self, call: QueuedCall, *, is_async: bool) -> Any:
-        """Enqueue a call as the argument of its queue's microos task, and return the task ID."""
         # Without `QUEUES`, any queue name is allowed. Workers can't know those in advance, so all
         # of them share the default queue's task.
         queue_name = call.queue_name if self.queues else base.DEFAULT_TASK_QUEUE_NAME
-        function_name = _function_name(self.alias, queue_name, is_async=is_async)
-        due = None if call.run_after is None else call.run_after.timestamp()
-        tasks = process_node().tasks.with_options(priority=call.priority, at=due)
-        function = remote(f"{_project.service_name()}.{function_name}", returns=Any)
-        return tasks.enqueue(function, call).id
+        name = _function_name(self.alias, queue_name, is_async=iscoroutinefunction(task.func))
+        return remote(f"{_project.service_name()}.{name}", returns=Any), call
 
     def get_result(self, result_id: str) -> Any:
         """Return a task's current `TaskResult`, or raise `TaskResultDoesNotExist`."""

@@ -23,7 +23,8 @@ from microos.integrations._frameworks import logger
 from microos.settings import Settings
 from microos.task._current import running_attempt
 from microos.task._handle import TaskHandle
-from microos.task._record import FINISHED
+from microos.task._record import FINISHED, WAITING
+from microos.task._tasks import Tasks
 
 POLL_INTERVAL = 0.005
 """Seconds between checks of whether a task has run."""
@@ -103,8 +104,10 @@ def return_connections() -> None:
         borrowed.dec_thread_sharing()
 
 
-async def run_within_test(served: Collection[str], handle: TaskHandle[Any]) -> None:
+async def run_within_test(tasks: Tasks, served: Collection[str], handle: TaskHandle[Any]) -> None:
     """In a `TestCase`, wait until a task that is due has made its first attempt.
+
+    The same goes for the compensations that this attempt releases.
 
     Args:
         served: The names of the project's tasks. Those of other applications never start.
@@ -131,3 +134,7 @@ async def run_within_test(served: Collection[str], handle: TaskHandle[Any]) -> N
         await trio.sleep(POLL_INTERVAL)
     if state in FINISHED:
         _transactions.pop(handle.id, None)
+
+    for each in reversed((await handle.details()).compensations):
+        if each.state in (*WAITING, "running"):
+            await run_within_test(tasks, served, tasks.get(each.id))

@@ -127,6 +127,7 @@ def test_each_lasting_problem_fires_exactly_one_alert(tmp_path: Path) -> None:
         ),
         case({FINDING % ("crash_loop", "warning"): "1x20"}, "CrashLoop"),
         case({FINDING % ("failed_tasks", "warning"): "1x20"}, "FailedTasks"),
+        case({FINDING % ("failed_compensations", "warning"): "1x20"}, "FailedCompensations"),
         case({FINDING % ("lock_held", "warning"): "1x20"}, "LockStuck"),
         case({FINDING % ("from_a_later_release", "critical"): "1x20"}, "CriticalFinding"),
         case({'microos_events_expired_total{group="mailer"}': "0x10 3x10"}, "EventsExpired"),

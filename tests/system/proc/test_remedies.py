@@ -118,6 +118,7 @@ def test_tasks_are_shown_retried_and_cancelled(run: Run, single_node: Process) -
 
         eventually(lambda: run("task show now")["state"] == "succeeded", "the task is retried")
         assert run("task show later")["state"] == "cancelled"
-        assert run("task bulk delete mailer.remind cancelled --yes") == {"count": 1}
+        deleted = run("task bulk delete mailer.remind cancelled --yes")
+        assert deleted == {"count": 1, "spared": 0, "given_up": 0, "notice": ""}
         run("task delete now --yes")
         assert run("task list") == []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import AsyncIterator, Iterator
 from datetime import date
 from typing import Any
@@ -9,7 +10,9 @@ from typing import Any
 import pytest
 
 import microos
-from microos.testing import fake, nodes
+import microos.blocking
+from microos.testing import fake, nodes, run_tasks
+from tests.support.app import PATIENCE
 
 
 class Invented(microos.RejectedError):
@@ -51,6 +54,35 @@ def test_a_fake_is_held_to_the_contract(client: Any) -> None:
         with pytest.raises(TypeError, match="expected Line"):
             node.events.topic(client.ZOO_LINE_ADDED).publish(5)
     assert closed.value.until == date(2030, 1, 1)
+
+
+def test_a_fake_serves_the_steps_and_compensations_of_a_cancelled_task(client: Any) -> None:
+    visits = microos.Service("visits")
+    has_added, may_stop = threading.Event(), threading.Event()
+    seen: list[Any] = []
+
+    @visits.task
+    def visit() -> None:
+        task = microos.blocking.current_task()
+        task.on_failure("feed", client.feed_all, client.Cat())
+        seen.append(task.step("add", client.add, client.Line(item="hay")))
+        has_added.set()
+        may_stop.wait(PATIENCE)
+
+    def feed_all(cat: Any) -> int:
+        seen.append(cat)
+        return 1
+
+    zoo = fake(client, add=lambda line, count, day: line, feed_all=feed_all)
+    with nodes(1, visits, zoo) as (node,):
+        handle = node.tasks.enqueue(visit)
+        assert has_added.wait(PATIENCE)
+        handle.cancel()
+        with pytest.raises(AssertionError, match="a cancelled task that hasn't stopped"):
+            run_tasks(node, timeout=0)
+        may_stop.set()
+        run_tasks(node)
+        assert seen == [client.Line(item="hay"), client.Cat()]
 
 
 async def test_a_fake_can_be_asynchronous(client: Any) -> None:

@@ -84,7 +84,7 @@ def hang_until(folder: str, attempt: int) -> int:
     note_start(folder)
     task = microos.current_task()
     if task.attempt < attempt:
-        task.report_progress(0.5, "hanging")
+        task.report_progress(0.5, "hanging", data={"rows": 3})
         # The progress can't leave this process once the GIL is held.
         while node.tasks.get(task.id, hang_until).status(timeout=60.0).progress != 0.5:
             time.sleep(0.05)

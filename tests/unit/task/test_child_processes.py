@@ -129,6 +129,7 @@ def test_a_crash_a_hang_or_a_leak_costs_only_its_own_child(tmp_path: Path) -> No
             node.tasks.enqueue(jobs.hold_gil, str(tmp_path)).result(timeout=PATIENCE)
         hanging = node.tasks.enqueue(jobs.hang_until, str(tmp_path), 9)
         eventually(lambda: hanging.status().progress == 0.5, "the task has reported its progress")
+        assert hanging.status().progress_data == {"rows": 3}
         assert hanging.cancel()
         timed_out, cancelled = started(tmp_path)
         wait_gone([*timed_out, *cancelled])

@@ -15,6 +15,7 @@ from microos._node.admin.output import (
     Acknowledged,
     Cell,
     Output,
+    Renderer,
     json_text,
     local_time,
     project,
@@ -26,7 +27,7 @@ from microos._node.admin.parameters import WAIT_MAX, CliSyntax, Json, parse_endp
 from microos._node.admin.registry import GROUPS, AdminCaller, Arguments, http_operation, operation
 from microos._node.internals import features_of
 from microos.errors import ConflictError, LimitError, OverloadedError, RejectedError, UncertainError
-from microos.task._summary import ScheduleStatus, TaskCounts
+from microos.task._summary import ScheduleStatus, TaskCounts, TasksChangedInBulk
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -45,6 +46,12 @@ State = Literal[
 ]
 Action = Literal["cancel", "retry", "delete"]
 
+_WHY_SPARED = {
+    "retry": "their compensations undo their steps; enqueue new tasks instead",
+    "cancel": "they are compensations whose turn hasn't come",
+    "delete": "they are compensations that haven't finished",
+}
+
 
 def _time(field: str) -> Cell:
     return lambda row: local_time(row[field]) if row[field] else ""
@@ -53,7 +60,21 @@ def _time(field: str) -> Cell:
 def _progress(row: Any) -> str:
     if row["progress"] is None:
         return ""
-    return f"{row['progress']:.0%} {row['progress_message']}".strip()
+    data = "" if row["progress_data"] is None else json_text(row["progress_data"])
+    return " ".join(filter(None, [f"{row['progress']:.0%}", row["progress_message"], data]))
+
+
+def _state(row: Any) -> str:
+    state: str = row["state"]
+    if row["compensates_id"]:
+        return f"{state} (compensation)"
+    return f"{state} (compensated)" if row["is_compensated"] else state
+
+
+def _seconds(row: Any) -> str:
+    if not (row["started"] and row["finished"]):
+        return ""
+    return f"{max(0.0, row['finished'] - row['started']):.3f}"
 
 
 class EnqueuedTask(Struct):
@@ -132,7 +153,10 @@ def _id_for_key(name: str, key: str) -> str:
     scope=READ,
     http="GET /tasks",
     show=table(
-        "id name state attempts due worker progress error", due=_time("due"), progress=_progress
+        "id name state attempts due worker progress error",
+        state=_state,
+        due=_time("due"),
+        progress=_progress,
     ),
 )
 async def list_tasks(
@@ -175,8 +199,33 @@ class ShownAttempt(Struct):
     error: str
 
 
+class ShownStep(Struct):
+    """A step whose result is stored."""
+
+    name: str
+    attempt: int
+    started: float
+    finished: float
+    result_json: str
+
+
+class ShownCompensation(Struct):
+    """A registered compensation, which is a task of its own."""
+
+    name: str
+    function: str
+    id: str
+    attempt: int
+    registered: float
+    state: str
+    """The state of its task, or `not_needed`, `forgotten` or `hidden`."""
+    started: float
+    finished: float
+    error: str
+
+
 class ShownTask(Struct):
-    """A task's status, with its arguments, its result and its attempts."""
+    """A task's status, with its arguments, result, attempts, steps and compensations."""
 
     id: str
     name: str
@@ -188,6 +237,10 @@ class ShownTask(Struct):
     worker: str
     progress: float | None
     progress_message: str
+    progress_data: Any
+    is_compensated: bool
+    compensates_id: str
+    compensates_name: str
     enqueued: float
     due: float
     expires: float
@@ -203,13 +256,30 @@ class ShownTask(Struct):
     result_json: str
     history: list[ShownAttempt]
     traceback: str
+    steps: list[ShownStep]
+    compensations: list[ShownCompensation]
+    """In the order of their registration. They run in reverse."""
 
 
 _show_history = table(
     "attempt worker started seconds outcome error",
     attempt=lambda row: row["number"],
     started=_time("started"),
-    seconds=lambda row: f"{max(0.0, row['finished'] - row['started']):.3f}",
+    seconds=_seconds,
+)
+_show_steps = table(
+    "step attempt started seconds result",
+    step=lambda row: row["name"],
+    started=_time("started"),
+    seconds=_seconds,
+    result=lambda row: row["result_json"],
+)
+_show_compensations = table(
+    "compensation function id state started seconds error",
+    compensation=lambda row: row["name"],
+    state=lambda row: row["state"].replace("_", " "),
+    started=_time("started"),
+    seconds=_seconds,
 )
 
 
@@ -221,12 +291,23 @@ def _show_task(task: Any, given: Arguments) -> Output:
         fields[name] = _time(name)(task)
     fields["progress"] = _progress(task)
     fields["after"] = " ".join(task["after"])
-    for name in ("progress_message", "history", "traceback"):
+    fields["state"] = _state(task)
+    if task["compensates_id"]:
+        fields["compensates"] = f"{task['compensates_id']} ({task['compensates_name']})"
+    for name in (
+        *("progress_message", "progress_data", "history", "traceback", "steps", "compensations"),
+        *("is_compensated", "compensates_id", "compensates_name"),
+    ):
         del fields[name]
     yield properties({name: value for name, value in fields.items() if value not in ("", 0)})
-    if task["history"]:
-        yield ""
-        yield from _show_history(task["history"], given)
+    for show_rows, rows in (
+        (_show_steps, task["steps"]),
+        (_show_history, task["history"]),
+        (_show_compensations, task["compensations"][::-1]),  # In the order in which they run.
+    ):
+        if rows:
+            yield ""
+            yield from show_rows(rows, given)
     if task["traceback"]:
         yield ""
         yield from task["traceback"].splitlines()
@@ -246,7 +327,7 @@ def _handle(node: Node, id: str, name: str) -> microos.task.TaskHandle[Any]:
     show=_show_task,
 )
 async def show(node: Node, id: TaskId, *, name: TaskName = "", timeout: float) -> ShownTask | None:
-    """Show a task's state, arguments, result and attempts.
+    """Show a task's state, arguments, result, attempts, steps and compensations.
 
     Args:
         name: The task's function, which is needed only if several services use the ID.
@@ -272,10 +353,18 @@ async def show(node: Node, id: TaskId, *, name: TaskName = "", timeout: float) -
         result_json=json_text(to_jsonable(details.result)) if has_result else "",
         history=[project(ShownAttempt, each) for each in details.history],
         traceback=details.traceback,
+        steps=[
+            project(ShownStep, each, result_json=json_text(to_jsonable(each.result)))
+            for each in details.steps
+        ],
+        compensations=[project(ShownCompensation, each) for each in details.compensations],
     )
 
 
-async def _change(node: Node, action: Action, id: str, name: str, timeout: float) -> Acknowledged:
+async def _change(
+    node: Node, action: Action, id: str, name: str, timeout: float
+) -> microos.task.TaskStatus:
+    """Change a task, and return the status that it had before."""
     from microos.task._tasks import STATES_BY_ACTION
 
     status = await _handle(node, id, name).status(timeout=timeout)
@@ -287,7 +376,7 @@ async def _change(node: Node, action: Action, id: str, name: str, timeout: float
     was_already_cancelled = action == "cancel" and status.state == "cancelled"
     if not is_changed and not was_already_cancelled:
         raise ConflictError(f"cannot {action} task {id!r} in the state {status.state!r}")
-    return Acknowledged()
+    return status
 
 
 @operation(
@@ -308,7 +397,8 @@ async def cancel(node: Node, id: TaskId, *, name: TaskName = "", timeout: float)
     Example:
         microos task cancel remind-o-1 --yes
     """
-    return await _change(node, "cancel", id, name, timeout)
+    await _change(node, "cancel", id, name, timeout)
+    return Acknowledged()
 
 
 @operation(
@@ -326,17 +416,28 @@ async def retry(node: Node, id: TaskId, *, name: TaskName = "", timeout: float) 
     Example:
         microos task retry remind-o-1
     """
-    return await _change(node, "retry", id, name, timeout)
+    await _change(node, "retry", id, name, timeout)
+    return Acknowledged()
+
+
+class TaskDeleted(Struct):
+    notice: str = ""
+    """What was given up, if the task was a compensation that hadn't succeeded."""
+
+
+def _with_notice(summary: str) -> Renderer:
+    return lambda result, given: filter(None, [summary.format(**given, **result), result["notice"]])
 
 
 @operation(
     "task.delete",
     scope=WRITE,
     http="DELETE /tasks/{id:path}",
-    confirm="task {id} will be forgotten, and cancelled if it is unfinished",
-    show="{id} deleted",
+    confirm="task {id} will be forgotten, and cancelled if it is unfinished; a failed "
+    "compensation is given up for good",
+    show=_with_notice("{id} deleted"),
 )
-async def delete(node: Node, id: TaskId, *, name: TaskName = "", timeout: float) -> Acknowledged:
+async def delete(node: Node, id: TaskId, *, name: TaskName = "", timeout: float) -> TaskDeleted:
     """Delete a task, so that its ID can be used again.
 
     The command is recorded in the audit log.
@@ -347,21 +448,22 @@ async def delete(node: Node, id: TaskId, *, name: TaskName = "", timeout: float)
     Example:
         microos task delete remind-o-1 --yes
     """
-    return await _change(node, "delete", id, name, timeout)
-
-
-class TasksChangedInBulk(Struct):
-    count: int
-    """The number of tasks that were changed."""
+    status = await _change(node, "delete", id, name, timeout)
+    if not status.compensates_id or status.state == "succeeded":
+        return TaskDeleted()
+    return TaskDeleted(
+        f"gave up the compensation {status.name} of task {status.compensates_id!r} "
+        f"({status.compensates_name}); undo that work by hand"
+    )
 
 
 @operation(
     "task.bulk",
     scope=WRITE,
     http="POST /task-batches",
-    confirm="this will {action} every {state} task of {name}",
+    confirm="this will {action} every {state} task of {name}, which may include compensations",
     confirm_if=lambda given: given["action"] != "retry",
-    show="{count} changed",
+    show=_with_notice("{count} changed"),
 )
 async def bulk(
     node: Node,
@@ -379,17 +481,21 @@ async def bulk(
         microos task bulk retry mailer.send_mail failed
         microos task bulk cancel mailer.send_mail queued --yes
     """
-    from microos.task._tasks import STATES_BY_ACTION
+    from microos.task._tasks import STATES_BY_ACTION, change_all
 
     # A rule that denies changing one task must not be bypassed by changing them all.
     features_of(node).kernel.access.require_scope(f"task.{action}", WRITE)
     if state not in STATES_BY_ACTION[action]:
         raise RejectedError(f"cannot {action} tasks in the state {state!r}")
-    count = 0
-    if await node.tasks.search(name, state=state, limit=1, timeout=timeout):
-        await features_of(node).task_auditor.record(action, name, f"all {state} tasks", timeout)
-        count = await getattr(node.tasks, f"{action}_all")(name, state=state, timeout=timeout)
-    return TasksChangedInBulk(count)
+    if not await node.tasks.search(name, state=state, limit=1, timeout=timeout):
+        return TasksChangedInBulk()
+    await features_of(node).task_auditor.record(action, name, f"all {state} tasks", timeout)
+    changed = await change_all(node.tasks, action, name, state, timeout)
+    if changed.spared:
+        changed.notice = f"{changed.spared} spared, because {_WHY_SPARED[action]}"
+    elif changed.given_up:
+        changed.notice = f"compensations given up: {changed.given_up}; undo that work by hand"
+    return changed
 
 
 def _next_tick(row: Any) -> str:

@@ -26,6 +26,7 @@ const STATES = [
   "cancelled",
 ];
 const FINISHED = ["succeeded", "failed", "cancelled"];
+const LISTED_MAX = 50;
 const LEVELS = {
   retrying: "warn",
   failed: "error",
@@ -50,14 +51,17 @@ function formatRuntime({ state, started, finished }) {
   return seconds < 60 ? formatMs(1000 * seconds) : formatSeconds(seconds);
 }
 
-function formatProgress({ state, progress, progress_message }) {
+function formatProgress({ state, progress, progress_message, progress_data }) {
   if (progress == null || state === "succeeded") return "";
-  return `${Math.round(100 * progress)}% ${progress_message}`;
+  const data = progress_data == null ? "" : JSON.stringify(progress_data);
+  return `${Math.round(100 * progress)}% ${progress_message} ${data}`;
 }
 
-function actionsFor(state) {
-  if (!FINISHED.includes(state)) return ["cancel", "delete"];
-  return state === "succeeded" ? ["delete"] : ["retry", "delete"];
+// This mirrors `forbids` in microos/task/_sagas.py.
+function actionsFor({ state, is_compensated, compensates_id }) {
+  if (compensates_id && state === "blocked") return [];
+  if (!FINISHED.includes(state)) return compensates_id ? ["cancel"] : ["cancel", "delete"];
+  return state === "succeeded" || is_compensated ? ["delete"] : ["retry", "delete"];
 }
 
 // `columns` is a list of [heading, class, function that renders a row's cell].
@@ -85,11 +89,20 @@ function Table({ title, columns, rows }) {
   `;
 }
 
+const table = (title, columns, rows) =>
+  rows?.length > 0 &&
+  html`
+    <${Table} title=${title} columns=${columns} rows=${rows} />
+  `;
+const warning = (text) => html`
+  <p class="note warn break" role="status">${text}</p>
+`;
 const link = (filters, text) => html`
   <a class="link break ${LEVELS[text] ?? ""}" href=${linkTo(filters)}>${text}</a>
 `;
-const stateOf = ({ state }) => html`
-  <span class=${LEVELS[state]}>${state}</span>
+const stateOf = ({ state, is_compensated, compensates_id }) => html`
+  <span class=${LEVELS[state]}>${state.replace("_", " ")}</span>
+  ${compensates_id ? " (compensation)" : is_compensated && " (compensated)"}
 `;
 
 const SCHEDULE_COLUMNS = [
@@ -120,6 +133,30 @@ const ATTEMPT_COLUMNS = [
   ["Outcome", "", ({ outcome }) => stateOf({ state: outcome })],
   ["Worker", "mid break", ({ worker }) => worker],
   ["Runtime", "n mid nowrap", formatRuntime],
+  ["Error", "break", ({ error }) => error],
+];
+
+const TIME_COLUMNS = [
+  ["Started", "mid nowrap", ({ started }) => started > 0 && formatRelative(started)],
+  ["Runtime", "n mid nowrap", formatRuntime],
+];
+
+const STEP_COLUMNS = [
+  ["Step", "break", ({ name }) => name],
+  ["Attempt", "n", ({ attempt }) => attempt],
+  ...TIME_COLUMNS,
+  ["Result", "break mono", ({ result_json }) => result_json],
+];
+
+// In the other states, the ID leads nowhere or to an unrelated task.
+const compensationLink = (row) =>
+  STATES.includes(row.state) ? link({ id: row.id, task: row.function }, row.name) : row.name;
+
+const COMPENSATION_COLUMNS = [
+  ["Compensation", "break", compensationLink],
+  ["Task", "mid break", (row) => row.function],
+  ["State", "nowrap", stateOf],
+  ...TIME_COLUMNS,
   ["Error", "break", ({ error }) => error],
 ];
 
@@ -154,9 +191,17 @@ function TaskDialog({ id, name, onClose }) {
   const traceLink = html`
     <a class="link" href="#/traces/${task.trace}">Open trace</a>
   `;
+  const owner = { id: task.compensates_id, task: task.compensates_name };
+  const isOwed = owner.id && ["failed", "cancelled"].includes(task.state);
+  const owedWarning = warning(
+    `This compensation hasn't undone its part of task ${owner.id}. ` +
+      "Deleting it gives that up for good, so retry it, or undo the work by hand first.",
+  );
+  const kind = task.steps?.length || task.compensations?.length ? "timeline" : "";
   const fields = [
     ["Task", task.name],
     ["State", task.state && stateOf(task)],
+    ["Compensates", owner.id && link(owner, `${owner.id} (${owner.task})`)],
     ["Progress", formatProgress(task)],
     ["Waiting for", task.after?.join(", ")],
     ["Priority", task.priority],
@@ -180,17 +225,14 @@ function TaskDialog({ id, name, onClose }) {
     <dd class="break ${kind}">${value}</dd>
   `;
   return html`
-    <${Dialog} label="Task ${id}" onClose=${onClose}>
+    <${Dialog} kind=${kind} label="Task ${id}" onClose=${onClose}>
       <div class="stack" style="padding:1.25rem">
         <h2 class="break">Task ${id}</h2>
         <${LoadWarning} error=${reply.error} />
         <dl class="kv">${fields.filter(([, value]) => value).map(renderField)}</dl>
-        ${
-          task.history?.length > 0 &&
-          html`
-            <${Table} title="Attempts" columns=${ATTEMPT_COLUMNS} rows=${task.history} />
-          `
-        }
+        ${table("Steps", STEP_COLUMNS, task.steps)}
+        ${table("Attempts", ATTEMPT_COLUMNS, task.history)}
+        ${table("Compensations", COMPENSATION_COLUMNS, task.compensations?.toReversed())}
         ${
           task.traceback &&
           html`
@@ -203,25 +245,28 @@ function TaskDialog({ id, name, onClose }) {
             <${ErrorMessage} error=${error} />
           `
         }
+        ${isOwed && owedWarning}
         <div class="row" style="justify-content:flex-end">
           <button class="btn" onClick=${onClose}>Close</button>
-          ${canWrite && task.state && actionsFor(task.state).map(button)}
+          ${canWrite && task.state && actionsFor(task).map(button)}
         </div>
       </div>
     <//>
   `;
 }
 
-function BulkDialog({ action, name, state, onClose }) {
+function BulkDialog({ action, name, state, owed, onClose }) {
   const [typed, setTyped] = useState("");
-  const [{ pending, error }, setRequest] = useState({});
+  const [{ pending, error, report }, setRequest] = useState({});
+  const onDone = ({ count, notice }) =>
+    notice ? setRequest({ report: `${count} changed; ${notice}.` }) : onClose();
   const title = `${capitalize(action)} all ${state} tasks`;
   const onSubmit = (event) => {
     event.preventDefault();
     setRequest({ pending: true });
     api
       .send("POST", "/task-batches", { action, name, state })
-      .then(onClose, (error) => setRequest({ error }));
+      .then(onDone, (error) => setRequest({ error }));
   };
   return html`
     <${Dialog} label=${title} onClose=${onClose}>
@@ -232,6 +277,8 @@ function BulkDialog({ action, name, state, onClose }) {
             This includes the tasks that aren't listed here.
           <//>
         </div>
+        ${action === "delete" && owed > 0 && warning(`Compensations that this gives up: ${owed}.`)}
+        ${report && warning(report)}
         ${
           error &&
           html`
@@ -248,19 +295,25 @@ function BulkDialog({ action, name, state, onClose }) {
 }
 
 // The buttons appear once the list is filtered by both a function and a state.
-function BulkActions({ name, state }) {
+function BulkActions({ name, state, counts, tasks = [] }) {
   const canWrite = useScope("microos:task:write");
   const [action, setAction] = useState();
   if (!canWrite || !name || !state) return null;
   const button = (each) => html`
     <button class="btn" onClick=${() => setAction(each)}>${capitalize(each)} all</button>
   `;
+  // The tasks beyond the end of a full list may allow other actions.
+  const isAllowed = (each) =>
+    tasks.length >= LISTED_MAX || tasks.some((task) => actionsFor(task).includes(each));
+  const row = counts.find((each) => each.name === name) ?? {};
+  const cancelled = row.cancelled_compensations;
+  const owed = { cancelled, failed: row.failed_compensations - cancelled }[state];
   return html`
-    ${actionsFor(state).map(button)}
+    ${actionsFor({ state }).filter(isAllowed).map(button)}
     ${
       action &&
       html`
-        <${BulkDialog} action=${action} name=${name} state=${state} onClose=${() => setAction()} />
+        <${BulkDialog} ...${{ action, name, state, owed }} onClose=${() => setAction()} />
       `
     }
   `;
@@ -268,7 +321,7 @@ function BulkActions({ name, state }) {
 
 function Overview({ counts, filters, tools }) {
   const schedules = useApi("/schedules");
-  const tasks = useApi(`/tasks?${new URLSearchParams(filters)}`);
+  const tasks = useApi(`/tasks?${new URLSearchParams({ ...filters, limit: LISTED_MAX })}`);
   if (!counts.length && !schedules.data?.length)
     return html`
       <${EmptyState} title="No tasks yet" example=${EXAMPLE}>
@@ -295,11 +348,11 @@ function Overview({ counts, filters, tools }) {
       ${" "}has no workers. Its tasks wait until a service that declares it starts.
     </p>
   `;
-  const table = (title, columns, rows) =>
-    rows?.length > 0 &&
-    html`
-      <${Table} title=${title} columns=${columns} rows=${rows} />
-    `;
+  const renderOwed = ({ name, failed_compensations, cancelled_compensations }) => {
+    const state = failed_compensations > cancelled_compensations ? "failed" : "cancelled";
+    const subject = link({ name, state }, name);
+    return warning([subject, ` has ${state} compensations. Some work may not have been undone.`]);
+  };
   const noMatch = html`
     <p class="dim">No tasks match.</p>
   `;
@@ -307,12 +360,13 @@ function Overview({ counts, filters, tools }) {
     <div class="stack" style="gap:2rem">
       <${LoadWarning} error=${tasks.error ?? schedules.error} />
       ${counts.filter((row) => !row.has_workers && row.queued).map(renderWarning)}
+      ${counts.filter((row) => row.failed_compensations).map(renderOwed)}
       ${table("Schedules", SCHEDULE_COLUMNS, schedules.data)}
       ${table("Tasks by state", COUNT_COLUMNS, counts)}
       <div class="stack">
         <div class="row" style="flex-wrap:wrap">
           ${tools}
-          <${BulkActions} name=${filters.name} state=${filters.state} />
+          <${BulkActions} ...${filters} counts=${counts} tasks=${tasks.data} />
         </div>
         ${table("Latest tasks", taskColumns, tasks.data) || (tasks.data && noMatch)}
       </div>

@@ -164,6 +164,33 @@ def decline():
     raise DeclinedError("no funds")
 
 
+def create_group(name: str) -> int:
+    return Group.objects.create(name=name).pk
+
+
+@task
+def rename_group(old, *, new):
+    Group.objects.filter(name=old).update(name=new)
+
+
+@task
+def book():
+    current = microos.current_task()
+    current.on_failure("apologize", add_group, "sorry")
+    current.on_failure("release", rename_group, "booked", new="released")
+    current.step("book", create_group, "booked")
+    raise DeclinedError("no funds")
+
+
+@task
+async def book_async():
+    current = microos.current_task()
+    await current.on_failure("apologize", add_group, "sorry")
+    await current.on_failure("release", rename_group, "booked", new="released")
+    await current.step("book", sync_to_async(create_group), "booked")
+    raise DeclinedError("no funds")
+
+
 @task
 def return_a_set():
     return {1}

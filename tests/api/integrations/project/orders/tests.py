@@ -35,6 +35,14 @@ class InTransactionTest(TestCase):
         result.refresh()
         self.assertEqual(result.return_value, 2)
 
+    def test_compensations_have_run_when_enqueue_returns(self):
+        for saga in (tasks.book, tasks.book_async):
+            result = saga.enqueue()
+
+            self.assertEqual(groups(), ["released", "sorry"])
+            self.assertIn("no funds", node.tasks.get(result.id).status().error)
+            Group.objects.all().delete()
+
     def test_a_faulty_receiver_does_not_change_the_outcome_of_a_task(self):
         seen = []
 
