@@ -217,7 +217,7 @@ class CurrentTask(Handle):
             fraction: How much of the work is done, from 0 to 1.
             message: What the task is doing. It is cut to 200 characters, and empty by default.
             data: A value such as a dict or a model, of up to 1 KiB as JSON. It becomes
-                `TaskStatus.progress_data`, with its secrets masked. Defaults to None.
+                `TaskStatus.progress_data`, with a model's secrets masked. Defaults to None.
 
         Raises:
             TypeError, ValueError: If an argument is invalid, or `data` is too large.

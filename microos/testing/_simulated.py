@@ -209,8 +209,10 @@ class _SimulatedTest:
                 self._test_error = error
 
 
-def _front_end_of(machine: ClusterMachine, loop: VirtualTimeLoop, portal: Any, _: Any) -> Any:
-    return SimulatedFrontEnd(loop, portal, machine.gate)
+def _front_end_of(machine: ClusterMachine, loop: VirtualTimeLoop, portal: Any, threads: Any) -> Any:
+    front_end = SimulatedFrontEnd(loop, portal, machine.gate)
+    threads.is_in_event_loop = front_end.owns_running_loop  # Otherwise, a step would try to block.
+    return front_end
 
 
 def _backend_of(functions: Iterable[Callable[..., Any]]) -> Literal["asyncio", "trio"]:

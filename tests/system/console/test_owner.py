@@ -81,7 +81,6 @@ def test_an_operator_follows_a_saga_and_deals_with_its_compensations(tmp_path: P
         order = node.tasks.enqueue(place, id="o-1")
         eventually(lambda: node.tasks.search("stock.put_back", state="queued"), "two have failed")
         shown = run("task", "show", "o-1")
-        print(shown)  # TMP
         assert re.search(r"(?s)compensated.*charge .*r-1.*recall .*failed.*notify .*blocked", shown)
         assert "1 spared, because" in run("task", "bulk", "retry", "shop.place", "failed")
         deleted = run("task", "delete", order.details().compensations[-1].id, "--yes")
@@ -94,7 +93,6 @@ def test_an_operator_follows_a_saga_and_deals_with_its_compensations(tmp_path: P
             expect(dialog.get_by_role("row", name="charge")).to_contain_text("<b>r-1</b>")
             expect(dialog.get_by_role("row", name="recall")).to_contain_text("forgotten")
             expect(dialog.get_by_role("button")).to_have_text(["Close", "Delete task"])
-            page.screenshot(path="/tmp/timeline_o.png")  # TMP
             for name, buttons in (
                 ("notify", []),
                 ("restock", ["Cancel task"]),
@@ -104,7 +102,6 @@ def test_an_operator_follows_a_saga_and_deals_with_its_compensations(tmp_path: P
                 expect(dialog).to_contain_text("(compensation)")
                 expect(dialog.get_by_role("button")).to_have_text(["Close", *buttons])
                 expect(dialog.get_by_text("gives that up")).to_have_count(int(name == "refund"))
-                page.screenshot(path="/tmp/timeline_c.png")  # TMP
                 dialog.get_by_role("link", name="o-1 (shop.place)").click()
                 expect(dialog).to_contain_text("(compensated)")
 

@@ -30,12 +30,16 @@ class Receipt(BaseModel):
     token: SecretStr
 
 
-def charge() -> Receipt:
-    return Receipt(cents=995, token=SecretStr("hunter2"))
+RECEIPT = Receipt(cents=995, token=SecretStr("hunter2"))
+MASKED = {"cents": 995, "token": MASK}
 
 
 def shop(sleep: Any) -> tuple[microos.Service, Any, Any]:
     orders = microos.Service("orders")
+
+    @orders.rpc
+    async def charge() -> Receipt:
+        return RECEIPT
 
     @orders.task(attempts=1)
     async def refund() -> None:
@@ -60,7 +64,7 @@ async def states(handle: Any) -> list[str]:
 
 
 async def findings(node: Any) -> dict[str, str]:
-    found = await node.monitor.findings()
+    found = await node.monitor.findings(test_network=True)
     return {f"{each.check} {each.subject}": each.advice for each in found if each.kind == "task"}
 
 
@@ -82,7 +86,7 @@ def test_the_timeline_and_the_findings_follow_a_saga(library: Any) -> None:
         assert await states(bad) == ["queued", "failed"]
         details = await bad.details()
         charged, packed = details.steps
-        assert charged.result == details.status.progress_data == {"cents": 995, "token": MASK}
+        assert charged.result == details.status.progress_data == MASKED
         assert packed.finished - packed.started == pytest.approx(30, abs=1)
         assert details.status.is_compensated and not (await good.status()).is_compensated
         assert "the bank is down" in details.compensations[1].error
@@ -123,8 +127,8 @@ def test_a_reader_learns_nothing_about_the_runs_of_a_function_that_it_may_not_re
         await node.tasks.enqueue(place, False, id="o-1")
         await node.auth.accounts.create("root", scopes=["microos:admin"])
         await cluster.sleep(35.0)
-        await node.auth.policy.allow("task.read/orders.place")
-        await node.auth.policy.allow("task.read/stock.put_back")
+        await node.auth.policy.allow("task.read/orders.place", scope="")
+        await node.auth.policy.allow("task.read/stock.put_back", scope="")
         await node.auth.policy.set_mode("enforce")
         await join_client(cluster, 1, "reports")
         # The member must not rely on the client to look away.
@@ -139,15 +143,15 @@ def test_a_reader_learns_nothing_about_the_runs_of_a_function_that_it_may_not_re
 
 
 def test_progress_data_is_stored_as_small_json_without_its_secrets() -> None:
-    data = encode_progress({"day": date(2030, 1, 1), "keys": (SecretStr("hunter2"),), 1: 0})
+    data = encode_progress({"day": date(2030, 1, 1), "paid": (RECEIPT,), 1: 0})
 
-    assert decode_progress(data) == {"day": "2030-01-01", "keys": [MASK], "1": 0}
+    assert decode_progress(data) == {"day": "2030-01-01", "paid": [MASKED], "1": 0}
     with pytest.raises(ValueError, match=r"1026 bytes.*limit is 1024"):
         encode_progress("x" * 1024)
     with pytest.raises(ValueError, match="16 levels"):
         encode_progress(json.loads("[" * 17 + "]" * 17))
     with pytest.raises(TypeError, match="the progress data"):
-        encode_progress(object())
+        encode_progress({"token": RECEIPT.token})
 
 
 def test_hostile_progress_data_leaves_a_status_that_can_be_sent_and_rendered() -> None:

@@ -142,7 +142,7 @@ const TIME_COLUMNS = [
 ];
 
 const STEP_COLUMNS = [
-  ["Step", "break", ({ name }) => name],
+  ["Step", "", ({ name }) => name],
   ["Attempt", "n", ({ attempt }) => attempt],
   ...TIME_COLUMNS,
   ["Result", "break mono", ({ result_json }) => result_json],
@@ -154,7 +154,7 @@ const compensationLink = (row) =>
 
 const COMPENSATION_COLUMNS = [
   ["Compensation", "break", compensationLink],
-  ["Task", "mid break", (row) => row.function],
+  ["Task", "mid", (row) => row.function],
   ["State", "nowrap", stateOf],
   ...TIME_COLUMNS,
   ["Error", "break", ({ error }) => error],
@@ -194,7 +194,7 @@ function TaskDialog({ id, name, onClose }) {
   const owner = { id: task.compensates_id, task: task.compensates_name };
   const isOwed = owner.id && ["failed", "cancelled"].includes(task.state);
   const owedWarning = warning(
-    `This compensation hasn't undone its part of task ${owner.id}. ` +
+    `This compensation may not have undone its part of task ${owner.id}. ` +
       "Deleting it gives that up for good, so retry it, or undo the work by hand first.",
   );
   const kind = task.steps?.length || task.compensations?.length ? "timeline" : "";
@@ -258,7 +258,7 @@ function TaskDialog({ id, name, onClose }) {
 function BulkDialog({ action, name, state, owed, onClose }) {
   const [typed, setTyped] = useState("");
   const [{ pending, error, report }, setRequest] = useState({});
-  const onDone = ({ count, notice }) =>
+  const onDone = ({ data: { count, notice } }) =>
     notice ? setRequest({ report: `${count} changed; ${notice}.` }) : onClose();
   const title = `${capitalize(action)} all ${state} tasks`;
   const onSubmit = (event) => {
