@@ -136,5 +136,7 @@ async def run_within_test(tasks: Tasks, served: Collection[str], handle: TaskHan
         _transactions.pop(handle.id, None)
 
     for each in reversed((await handle.details()).compensations):
-        if each.state in (*WAITING, "running"):
+        if state not in FINISHED:  # It may be released after the test, or vanish at any moment.
+            _transactions[each.id] = blocks[-1]
+        elif each.state in (*WAITING, "running"):
             await run_within_test(tasks, served, tasks.get(each.id))
