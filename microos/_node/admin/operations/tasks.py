@@ -327,7 +327,7 @@ def _handle(node: Node, id: str, name: str) -> microos.task.TaskHandle[Any]:
     show=_show_task,
 )
 async def show(node: Node, id: TaskId, *, name: TaskName = "", timeout: float) -> ShownTask | None:
-    """Show a task's state, arguments, result, attempts, steps and compensations.
+    """Show a task's state, arguments, result and timeline.
 
     Args:
         name: The task's function, which is needed only if several services use the ID.
@@ -434,7 +434,7 @@ def _with_notice(summary: str) -> Renderer:
     scope=WRITE,
     http="DELETE /tasks/{id:path}",
     confirm="task {id} will be forgotten, and cancelled if it is unfinished; a failed "
-    "compensation is given up for good",
+    "compensation is given up permanently",
     show=_with_notice("{id} deleted"),
 )
 async def delete(node: Node, id: TaskId, *, name: TaskName = "", timeout: float) -> TaskDeleted:

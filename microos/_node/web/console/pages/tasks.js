@@ -195,7 +195,7 @@ function TaskDialog({ id, name, onClose }) {
   const isOwed = owner.id && ["failed", "cancelled"].includes(task.state);
   const owedWarning = warning(
     `This compensation may not have undone its part of task ${owner.id}. ` +
-      "Deleting it gives that up for good, so retry it, or undo the work by hand first.",
+      "Deleting it gives that up permanently, so retry it, or undo the work by hand first.",
   );
   const kind = task.steps?.length || task.compensations?.length ? "timeline" : "";
   const fields = [
