@@ -888,7 +888,7 @@ class CurrentTask:
         self, name: str, task: Callable[P, Any], /, *arguments: P.args, **keywords: P.kwargs
     ) -> None: ...
     def idempotency_key(self, step: str | None = ...) -> str: ...
-    def report_progress(self, fraction: float, message: str = ...) -> None: ...
+    def report_progress(self, fraction: float, message: str = ..., *, data: Any = ...) -> None: ...
 
 class Tasks:
     @overload
@@ -929,6 +929,19 @@ class Tasks:
     def enqueue(
         self, task: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
     ) -> TaskHandle[R]: ...
+    def enqueue_many(
+        self,
+        task: Callable[[*Arguments], Any],
+        arguments: Iterable[tuple[*Arguments,]],
+        *,
+        ids: Sequence[str] = ...,
+        delay: Duration | None = ...,
+        at: Instant | None = ...,
+        priority: int = ...,
+        expires: Duration | Instant | None = ...,
+        after: Iterable[TaskHandle[Any] | str] = ...,
+        timeout: float = ...,
+    ) -> list[str]: ...
     def with_options(
         self,
         *,

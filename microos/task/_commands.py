@@ -46,6 +46,8 @@ class EnqueueTask(msgspec.Struct, frozen=True, array_like=True, tag=1):
     ] = ()
     replace: bool = False
     region: _Label = ""
+    receipt: _Label = ""
+    """The ID of the outbox row that the request comes from, which is accepted only once."""
 
 
 class DelayEvent(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -175,6 +177,7 @@ class UpdateAttempt(msgspec.Struct, frozen=True, array_like=True, tag=8):
     progress: Annotated[float, msgspec.Meta(ge=0, le=1)] | None
     progress_message: Annotated[str, msgspec.Meta(max_length=limits.TASK_PROGRESS_LENGTH)]
     is_overdue: bool
+    progress_data: Annotated[bytes, msgspec.Meta(max_length=limits.TASK_PROGRESS_DATA_MAX)] = b""
 
 
 class RecordStep(msgspec.Struct, frozen=True, array_like=True, tag=9):
@@ -268,6 +271,9 @@ Verdict = Literal[
     "forbidden",
 ]
 """The outcome of an operation. A `deferred` one had no effect, and must be submitted again."""
+
+ACCEPTED: tuple[Verdict, ...] = ("done", "ignored")
+"""The verdicts for a task that has been enqueued, now or earlier."""
 
 NO_ROOM: tuple[Verdict, ...] = ("full", "machine_full")
 """The verdicts for exceeding a limit of the cluster, and one of the sender's untrusted machine."""

@@ -38,6 +38,7 @@ from microos.event._record import decode_record
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import AdmissionChange, TypedStateMachine
 from microos.task._commands import (
+    ACCEPTED,
     NO_ROOM,
     AddCompensation,
     AdvanceTasks,
@@ -328,6 +329,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             self._work += self.tasks.work_to_read(task_key(operation.name, operation.id))
 
         match operation:
+            case EnqueueTask() if operation.receipt:
+                return self._enqueue_once(operation)
             case EnqueueTask():
                 return self._enqueue(operation)
             case FinishAttempt():
@@ -386,6 +389,17 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         if not self._claim_functions([request.name]):
             return "machine_full"
         return self._admit(key, task)
+
+    def _enqueue_once(self, request: EnqueueTask) -> Verdict:
+        """Enqueue an outbox's row. Its task's ID can't expose a repetition once that is freed."""
+        # A receipt is remembered like the ID of a delayed event, under a topic that can't exist.
+        key = event_key("", f"{request.name}\0{request.receipt}")
+        if self.tasks.knows(key):
+            return "ignored"
+        verdict = self._enqueue(request)
+        if verdict in ACCEPTED:
+            self.tasks.remember(key, TaskRecord(request.name), self.uptime)
+        return verdict
 
     def _resolve(self, after: tuple[TaskReference, ...], dependent: str) -> list[str] | Verdict:
         """Return the dependencies' keys. Bare IDs are tried in the dependent's service first."""
@@ -661,6 +675,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         task.started = self._wall_time
         task.progress = None
         task.progress_message = ""
+        task.progress_data = b""
         self.tasks.put(key, task)
         function = self.workers.offers[task.name][session]
         attempt = AssignedAttempt(key, function, task.is_isolated)
@@ -887,6 +902,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             task.error = task.error[:BRIEF_ERROR_LENGTH]
             task.traceback = ""
             task.history = ()
+            task.progress_data = b""
             task.data = b""
 
     def _requeue(self, task: TaskRecord) -> None:
@@ -912,6 +928,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             return
         task.progress = update.progress
         task.progress_message = update.progress_message
+        task.progress_data = update.progress_data
         task.is_overdue = update.is_overdue
         if update.is_overdue:
             task.error = "the attempt has exceeded its timeout, but can't be stopped"

@@ -102,7 +102,7 @@ class AttemptSteps:
     def cancel_stragglers(self) -> None:
         """Cancel the steps that the task's function has left running, as `asyncio.gather` does."""
         with self._mutex:
-            stragglers = {each for each in self._running.values() if each is not None}
+            stragglers = [each for each in self._running.values() if each is not None]
         for straggler in stragglers:
             with suppress(RuntimeError):  # Its loop has been closed.
                 straggler.get_loop().call_soon_threadsafe(straggler.cancel)
@@ -143,7 +143,7 @@ class AttemptSteps:
 
     @contextmanager
     def _claiming(self, name: str, subject: str) -> Iterator[None]:
-        """Take a step's name for good, and count the step as running inside the block."""
+        """Take a step's name, and count the step as running while inside the block."""
         with self._mutex:
             self._require_current(subject)
             _claim_name(
@@ -202,7 +202,7 @@ class AttemptSteps:
         task = self._assignment
         subject = f"compensation {name!r} of {task.name}"
         try:
-            function, arguments = encode_task_call(call.function, call.arguments, call.keywords)
+            function, arguments = encode_task_call(*_as_microos_call(call))
         except LimitError:
             raise _too_large(subject) from None
         except (TypeError, RejectedError) as error:
@@ -286,6 +286,17 @@ class AttemptSteps:
                 return await self._store.submit([request], TIMEOUT)
             self._require_current(subject)
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+
+
+def _as_microos_call(call: FunctionCall) -> FunctionCall:
+    """Translate the call of a task of `django.tasks`, which runs as an argument of its queue."""
+    if not hasattr(call.function, "get_backend"):
+        return call
+    translate = getattr(call.function.get_backend(), "_as_microos_call", None)
+    if translate is None:
+        raise TypeError("a task of `django.tasks` must use `MicroosTaskBackend`")
+    queue, argument = translate(*call)
+    return FunctionCall(queue, (argument,), {})
 
 
 def _asyncio_loop() -> Any:

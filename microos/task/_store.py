@@ -7,6 +7,7 @@ lookup    ─▶ query, on this node or on a member
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -21,9 +22,19 @@ from microos._kernel.execution.handle import in_caller
 from microos._kernel.execution.portal.front_ends import FrontEnds
 from microos._kernel.kernel import Kernel
 from microos._kernel.shutdown.handover import HandoverBacklog
-from microos.errors import ConflictError, MicroosError, RejectedError, UncertainError
+from microos.errors import ConflictError, MicroosError, NoMemberError, RejectedError, UncertainError
 from microos.task._commands import TaskBatch, TaskOperation, TaskVerdicts, Verdict
-from microos.task._record import WAITING, TaskRecord, TaskReference, TaskStatus, task_key
+from microos.task._record import (
+    WAITING,
+    CompensatedTask,
+    StoredCompensation,
+    TaskCompensation,
+    TaskName,
+    TaskRecord,
+    TaskReference,
+    TaskStatus,
+    task_key,
+)
 from microos.task._state_machine import TasksChanged, TaskStateMachine
 from microos.task._submission import charged_machine
 
@@ -32,6 +43,9 @@ POLL_WAIT = 10.0
 
 STALE_CHECK_INTERVAL = 2.0
 """Seconds between the checks of a waiting long poll that its member still has a leader."""
+
+OUTBOX_WINDOW = 1000
+"""An outbox holds back a function's tasks while this many of them are queued."""
 
 
 class TaskLookup(msgspec.Struct, frozen=True, array_like=True):
@@ -44,6 +58,7 @@ class FoundTask(msgspec.Struct, frozen=True, array_like=True):
     record: TaskRecord | None = None
     takes_secrets: bool = False
     """Whether a worker, even a paused one, declares a secret among the function's parameters."""
+    compensations: tuple[TaskCompensation, ...] = ()
 
 
 class TaskStore:
@@ -84,6 +99,14 @@ class TaskStore:
             authorize=lambda lookup: None,
             redact=self._require_readable,
             final=RejectedError,
+        )
+        self._rooms = MemberQuery(
+            kernel,
+            "microos.task.room",
+            Decoder[str](TaskName),
+            Decoder[int](int),
+            self._measure_room,
+            authorize=lambda name: kernel.access.require("task.write", name),
         )
 
         # A client keeps no copy of the state, and sends its lookups to a member instead.
@@ -149,10 +172,38 @@ class TaskStore:
         """
         return self._require_readable(await self._lookups.query(lookup, deadline))
 
+    def require_cluster(self, name: str) -> None:
+        """Raise if this is a script in a cluster of its own, which would take the task with it."""
+        is_alone = len(self.kernel.members.all()) == 1
+        if not (is_alone and self.is_stray()):
+            return
+        data_dir = self.kernel.settings.data_dir
+        if data_dir is None:
+            problem = "hasn't joined a cluster"
+        else:
+            problem = f"no application has ever run in {data_dir.absolute()}"
+        raise NoMemberError(
+            f"task {name} would be lost, because this process provides no services and "
+            f"{problem}; set MICROOS_DATA_DIR, MICROOS_NODE or MICROOS_SEEDS as for your "
+            "application, or open the node with client=True"
+        )
+
+    async def room_for(self, name: str, deadline: float) -> int:
+        """Return how many bytes of a function's tasks an outbox may enqueue, without a commit."""
+        return await self._rooms.query(name, deadline)
+
     def _require_readable(self, found: FoundTask | None) -> FoundTask | None:
-        if found is not None:
-            self.kernel.access.require("task.read", found.status.name)
-        return found
+        if found is None:
+            return None
+        self.kernel.access.require("task.read", found.status.name)
+        compensations = tuple(map(self._hide_if_unreadable, found.compensations))
+        return msgspec.structs.replace(found, compensations=compensations)
+
+    def _hide_if_unreadable(self, compensation: TaskCompensation) -> TaskCompensation:
+        is_readable = self.kernel.access.may_see("task.read", compensation.function)
+        if is_readable or compensation.state == "not_needed":
+            return compensation
+        return replace(compensation, state="hidden", started=0.0, finished=0.0, error="")
 
     async def wait_until(self, condition: Callable[[], bool]) -> None:
         """Wait until `wake`, which follows each change on the leader, finds a condition true."""
@@ -240,6 +291,15 @@ class TaskStore:
         if self.kernel.log.leads():  # The timers have nothing to do on the other members.
             self.wake()
 
+    async def _measure_room(self, name: str) -> int:
+        tasks = self.state_machine.tasks
+        if tasks.counts[name, "queued"] >= OUTBOX_WINDOW:
+            return 0
+        # An outbox stops once the function takes as much as it leaves free. The rest of its share
+        # is for what has nowhere else to wait, such as cron ticks and the steps of running tasks.
+        free = tasks.state.limits.quota - tasks.backlog_size
+        return max(0, (free - tasks.backlogs[name]) // 2)
+
     async def _look_up(self, lookup: TaskLookup) -> FoundTask | None:
         key = self._key_of(lookup.task)
         task = None if key is None else self.state_machine.tasks.recall(key)
@@ -252,7 +312,28 @@ class TaskStore:
             # The record isn't updated as its dependencies succeed (see `_dependencies.py`).
             task.after = tuple(self.state_machine.dependencies.state.unmet[key])
         declared = self.state_machine.workers.declarations.get(task.name, {})
-        return FoundTask(status, task, any(each.takes_secrets for each in declared.values()))
+        takes_secrets = any(each.takes_secrets for each in declared.values())
+        compensations = tuple(self._describe(each, status) for each in task.compensations)
+        return FoundTask(status, task, takes_secrets, compensations)
+
+    def _describe(self, stored: StoredCompensation, owner: TaskStatus) -> TaskCompensation:
+        described = partial(
+            TaskCompensation,
+            stored.name,
+            stored.function,
+            stored.id,
+            stored.attempt,
+            stored.registered,
+        )
+        if owner.state == "succeeded":
+            return described("not_needed")
+        task = self.state_machine.tasks.get(stored.key)
+        # Once a compensation is gone, any task of its service can take its ID.
+        expected = (stored.function, CompensatedTask(owner.id, owner.name))
+        if task is None or (task.name, task.compensates) != expected:
+            return described("forgotten")
+        status = self.status_of(stored.id, task)
+        return described(status.state, status.started, status.finished, status.error)
 
     def _key_of(self, reference: TaskReference) -> str | None:
         if reference.name is not None:
