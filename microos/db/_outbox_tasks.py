@@ -25,7 +25,7 @@ from microos._base.codec import Decoder
 from microos._base.hashing import xxh3
 from microos._base.telemetry.log_record import log_event
 from microos.db._outbox import POLL_INTERVAL, REPORT_INTERVAL, SLOW_POLL_INTERVAL, OutboxRow
-from microos.errors import MicroosError, RemoteProtocolError
+from microos.errors import MicroosError, NoQuorumError, RemoteProtocolError, UncertainError
 from microos.task._commands import ACCEPTED, EnqueueTask
 from microos.task._handle import TIMEOUT
 from microos.task._record import UnixTime
@@ -105,7 +105,9 @@ class TaskRelay:
                 except MicroosError as error:
                     # Raising would also stop the events and the other functions.
                     self._paused_until[band] = clock.now() + SLOW_POLL_INTERVAL
-                    self._report(band, str(error))
+                    is_outage = isinstance(error, NoQuorumError | UncertainError)
+                    if not is_outage:  # That has findings of its own, which end with it.
+                        self._report(band, str(error))
             if not has_more:
                 interval = POLL_INTERVAL / 2 if bands else POLL_INTERVAL
                 await clock.sleep_until(clock.now() + interval)
@@ -139,7 +141,8 @@ class TaskRelay:
             ages_of_rejected[row] = age
             # A dependency is often just a little further back in the outbox.
             if verdict != "unknown_dependency" or age >= REPORT_INTERVAL:
-                self._report_row(band, row, enqueue_error(task.request, verdict, result))
+                error = enqueue_error(task.request, verdict, result)
+                self._report_row(band, row, f"task {task.request.id!r}: {error}")
 
         if accepted:
             await self._outbox.remove(accepted)
@@ -157,7 +160,7 @@ class TaskRelay:
             try:
                 tasks[row] = _decode(row.record)
             except RemoteProtocolError as error:
-                self._report_row(band, row, error)
+                self._report_row(band, row, str(error))
                 await self._postpone(band, [row], POSTPONEMENT_MAX)
         return tasks
 
@@ -165,8 +168,8 @@ class TaskRelay:
         due = self._clock.wall() + min(max(1.0, seconds), POSTPONEMENT_MAX)
         await self._outbox.move(rows, topic_at(band, due))
 
-    def _report_row(self, band: int, row: OutboxRow, error: MicroosError) -> None:
-        self._report(band, f"{error}; to give up, delete the row with the ID {row.id!r}")
+    def _report_row(self, band: int, row: OutboxRow, problem: str) -> None:
+        self._report(band, f"{problem}; to give up, delete the row with the ID {row.id!r}")
 
     def _report(self, band: int, reason: str) -> None:
         if self._clock.now() < self._reported_at.get(band, -inf) + REPORT_INTERVAL:

@@ -14,13 +14,15 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
 
 from microos._base.codec import encode
 from microos._base.hashing import xxh3
+from microos._base.values.times import Duration, Instant
 from microos._kernel.execution.portal.proxy import handle_of
 from microos.db._outbox_tasks import OutboxTask, band_of, topic_at
 from microos.event._events import Events
 from microos.event._topic_handle import Topic, outbox_record
 from microos.task._commands import EnqueueTask
+from microos.task._handle import TaskHandle
 from microos.task._store import TaskStore
-from microos.task._tasks import prepare, prepare_many
+from microos.task._tasks import build_request, build_requests
 
 T = TypeVar("T")
 
@@ -174,7 +176,8 @@ class Outbox:
         """
 
         def insert(connection: Any) -> str:
-            (id,) = self._insert_tasks(connection, prepare(self._tasks, task, arguments, keywords))
+            request = build_request(self._tasks, task, arguments, keywords)
+            (id,) = self._insert_tasks(connection, [request])
             return id
 
         return self._in_transaction(session, insert)
@@ -187,7 +190,11 @@ class Outbox:
         arguments: Iterable[tuple[Any, ...]],
         *,
         ids: Sequence[str] = (),
-        **options: Any,
+        delay: Duration | None = None,
+        at: Instant | None = None,
+        priority: int = 0,
+        expires: Duration | Instant | None = None,
+        after: Iterable[TaskHandle[Any] | str] = (),
     ) -> Awaitable[list[str]]: ...
     @overload
     def enqueue_many(
@@ -197,7 +204,11 @@ class Outbox:
         arguments: Iterable[tuple[Any, ...]],
         *,
         ids: Sequence[str] = (),
-        **options: Any,
+        delay: Duration | None = None,
+        at: Instant | None = None,
+        priority: int = 0,
+        expires: Duration | Instant | None = None,
+        after: Iterable[TaskHandle[Any] | str] = (),
     ) -> list[str]: ...
     def enqueue_many(
         self,
@@ -206,7 +217,11 @@ class Outbox:
         arguments: Iterable[tuple[Any, ...]],
         *,
         ids: Sequence[str] = (),
-        **options: Any,
+        delay: Duration | None = None,
+        at: Instant | None = None,
+        priority: int = 0,
+        expires: Duration | Instant | None = None,
+        after: Iterable[TaskHandle[Any] | str] = (),
     ) -> list[str] | Awaitable[list[str]]:
         """Add several tasks of one function to a transaction, like `enqueue` but much faster.
 
@@ -218,7 +233,11 @@ class Outbox:
             task: A function declared with `Service.task`, or a stub from `microos.remote`.
             arguments: One tuple of positional arguments per task.
             ids: One idempotency key per task. By default unique IDs are generated.
-            options: `delay`, `at`, `priority`, `expires` and `after`, which apply to all tasks.
+            delay: How long to hold the tasks back, as for `Tasks.with_options`.
+            at: When to run the tasks, as for `Tasks.with_options`.
+            priority: The priority of all tasks, as for `Tasks.with_options`.
+            expires: When to cancel those that are still waiting, as for `Tasks.with_options`.
+            after: The tasks that must succeed first, as for `Tasks.with_options`.
 
         Returns:
             The IDs that the tasks will have, in the order of `arguments`.
@@ -227,11 +246,19 @@ class Outbox:
             UnauthorizedError, LimitError, RejectedError, TypeError: As for `enqueue`.
             ValueError: As for `enqueue`, or if `ids` doesn't have one item per task.
         """
-        if unknown := options.keys() - {"delay", "at", "priority", "expires", "after"}:
-            raise TypeError(f"enqueue_many() got an unexpected keyword argument {min(unknown)!r}")
 
         def insert(connection: Any) -> list[str]:
-            requests = prepare_many(self._tasks, task, arguments, ids, **options)
+            requests = build_requests(
+                self._tasks,
+                task,
+                arguments,
+                ids,
+                delay=delay,
+                at=at,
+                priority=priority,
+                expires=expires,
+                after=after,
+            )
             return self._insert_tasks(connection, requests)
 
         return self._in_transaction(session, insert)

@@ -31,6 +31,7 @@ REPORTED_EVENTS = {
     "node.threads_stuck": 600.0,
     "auth.no_token": 15.0,  # It is logged again on every retry.
     "sync.election_denied": 90.0,  # Campaigns are at most 60 s apart.
+    "db.outbox_task_waiting": 690.0,  # Retries are at most ten minutes apart.
     "agent.replaced": 300.0,
     "kv.keys_not_saved": 90.0,  # It is logged again every minute.
     "task.runner_died": 300.0,

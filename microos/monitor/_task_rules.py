@@ -34,7 +34,7 @@ def _check_failed_tasks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         if each.held:
             problem += f", {each.held} because of a changed signature"
         if each.compensated:
-            problem += f", {each.compensated} of them compensated"
+            problem += f", {each.compensated} of them with compensations"
 
         remedy = f"`microos task bulk delete {name} failed`"
         if compensations:
@@ -43,7 +43,7 @@ def _check_failed_tasks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             remedy = f"`microos task bulk retry {name} failed` or {remedy}"
         advice = f"run `microos task list {name} --state failed` to see the errors, then {remedy}"
         if each.compensated:
-            advice += "; a compensated task can't run again"
+            advice += "; one with compensations can't run again, and `microos task show` lists them"
         yield Finding("failed_tasks", "warning", "task", name, problem, advice)
 
 
@@ -68,6 +68,21 @@ def _check_failed_compensations(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             f"see {' and '.join(listings)}; fix the cause and run `microos task retry ID`, or undo "
             "the work by hand and run `microos task delete ID`",
         )
+
+
+def _check_slow_compensations(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    for each in snapshot.tasks.counts:
+        if each.slow_compensations:
+            yield Finding(
+                "slow_compensations",
+                "warning",
+                "task",
+                each.name,
+                f"{each.name} has {pluralize(each.slow_compensations, 'unfinished compensation')} "
+                "from more than five minutes ago, and others may be waiting their turn",
+                f"`microos task list {each.name}` says why; `microos task cancel ID` lets the "
+                "next compensation run, and keeps this one for a retry",
+            )
 
 
 def _check_overdue_tasks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
@@ -274,6 +289,7 @@ TASK_RULES = (
     _check_postponed,
     _check_schedules,
     _check_failed_compensations,
+    _check_slow_compensations,
     _check_failed_tasks,
     _check_overdue_tasks,
     _check_backlog,

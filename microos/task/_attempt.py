@@ -274,10 +274,10 @@ class LocalAttempt:
             return AttemptEnd(outcome, retry_delay=cause.delay)
 
         # A rejection is final, whereas a failure is retried while the task has attempts left.
-        is_final = self._steps is not None and cause in self._steps.final_errors
+        final_error = None if self._steps is None else self._steps.final_error_in(cause)
         outcome = AttemptOutcome(
-            kind="rejected" if is_final or isinstance(error, RejectedError) else "failed",
-            error=describe_error(cause, limits.HANDLER_ERROR_LENGTH),
+            kind="rejected" if final_error or isinstance(error, RejectedError) else "failed",
+            error=describe_error(final_error or cause, limits.HANDLER_ERROR_LENGTH),
             data=_pack(error),
             traceback=self._function.endpoint.format_traceback(raised),
         )
@@ -303,6 +303,8 @@ class LocalAttempt:
             self._steps.cancel_stragglers()
 
     def note_return(self) -> None:
+        if self._steps is not None:
+            self._steps.require_steps_awaited()
         self._has_returned = True
         self._listener.on_return()
 

@@ -5,6 +5,7 @@ tasks that the caller may not read.
 """
 
 import dataclasses
+from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 from heapq import nlargest
@@ -56,6 +57,9 @@ LISTED_ERROR_LENGTH = 200
 
 POSTPONED_HORIZON = 10.0
 """Seconds within which the leader retries every delayed event that it has postponed."""
+
+SLOW_COMPENSATION = 300.0
+"""Seconds after its release at which an unfinished compensation is reported."""
 
 _Names = Annotated[frozenset[str], msgspec.Meta(max_length=NAMES_MAX)]
 
@@ -351,10 +355,14 @@ class TaskInspector:
         for (name, state), count in table.counts.items():
             by_name.setdefault(name, {})[state] = count
         busiest = nlargest(NAMES_MAX, by_name, key=lambda name: sum(by_name[name].values()))
+        cutoff = self._clock.wall() - SLOW_COMPENSATION
+        slow_keys = keys_until(table.compensating, cutoff, SCAN_BATCH)
+        slow = Counter(table[key].name for key in slow_keys)
         counts: list[TaskCounts] = []
         for name in sorted(busiest):
             has_workers = name in self._state_machine.workers.offers
             function_counts = TaskCounts(name, has_workers, **by_name[name])
+            function_counts.slow_compensations = slow[name]
             if function_counts.queued:
                 function_counts.queued_since = table.queued_since(name)
             for (_, declines), queue in table.queues.get(name, {}).items():

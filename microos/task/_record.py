@@ -130,7 +130,7 @@ class TaskStatus:
     """The number of attempts whose worker stopped, which `max_interruptions` limits."""
     progress_data: Any = field(default=None, hash=False)
     """The data that came with `progress`, as JSON values with secrets masked, or None."""
-    is_compensated: bool = False
+    compensations_triggered: bool = False
     """Whether the task's compensations have run or are going to, so that it can't be retried.
     `TaskDetails.compensations` says whether they have succeeded.
     """
@@ -447,7 +447,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
         return bool(self.steps or self.compensations)
 
     @property
-    def is_compensated(self) -> bool:
+    def compensations_triggered(self) -> bool:
         """Whether the task's compensations have run, or are going to."""
         return bool(self.compensations) and self.state in ("failed", "cancelled")
 
@@ -487,7 +487,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
             crashes=self.crashes,
             interruptions=self.interruptions,
             progress_data=decode_progress(self.progress_data),
-            is_compensated=self.is_compensated,
+            compensations_triggered=self.compensations_triggered,
             compensates_id=self.compensates.id if self.compensates else "",
             compensates_name=self.compensates.name if self.compensates else "",
         )

@@ -10,6 +10,8 @@ Once the first has been released, the chain no longer needs the task, which may 
 Invariants:
 
 - Only the running attempt, as identified by its fencing number, can store anything.
+- A cancelled attempt holds its compensations back until it has stopped or lost its lease
+  (`AssignedAttempt.compensations`).
 - Nothing but the success of its task removes a blocked compensation, so the chain never breaks.
 - A compensation takes its space when it is registered, and keeps it until it has succeeded or been
   deleted. Releasing it and retrying it need no more.
@@ -20,9 +22,10 @@ Source: Garcia-Molina and Salem, "Sagas" (SIGMOD 1987).
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Literal
 
 from microos._base import limits
-from microos.task._commands import AddCompensation, RecordStep, Verdict
+from microos.task._commands import AddCompensation, RecordStep, TaskAction, Verdict
 from microos.task._record import (
     CompensatedTask,
     StoredCompensation,
@@ -107,7 +110,7 @@ def add_compensation(
 def take_due_compensations(task: TaskRecord) -> tuple[str, ...]:
     """Return the keys of the compensations whose turn comes now that a task has finished."""
     keys = []
-    if task.is_compensated:
+    if task.compensations_triggered:
         keys.append(task.compensations[-1].key)
     if task.next_compensation:
         keys.append(task.next_compensation)
@@ -115,15 +118,15 @@ def take_due_compensations(task: TaskRecord) -> tuple[str, ...]:
     return tuple(keys)
 
 
-def forbids(task: TaskRecord, action: str) -> bool:
+def forbids(task: TaskRecord, action: TaskAction | Literal["reschedule"]) -> bool:
     """Return whether a change would repeat work that was undone, or drop a compensation unseen."""
     if action == "retry":
-        return task.is_compensated
+        return task.compensations_triggered
     if task.compensates is None:
         return False
     if action == "delete":
         return not task.is_finished
-    return task.state == "blocked"
+    return task.state == "blocked"  # It can't be cancelled or rescheduled before its turn.
 
 
 def _has_name(stored: Sequence[StoredStep | StoredCompensation], name: str) -> bool:

@@ -169,7 +169,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         self.workers = WorkerTable(state.workers)
         self.dependencies = Dependencies(state.dependencies)
         self.schedules = dict(state.schedules)
-        self._limits_work = state.limits_work
+        self._is_past_0_4_0 = state.limits_work
         """False while the log has only entries of 0.4.0, which must replay without a limit."""
         self._client_functions = dict(state.client_functions)
         """The functions that each untrusted machine has named. Some may no longer be in use."""
@@ -192,7 +192,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             workers=self.workers.state,
             dependencies=self.dependencies.state,
             schedules=self.schedules,
-            limits_work=self._limits_work,
+            limits_work=self._is_past_0_4_0,
             client_functions=self._client_functions,
         )
 
@@ -221,7 +221,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         self._begin(stamp)
         if isinstance(command, TaskBatch | AdvanceSchedule) and command.machine is not None:
             self._machine = command.machine
-            self._limits_work = True
+            self._is_past_0_4_0 = True
 
         # Replicas must not read their own clocks, so the Unix time comes from the commands.
         verdicts: tuple[Verdict, ...] = ()
@@ -291,7 +291,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
     @property
     def _has_worked_enough(self) -> bool:
-        return self._limits_work and self._work >= WORK_MAX
+        return self._is_past_0_4_0 and self._work >= WORK_MAX
 
     def _conclude(self) -> TasksChanged:
         """Do whatever the command has made possible, and return what has changed."""
@@ -391,7 +391,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         return self._admit(key, task)
 
     def _enqueue_once(self, request: EnqueueTask) -> Verdict:
-        """Enqueue an outbox's row. Its task's ID can't expose a repetition once that is freed."""
+        """Enqueue an outbox's row at most once. The task's ID won't do, as cancelling frees it."""
         # A receipt is remembered like the ID of a delayed event, under a topic that can't exist.
         key = event_key("", f"{request.name}\0{request.receipt}")
         if self.tasks.knows(key):
@@ -412,7 +412,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             self._work += len(self.tasks.functions()) + lookups
             if any(reference.name for reference in missing):
                 return "unknown_dependency"
-            if self._limits_work and lookups > limits.TASK_ID_SEARCH_MAX:
+            if self._is_past_0_4_0 and lookups > limits.TASK_ID_SEARCH_MAX:
                 return "too_many_ids"
             for reference in missing:
                 candidates = self.tasks.keys_with_id(reference.id, services)
@@ -521,7 +521,9 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def _release_compensations(self, keys: tuple[str, ...]) -> None:
         for key in keys:
             self._work += self.tasks.work_to_read(key)
-            self._queue_now(key, self.tasks[key])
+            compensation = self.tasks[key]
+            compensation.enqueued = self._wall_time
+            self._queue_now(key, compensation)
 
     def _discard_compensations(self, task: TaskRecord) -> None:
         for compensation in task.compensations:
@@ -583,7 +585,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             steps=task.steps,
             compensates=task.compensates,
             # 0.4.0's entries must produce records of the same size as before.
-            retried_origin=task.origin if self._limits_work else None,
+            retried_origin=task.origin if self._is_past_0_4_0 else None,
         )
         return self._admit(key, fresh)
 

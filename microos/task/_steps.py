@@ -68,14 +68,18 @@ class AttemptSteps:
         self._mutex = threading.Lock()
         self._step_names: set[str] = set()
         """The steps that this attempt is running, or has a result of."""
+        self._uncommitted: dict[str, tuple[RecordStep, Any]] = {}
+        """An interrupted commit may still arrive, so trying the step again must repeat that one."""
         self._compensation_names: set[str] = set()
         self._running: dict[str, Any] = {}
         """The steps in progress, each with its asyncio task if it has one."""
+        self._coroutines: dict[str, Coroutine[Any, Any, Any]] = {}
+        """What `step` has returned to async code."""
         self._unawaited: dict[str, weakref.ref[Any]] = {}
         """The coroutines that `on_failure` has returned, until they start."""
         self._executor_jobs: ExecutorJobs | None = None
         self._is_stale = False
-        self.final_errors: list[Exception] = []
+        self._final_errors: list[Exception] = []
         """Why results couldn't be stored. A retry would repeat the effect, and fail alike."""
 
     def idempotency_key(self, step: str | None) -> str:
@@ -90,7 +94,8 @@ class AttemptSteps:
     def step(self, name: str, call: FunctionCall) -> Any:
         _check_name(name)
         reject_coroutine(call.function, "step")
-        return _for_caller(self._run_step(name, call))
+        self._coroutines[name] = coroutine = self._run_step(name, call)
+        return _for_caller(coroutine)
 
     def on_failure(self, name: str, call: FunctionCall) -> Any:
         _check_name(name)
@@ -99,8 +104,17 @@ class AttemptSteps:
         self._unawaited[name] = weakref.ref(registration)
         return _for_caller(registration)
 
+    def require_steps_awaited(self) -> None:
+        """Keep a task from succeeding without one of its steps. Python would merely warn."""
+        for name, coroutine in self._coroutines.copy().items():
+            if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+                coroutine.close()  # The error makes Python's warning redundant.
+                raise RuntimeError(
+                    f"step {name!r} of {self._assignment.name} never ran; add the missing `await`"
+                )
+
     def cancel_stragglers(self) -> None:
-        """Cancel the steps that the task's function has left running, as `asyncio.gather` does."""
+        """Cancel the steps that are still running. `asyncio.gather` leaves them when one fails."""
         with self._mutex:
             stragglers = [each for each in self._running.values() if each is not None]
         for straggler in stragglers:
@@ -113,6 +127,12 @@ class AttemptSteps:
         while self._running or (self._executor_jobs and self._executor_jobs.has_abandoned):
             await self._clock.sleep_until(self._clock.now() + STRAGGLER_POLL_INTERVAL)
 
+    def final_error_in(self, error: BaseException) -> BaseException | None:
+        """Return the part of an error or a group that rules out another attempt, if any does."""
+        if isinstance(error, BaseExceptionGroup):
+            return next(filter(None, map(self.final_error_in, error.exceptions)), None)
+        return error if error in self._final_errors else None
+
     # Steps.
 
     async def _run_step(self, name: str, call: FunctionCall) -> Any:
@@ -123,23 +143,31 @@ class AttemptSteps:
             if name in self._assignment.steps:
                 return _decode_stored(self._assignment.steps[name], codec, subject)
 
-            started = self._clock.wall()
             try:
-                with self._inside(name):
-                    value = await self._call(call, subject)
+                if name not in self._uncommitted:
+                    self._uncommitted[name] = await self._produce(name, call, codec, subject)
+                request, result = self._uncommitted[name]
+                await self._in_node(self._commit(request, subject))
             except BaseException:
                 self._step_names.remove(name)  # The task may try again, as in a loop.
                 raise
-
-            try:
-                data, result = _encode_result(value, codec, subject)
-            except Exception as error:
-                self.final_errors.append(error)
-                raise
-            task = self._assignment
-            request = RecordStep(task.id, task.name, task.fence, name, started, data)
-            await self._in_node(self._commit(request, subject))
+            del self._uncommitted[name]
             return result
+
+    async def _produce(
+        self, name: str, call: FunctionCall, codec: Codec[Any], subject: str
+    ) -> tuple[RecordStep, Any]:
+        """Run a step's function, and return the request that stores its result, and that result."""
+        started = self._clock.wall()
+        with self._inside(name):
+            value = await self._call(call, subject)
+        try:
+            data, result = _encode_result(value, codec, subject)
+        except Exception as error:
+            self._final_errors.append(error)
+            raise
+        task = self._assignment
+        return RecordStep(task.id, task.name, task.fence, name, started, data), result
 
     @contextmanager
     def _claiming(self, name: str, subject: str) -> Iterator[None]:
@@ -177,7 +205,7 @@ class AttemptSteps:
         value = function(*call.arguments, **call.keywords)
         if not inspect.isawaitable(value):
             return value
-        if _is_in_event_loop():
+        if _can_await():
             return await self._watching_threads(value)
         if inspect.iscoroutine(value):
             value.close()
@@ -230,6 +258,7 @@ class AttemptSteps:
     def _require_compensations_awaited(self) -> None:
         """Keep a step from running unprotected. Python would merely warn."""
         for name, registration in self._unawaited.copy().items():
+            # It was collected without starting, unless another thread has run it since the copy.
             if registration() is None and name in self._unawaited:
                 raise RuntimeError(
                     f"compensation {name!r} of {self._assignment.name} was never registered; "
@@ -247,6 +276,7 @@ class AttemptSteps:
             )
 
     def _is_in_application_loop(self) -> bool:
+        """Unlike `_can_await`, this is false in a loop that a `def` task runs for itself."""
         if _asyncio_loop() is not None:
             return self._front_ends.threads.is_in_event_loop()
         return trio.lowlevel.in_trio_task() and not self._attempt.is_blocking
@@ -270,7 +300,7 @@ class AttemptSteps:
         (verdict,) = result.verdicts
         if verdict == "too_large":
             error = _too_large(subject)
-            self.final_errors.append(error)
+            self._final_errors.append(error)
             raise error
         if verdict == "stale":
             self._is_stale = True
@@ -307,13 +337,13 @@ def _asyncio_loop() -> Any:
     return asyncio._get_running_loop()
 
 
-def _is_in_event_loop() -> bool:
+def _can_await() -> bool:
     return trio.lowlevel.in_trio_task() or _asyncio_loop() is not None
 
 
 def _for_caller(coroutine: Coroutine[Any, Any, Any]) -> Any:
     """Return a coroutine to async code, and its result to any other."""
-    if _is_in_event_loop():
+    if _can_await():
         return coroutine
     try:
         coroutine.send(None)  # Outside of an event loop, it blocks instead of suspending.
@@ -323,6 +353,8 @@ def _for_caller(coroutine: Coroutine[Any, Any, Any]) -> Any:
 
 
 def _check_name(name: str) -> None:
+    if callable(name):
+        raise TypeError('the name comes before the function, as in step("charge", charge, ...)')
     require_str("name", name)
     if not 0 < len(name) <= limits.TASK_STEP_NAME_LENGTH or not name.isprintable():
         raise ValueError(

@@ -33,6 +33,8 @@ class TaskCounts(msgspec.Struct):
     """How many of the declined tasks no running worker understands."""
     failed_compensations: int = 0
     """How many of the failed and cancelled tasks are compensations, which never expire."""
+    slow_compensations: int = 0
+    """How many of the unfinished tasks are compensations whose turn came five minutes ago."""
     cancelled_compensations: int = 0
     """How many of `failed_compensations` are among the cancelled tasks."""
     compensated: int = 0

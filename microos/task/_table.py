@@ -163,6 +163,8 @@ class TaskTable:
         """The delayed events, by the time at which they are due."""
         self.expiring: Index = SortedList()
         """The waiting tasks that have an expiry time, by that time."""
+        self.compensating: Index = SortedList()
+        """The compensations that have been released and haven't finished, oldest first."""
         self._finished = _FinishedTasks()
         self._machine_finished: dict[str, _FinishedTasks] = {}
         """The part of `_finished` that each untrusted machine has submitted."""
@@ -417,7 +419,7 @@ class TaskTable:
             self._machines_by_size.add((finished.size, task.machine))
 
     def _entries(self, key: str, task: TaskRecord) -> Iterator[tuple[Index, bytes]]:
-        """Yield the indexes in which a waiting task belongs, each with the task's entry."""
+        """Yield the indexes in which an unfinished task belongs, each with its entry."""
         if task.state == "queued":
             rank = limits.TASK_PRIORITY_MAX - task.priority
             queue = self.queues[task.name][task.lane]
@@ -425,6 +427,8 @@ class TaskTable:
         elif task.state in ("scheduled", "retrying"):
             index = self.delayed_events if is_event_key(key) else self.delayed_tasks
             yield index, _entry(key, task, task.due or 0.0)
+        if task.compensates is not None and task.state not in (*FINISHED, "blocked"):
+            yield self.compensating, _entry(key, task, task.enqueued)
         if task.expires is not None and task.state in WAITING:
             yield self.expiring, _entry(key, task, task.expires)
         if task.routing.review_at is not None and task.state in WAITING:

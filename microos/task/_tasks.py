@@ -238,7 +238,7 @@ class Tasks(Handle):
         require_seconds("timeout", timeout)
         contract = _contract_of(task)
         self._store.require_cluster(contract.name)
-        requests = prepare_many(
+        requests = build_requests(
             self._store,
             task,
             arguments,
@@ -670,19 +670,20 @@ def _template(
     )
 
 
-def prepare(
+def build_request(
     store: TaskStore, task: object, arguments: tuple[Any, ...], keywords: dict[str, Any]
-) -> Iterator[EnqueueTask]:
-    """Yield the one request for the arguments of `Outbox.enqueue`."""
+) -> EnqueueTask:
+    """Return the request for the arguments of `Outbox.enqueue`."""
     contract = _contract_of(task)
     names = OPTION_NAMES - {"timeout"}
     options, assumed_options = take_options(contract, len(arguments), keywords, names)
     template = _template(store, contract, **options)
     body = _encode_arguments(contract, arguments, keywords, assumed_options)
-    yield from _complete(store, contract, template, [(template.id, body)])
+    (request,) = _complete(store, contract, template, [(template.id, body)])
+    return request
 
 
-def prepare_many(
+def build_requests(
     store: TaskStore, task: object, arguments: Iterable[object], ids: Sequence[str], **options: Any
 ) -> Iterator[EnqueueTask]:
     """Yield the requests for the arguments of an `enqueue_many`."""

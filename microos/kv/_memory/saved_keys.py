@@ -23,7 +23,7 @@ import trio
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.ring_ownership import OwnershipStateMachine
-from microos.errors import MicroosError
+from microos.errors import MicroosError, RemoteProtocolError
 from microos.kv._memory.driver import StoreDriver
 from microos.kv._memory.handover import count_application_keys, recipients_of
 from microos.kv._memory.mirror import tables_of
@@ -158,7 +158,10 @@ class SavedKeys:
         header, contents = await self._read_mirror(owner)
         replica = self._driver.core.replica
         # New writes must get later timestamps than the restored ones.
-        replica.stamps.observe(newest_stamp(contents), self._clock.now())
+        try:
+            replica.stamps.observe(newest_stamp(contents), self._clock.now())
+        except RemoteProtocolError as error:  # A faulty peer has pushed them up to the limit.
+            raise UnusableMirrorError(f"the keys' versions are too far ahead: {error}") from error
 
         store = EntryStore(self._kernel.settings.kv.memory)
         now = self._clock.now()

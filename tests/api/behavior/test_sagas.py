@@ -222,18 +222,21 @@ async def test_no_step_outlives_its_attempt(app: App, is_threaded: bool) -> None
 
 @pytest.mark.app(front_ends=["asyncio", "trio"], roles=["client"])
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-async def test_a_step_does_not_run_if_its_compensation_was_not_awaited(app: App) -> None:
+async def test_a_forgotten_await_is_an_error(app: App) -> None:
     orders = Service("orders")
 
     @orders.task
     async def refund() -> None: ...
 
     @orders.task(attempts=1)
-    async def place() -> None:
+    async def place(is_protected: bool) -> None:
         task: Any = microos.current_task()
-        task.on_failure("refund", refund)
+        if is_protected:
+            task.on_failure("refund", refund)
         await task.step("charge", int)
+        task.step("ship", int)
 
-    handle = await (await app.open(orders)).tasks.enqueue(place)
-    with pytest.raises(RemoteError, match=r"compensation 'refund'.*missing `await`"):
-        await handle.result(timeout=PATIENCE)
+    node = await app.open(orders)
+    for is_protected, culprit in ((True, "compensation 'refund'"), (False, "step 'ship'")):
+        with pytest.raises(RemoteError, match=f"{culprit}.*missing `await`"):
+            await (await node.tasks.enqueue(place, is_protected)).result(timeout=PATIENCE)

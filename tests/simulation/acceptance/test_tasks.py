@@ -269,3 +269,56 @@ def test_registering_a_compensation_takes_the_right_to_enqueue_it(worker: int) -
         return [orders] if number == worker else []
 
     run_cluster(scenario, 2, first=0, settings=SETTINGS, services=services)
+
+
+@pytest.mark.parametrize("patience", [2.0, 60.0])
+def test_a_step_runs_once_however_long_its_commit_takes(patience: float) -> None:
+    orders = Service("orders")
+    runs: list[int] = []
+
+    async def charge() -> int:
+        runs.append(len(runs))
+        await trio.sleep(1.0)
+        return runs[-1]
+
+    @orders.task(attempts=1)
+    async def place() -> int:
+        while True:
+            with trio.move_on_after(patience):
+                return await microos.current_task().step("charge", charge)
+
+    async def scenario(cluster: Cluster) -> None:
+        cluster.start(0, seeds=[])
+        cluster.start(1, client=True)
+        await cluster.ready()
+        handle = await cluster[0].tasks.enqueue(place)
+        await cluster.wait_until(lambda: bool(runs), within=10.0)
+        cluster.partition([0], [1])
+        await cluster.sleep(12.0)
+        cluster.heal()
+
+        assert await handle.result(timeout=60.0) == 0
+        assert runs == [0]
+
+    settings = Settings.local(sync={"ttl": 120.0})
+    run_cluster(scenario, 2, first=0, settings=settings, services=[[], [orders]].__getitem__)
+
+
+def test_concurrent_steps_whose_results_cannot_be_stored_are_not_repeated() -> None:
+    orders = Service("orders")
+
+    @orders.task
+    async def place() -> None:
+        async with trio.open_nursery() as nursery:
+            for name in "ab":
+                nursery.start_soon(microos.current_task().step, name, object)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        handle = await cluster[0].tasks.enqueue(place)
+        await cluster.sleep(10.0)
+        status = await handle.status()
+        assert (status.state, status.attempts) == ("failed", 1)
+        assert "the result of step" in status.error
+
+    run_cluster(scenario, 1, services=lambda _: [orders])

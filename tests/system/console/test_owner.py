@@ -81,7 +81,9 @@ def test_an_operator_follows_a_saga_and_deals_with_its_compensations(tmp_path: P
         order = node.tasks.enqueue(place, id="o-1")
         eventually(lambda: node.tasks.search("stock.put_back", state="queued"), "two have failed")
         shown = run("task", "show", "o-1")
-        assert re.search(r"(?s)compensated.*charge .*r-1.*recall .*failed.*notify .*blocked", shown)
+        assert re.search(
+            r"(?s)compensations triggered.*charge .*r-1.*recall .*failed.*notify .*blocked", shown
+        )
         assert "1 spared, because" in run("task", "bulk", "retry", "shop.place", "failed")
         deleted = run("task", "delete", order.details().compensations[-1].id, "--yes")
         assert "gave up the compensation shop.undo of task 'o-1'" in deleted
@@ -103,7 +105,7 @@ def test_an_operator_follows_a_saga_and_deals_with_its_compensations(tmp_path: P
                 expect(dialog.get_by_role("button")).to_have_text(["Close", *buttons])
                 expect(dialog.get_by_text("gives that up")).to_have_count(int(name == "refund"))
                 dialog.get_by_role("link", name="o-1 (shop.place)").click()
-                expect(dialog).to_contain_text("(compensated)")
+                expect(dialog).to_contain_text("(compensations triggered)")
 
             dialog.get_by_role("button", name="Close").click()
             page.get_by_role("status").get_by_role("link", name="shop.undo").click()

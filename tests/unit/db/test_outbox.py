@@ -565,6 +565,7 @@ def test_only_committed_tasks_are_enqueued_and_rejected_ones_let_them_pass(
             assert (await node.tasks.get("reminder").status()).priority == 7
             for problem in ("the ID 'poison'", "a different function", "dependencies ('late')"):
                 await until(lambda: problem in caplog.text)  # noqa: B023 - it is awaited at once
+            assert "db.outbox_task_waiting" in str(await node.monitor.findings())
 
             await rival.cancel()
             await node.tasks.enqueue(pack, 0, id="late")

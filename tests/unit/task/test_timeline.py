@@ -88,11 +88,16 @@ def test_the_timeline_and_the_findings_follow_a_saga(library: Any) -> None:
         charged, packed = details.steps
         assert charged.result == details.status.progress_data == MASKED
         assert packed.finished - packed.started == pytest.approx(30, abs=1)
-        assert details.status.is_compensated and not (await good.status()).is_compensated
+        assert (
+            details.status.compensations_triggered
+            and not (await good.status()).compensations_triggered
+        )
         assert "the bank is down" in details.compensations[1].error
         found = await findings(node)
         assert "retry" not in found.pop("failed_tasks orders.place")
         assert set(found) == {"failed_compensations orders.refund", "task_backlog stock.put_back"}
+        await library.sleep(300)
+        assert "slow_compensations stock.put_back" in await findings(node)
 
         restocking, refunding = [node.tasks.get(each.id) for each in details.compensations]
         assert (await refunding.status()).compensates_id == bad.id

@@ -68,7 +68,7 @@ def _state(row: Any) -> str:
     state: str = row["state"]
     if row["compensates_id"]:
         return f"{state} (compensation)"
-    return f"{state} (compensated)" if row["is_compensated"] else state
+    return f"{state} (compensations triggered)" if row["compensations_triggered"] else state
 
 
 def _seconds(row: Any) -> str:
@@ -238,7 +238,7 @@ class ShownTask(Struct):
     progress: float | None
     progress_message: str
     progress_data: Any
-    is_compensated: bool
+    compensations_triggered: bool
     compensates_id: str
     compensates_name: str
     enqueued: float
@@ -296,7 +296,7 @@ def _show_task(task: Any, given: Arguments) -> Output:
         fields["compensates"] = f"{task['compensates_id']} ({task['compensates_name']})"
     for name in (
         *("progress_message", "progress_data", "history", "traceback", "steps", "compensations"),
-        *("is_compensated", "compensates_id", "compensates_name"),
+        *("compensations_triggered", "compensates_id", "compensates_name"),
     ):
         del fields[name]
     yield properties({name: value for name, value in fields.items() if value not in ("", 0)})
@@ -323,7 +323,9 @@ def _handle(node: Node, id: str, name: str) -> microos.task.TaskHandle[Any]:
     "task.show",
     scope=READ,
     http="GET /tasks/{id:path}",
-    not_found=lambda task, given: "" if task else f"task {given['id']!r} is unknown or has expired",
+    not_found=lambda task, given: (
+        "" if task else f"task {given['id']!r} is unknown, has expired, or is still in an outbox"
+    ),
     show=_show_task,
 )
 async def show(node: Node, id: TaskId, *, name: TaskName = "", timeout: float) -> ShownTask | None:

@@ -149,6 +149,20 @@ def test_keys_with_a_ttl_are_dropped_if_the_clock_has_gone_back() -> None:
     assert logged_fields(run_cluster(scenario, 1), "kv.downtime_unknown")
 
 
+def test_implausible_versions_do_not_keep_the_node_from_starting(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await log_in(cluster)
+        await cluster.stop(0)
+        await start(cluster)
+        assert await sessions(cluster).get("ann") is None
+
+    monkeypatch.setattr("microos.kv._memory.saved_keys.newest_stamp", lambda contents: 1 << 64)
+    [warning] = logged_fields(run_cluster(scenario, 1), "kv.saved_keys_discarded")
+    assert "too far ahead" in warning["reason"]
+
+
 def test_idle_nodes_keep_serving_while_a_node_that_stops_with_them_is_still_working() -> None:
     shop = microos.Service("shop")
     cluster = Cluster(3, services=lambda number: [shop] if number == 2 else [])

@@ -58,10 +58,10 @@ function formatProgress({ state, progress, progress_message, progress_data }) {
 }
 
 // This mirrors `forbids` in microos/task/_sagas.py.
-function actionsFor({ state, is_compensated, compensates_id }) {
+function actionsFor({ state, compensations_triggered, compensates_id }) {
   if (compensates_id && state === "blocked") return [];
   if (!FINISHED.includes(state)) return compensates_id ? ["cancel"] : ["cancel", "delete"];
-  return state === "succeeded" || is_compensated ? ["delete"] : ["retry", "delete"];
+  return state === "succeeded" || compensations_triggered ? ["delete"] : ["retry", "delete"];
 }
 
 // `columns` is a list of [heading, class, function that renders a row's cell].
@@ -100,9 +100,9 @@ const warning = (text) => html`
 const link = (filters, text) => html`
   <a class="link break ${LEVELS[text] ?? ""}" href=${linkTo(filters)}>${text}</a>
 `;
-const stateOf = ({ state, is_compensated, compensates_id }) => html`
+const stateOf = ({ state, compensations_triggered, compensates_id }) => html`
   <span class=${LEVELS[state]}>${state.replace("_", " ")}</span>
-  ${compensates_id ? " (compensation)" : is_compensated && " (compensated)"}
+  ${compensates_id ? " (compensation)" : compensations_triggered && " (compensations triggered)"}
 `;
 
 const SCHEDULE_COLUMNS = [
