@@ -37,6 +37,9 @@ BAND_WIDTH = 1 << 32
 PAGE_SIZE = 400
 """The number of tasks that the relay enqueues with one commit."""
 
+ROOM_PATIENCE = 300.0
+"""Seconds for which a function may have no room before that is reported."""
+
 POSTPONEMENT_MAX = 600.0
 """The most seconds between two attempts to enqueue a rejected task."""
 
@@ -89,6 +92,7 @@ class TaskRelay:
         self._clock = self._runtime.clock
         self._paused_until: dict[int, float] = {}
         """When to return to each band that has failed as a whole."""
+        self._full_since: dict[int, float] = {}
         self._reported_at: dict[int, float] = {}
 
     async def run(self) -> None:
@@ -123,7 +127,9 @@ class TaskRelay:
         self._tasks.require_cluster(name)
         room = await self._tasks.room_for(name, self._clock.now() + TIMEOUT)
         if not room:
+            self._note_lack_of_room(band, name)
             return False
+        self._full_since.pop(band, None)
 
         page = await self._read(band, PAGE_SIZE, min(room, limits.EVENT_BATCH_BYTES))
         requests = [
@@ -167,6 +173,15 @@ class TaskRelay:
     async def _postpone(self, band: int, rows: Sequence[OutboxRow], seconds: float) -> None:
         due = self._clock.wall() + min(max(1.0, seconds), POSTPONEMENT_MAX)
         await self._outbox.move(rows, topic_at(band, due))
+
+    def _note_lack_of_room(self, band: int, name: str) -> None:
+        seconds = self._clock.now() - self._full_since.setdefault(band, self._clock.now())
+        if seconds >= ROOM_PATIENCE:
+            self._report(
+                band,
+                f"{name} has had no room for {seconds:.0f} s; add workers, cancel the waiting "
+                f"tasks in `microos task list {name}`, or raise `task.quota`",
+            )
 
     def _report_row(self, band: int, row: OutboxRow, problem: str) -> None:
         self._report(band, f"{problem}; to give up, delete the row with the ID {row.id!r}")

@@ -44,6 +44,8 @@ class Assignment(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The results that earlier attempts have stored, by step."""
     compensations: list[str] = []
     """The names of the compensations that they have registered."""
+    may_run_steps: bool = True
+    """False if the remaining space is needed by the sagas that have already started."""
 
 
 class PollAssignments(msgspec.Struct, frozen=True, array_like=True):
@@ -149,6 +151,7 @@ class AssignmentFeed:
                         task, attempt.function, self._state_machine.uptime
                     ),
                     origin=task.origin,
+                    may_run_steps=self._state_machine.tasks.may_run_steps(task),
                     steps={each.name: each.data for each in task.steps},
                     compensations=[each.name for each in task.compensations],
                 )

@@ -304,7 +304,7 @@ class LocalAttempt:
 
     def note_return(self) -> None:
         if self._steps is not None:
-            self._steps.require_steps_awaited()
+            self._steps.require_complete()
         self._has_returned = True
         self._listener.on_return()
 

@@ -127,7 +127,9 @@ class TaskStatus:
     crashes: int = 0
     """The number of attempts whose process died, which `max_crashes` limits."""
     interruptions: int = 0
-    """The number of attempts whose worker stopped, which `max_interruptions` limits."""
+    """The number of attempts whose worker stopped, which `max_interruptions` limits. Storing a
+    step resets it.
+    """
     progress_data: Any = field(default=None, hash=False)
     """The data that came with `progress`, as JSON values with secrets masked, or None."""
     compensations_triggered: bool = False

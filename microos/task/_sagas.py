@@ -56,6 +56,7 @@ def record_step(tasks: TaskTable, request: RecordStep, now: float) -> Verdict:
 
     step = StoredStep(request.step, task.attempts, request.started, now, request.data)
     task.steps += (step,)
+    task.interruptions = 0  # Recycled workers mustn't fail a task that is making progress.
     key = task_key(request.name, request.id)
     if tasks.exceeded_share(key, task, RUNNING_SHARE_OF_FREE_SPACE):
         return "full"

@@ -32,6 +32,7 @@ from microos._base.values.secrets import add_marker, without_marker
 from microos._endpoints.remote import DECLARATION, contract_of, reject_coroutine
 from microos._kernel.execution.current_node import hosting_node, using_node
 from microos._kernel.execution.portal.activity import current_activity
+from microos._kernel.execution.portal.threads import is_thread_abandoned
 from microos.errors import (
     LeaseLostError,
     LimitError,
@@ -104,8 +105,13 @@ class AttemptSteps:
         self._unawaited[name] = weakref.ref(registration)
         return _for_caller(registration)
 
-    def require_steps_awaited(self) -> None:
-        """Keep a task from succeeding without one of its steps. Python would merely warn."""
+    def require_complete(self) -> None:
+        """Keep a task whose function has returned from succeeding without one of its steps."""
+        # An `except Exception` around the steps may have swallowed either error.
+        subject = f"the result of {self._assignment.name}"
+        if self._coroutines:
+            self._require_current(subject)
+            self._require_room(subject)
         for name, coroutine in self._coroutines.copy().items():
             if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
                 coroutine.close()  # The error makes Python's warning redundant.
@@ -174,6 +180,7 @@ class AttemptSteps:
         """Take a step's name, and count the step as running while inside the block."""
         with self._mutex:
             self._require_current(subject)
+            self._require_room(subject)
             _claim_name(
                 name, self._step_names, self._assignment.steps, limits.TASK_STEPS_MAX, subject
             )
@@ -214,14 +221,14 @@ class AttemptSteps:
     def _watching_threads(self, step: Awaitable[Any]) -> Awaitable[Any]:
         """Keep track of `asyncio.to_thread`, whose thread runs on if the step is cancelled."""
         activity = current_activity.get()
-        if activity is None or _asyncio_loop() is None or not inspect.iscoroutine(step):
+        if activity is None or _asyncio_loop() is None:
             return step
         if self._executor_jobs is None:
             # This imports asyncio, which the other front ends do without.
             from microos._kernel.execution.portal.executor_jobs import ExecutorJobs
 
             self._executor_jobs = ExecutorJobs(activity)
-        return self._executor_jobs.watch(step)
+        return self._executor_jobs.watch(_awaiting(step))
 
     # Compensations.
 
@@ -239,6 +246,7 @@ class AttemptSteps:
         names = self._compensation_names
         with self._mutex:
             self._require_current(subject)
+            self._require_room(subject)
             _claim_name(name, names, task.compensations, limits.TASK_COMPENSATIONS_MAX, subject)
         if name in task.compensations:
             return
@@ -267,8 +275,16 @@ class AttemptSteps:
 
     # Committing.
 
+    def _require_room(self, subject: str) -> None:
+        if not self._assignment.may_run_steps:
+            raise LimitError(
+                f"{subject} has to wait for another attempt, because the rest of `task.quota` is "
+                "reserved for the tasks that have already stored steps; let those finish",
+                reason="quota",
+            )
+
     def _require_current(self, subject: str) -> None:
-        if self._is_stale or self._attempt.has_ended:
+        if self._is_stale or self._attempt.has_ended or is_thread_abandoned():
             raise LeaseLostError(
                 f"{subject} can't be stored, because attempt {self._assignment.attempt} of task "
                 f"{self._assignment.id!r} has ended, been cancelled or lost its lease",
@@ -327,6 +343,10 @@ def _as_microos_call(call: FunctionCall) -> FunctionCall:
         raise TypeError("a task of `django.tasks` must use `MicroosTaskBackend`")
     queue, argument = translate(*call)
     return FunctionCall(queue, (argument,), {})
+
+
+async def _awaiting(awaitable: Awaitable[Any]) -> Any:
+    return await awaitable
 
 
 def _asyncio_loop() -> Any:

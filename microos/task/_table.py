@@ -52,8 +52,14 @@ Source: Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory 
 (IEEE/ACM Transactions on Networking, 1998).
 """
 
-RUNNING_SHARE_OF_FREE_SPACE = 15
+RUNNING_SHARE_OF_FREE_SPACE = 63
 """The same for steps and compensations, so that a full queue leaves its tasks room to finish."""
+
+SAGAS_SHARE_OF_FREE_SPACE = 1 / 2
+"""A function may start a saga while its unfinished ones take less than this part of the free space.
+
+In an outage, a whole backlog would otherwise stop halfway, and none would have room to finish.
+"""
 
 RESULTS_RESERVE = 1 / 8
 """The part of the space that the backlogs leave in which results outrank failed tasks.
@@ -146,6 +152,8 @@ class TaskTable:
         """The part of `size` that belongs to unfinished tasks, and so can't be freed."""
         self.backlogs: Counter[str] = Counter()
         """`backlog_size`, broken down by function or topic."""
+        self._saga_backlogs: Counter[str] = Counter()
+        """The part of `backlogs` whose tasks have stored a step or a compensation."""
         self._machine_backlogs: Counter[str] = Counter()
         """The part of `backlog_size` that each untrusted machine has submitted."""
         self.counts: Counter[tuple[str, str]] = Counter()
@@ -292,6 +300,12 @@ class TaskTable:
             return "function"
         return None
 
+    def may_run_steps(self, task: TaskRecord) -> bool:
+        if task.is_saga or task.compensates is not None:
+            return True
+        free = self.state.limits.quota - self.backlog_size
+        return self._saga_backlogs[task.name] < SAGAS_SHARE_OF_FREE_SPACE * free
+
     def largest_backlog(self) -> str:
         return max(sorted(self.backlogs), key=self.backlogs.__getitem__, default="")
 
@@ -389,6 +403,9 @@ class TaskTable:
         if task.state not in FINISHED or task.is_failed_compensation:
             self.backlog_size += size
             add_to(self.backlogs, task.name, size)
+            if task.is_saga:
+                arguments = sum(each.size for each in task.compensations)
+                add_to(self._saga_backlogs, task.name, size + count * arguments)
             if task.machine:
                 add_to(self._machine_backlogs, task.machine, size)
         else:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import threading
 import uuid
+from contextlib import suppress
 from functools import partial
+from itertools import count
 from typing import Any
 
 import pytest
@@ -240,3 +242,27 @@ async def test_a_forgotten_await_is_an_error(app: App) -> None:
     for is_protected, culprit in ((True, "compensation 'refund'"), (False, "step 'ship'")):
         with pytest.raises(RemoteError, match=f"{culprit}.*missing `await`"):
             await (await node.tasks.enqueue(place, is_protected)).result(timeout=PATIENCE)
+
+
+@pytest.mark.app(front_ends=["threads"], roles=["client"])
+async def test_a_task_that_swallows_its_interruption_does_not_succeed(app: App) -> None:
+    orders = Service("orders")
+    has_started = threading.Event()
+
+    @orders.task
+    async def place() -> None:
+        with suppress(Exception):
+            for number in count():
+                await microos.current_task().step(f"item {number}", app.sleep, 0.05)
+                has_started.set()
+
+    handle = await (await app.open()).tasks.enqueue(place)
+    with suppress(microos.ShutdownError):
+        async with app.running(orders, shutdown={"grace_period": 0.1}):
+            await app.eventually(has_started.is_set)
+
+    async def has_ended() -> bool:
+        return (await handle.status()).state != "running"
+
+    await app.eventually(has_ended)
+    assert (await handle.status()).state == "queued"

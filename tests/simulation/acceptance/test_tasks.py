@@ -322,3 +322,34 @@ def test_concurrent_steps_whose_results_cannot_be_stored_are_not_repeated() -> N
         assert "the result of step" in status.error
 
     run_cluster(scenario, 1, services=lambda _: [orders])
+
+
+@pytest.mark.slow
+def test_sagas_that_an_outage_has_stopped_halfway_keep_room_to_finish() -> None:
+    orders = Service("orders")
+    effects: list[str] = []
+    broken = {"ship"}
+
+    def act(name: str) -> bytes:
+        if name in broken:
+            raise OSError("the carrier is down")
+        effects.append(microos.current_task().idempotency_key())
+        return bytes(20_000)
+
+    @orders.task(concurrency=4)
+    async def place() -> None:
+        for name in ("charge", "ship"):
+            await microos.current_task().step(name, act, name)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        ids = await cluster[0].tasks.enqueue_many(place, [()] * 70)
+        await cluster.sleep(5.0)
+        broken.clear()
+        await cluster.sleep(40.0)
+
+        assert {(await cluster[0].tasks.get(id).status()).state for id in ids} == {"succeeded"}
+        assert len(effects) == len(set(effects)) == 140
+
+    settings = Settings.local(task={"quota": 1 << 20})
+    run_cluster(scenario, 1, settings=settings, services=lambda _: [orders])

@@ -98,6 +98,18 @@ def test_an_attempt_without_its_lease_stores_nothing() -> None:
     assert driver.apply(compensation(driver, "a")) == "ignored"
 
 
+def test_progress_renews_the_budget_for_interruptions() -> None:
+    driver = Driver()
+    driver.register(1, FunctionSpec(NAME, max_interruptions=2))
+    driver.enqueue("t")
+    for name in "abc":
+        assert driver.apply(step(driver, name)) == "done"
+        driver.finish("t", "interrupted")
+
+    driver.finish("t", "interrupted")
+    assert (driver["t"].state, driver["t"].attempts) == ("failed", 4)
+
+
 def test_a_success_removes_the_compensations_and_fails_what_waits_for_them() -> None:
     driver = start_saga()
     driver.enqueue("dependent", "a")
