@@ -518,6 +518,20 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             self.tasks, request, now=self._wall_time, serial=serial, machine=self._machine
         )
 
+    def _settle_compensations(self, key: str, task: TaskRecord) -> None:
+        """Discard or release the compensations that have waited for a task to finish."""
+        due_compensations = take_due_compensations(task)
+        if task.is_failed_compensation:
+            self._shorten_errors_if_full(key, task)  # It can't be evicted.
+        if task.state == "succeeded":
+            self._discard_compensations(task)
+        if due_compensations:
+            # The code of a cancelled attempt runs on until its worker has stopped it.
+            if (attempt := self.workers.attempt(task.fence)) is not None:
+                attempt.compensations = due_compensations
+            else:
+                self._release_compensations(due_compensations)
+
     def _release_compensations(self, keys: tuple[str, ...]) -> None:
         for key in keys:
             self._work += self.tasks.work_to_read(key)
@@ -951,21 +965,11 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         task.routing = TaskRouting(task.routing.region, task.routing.failed_on)  # For a retry.
         task.finished = self._wall_time
         task.retained_since = self.uptime
-        due_compensations = take_due_compensations(task)
-        if task.is_failed_compensation:
-            self._shorten_errors_if_full(key, task)  # It can't be evicted.
+        if task.compensations or task.compensates is not None:
+            self._settle_compensations(key, task)
         self.tasks.put(key, task)
         self._work += len(task.after)
         self._announce_end(key, state)
-
-        if state == "succeeded":
-            self._discard_compensations(task)
-        if due_compensations:
-            # The code of a cancelled attempt runs on until its worker has stopped it.
-            if (attempt := self.workers.attempt(task.fence)) is not None:
-                attempt.compensations = due_compensations
-            else:
-                self._release_compensations(due_compensations)
 
     def _announce_end(self, key: str, state: TaskState | None) -> None:
         """Tell those who wait for a task that it has finished, or is gone if `state` is None."""

@@ -1,7 +1,6 @@
 """Runs an attempt's steps and registers its compensations, for `CurrentTask`.
 
-    the caller's thread    look for a stored result ─▶ run the function ─▶ encode its result
-    the node's thread                                              commit it, until that is decided
+    look for a stored result ─▶ run the function ─▶ encode its result ─▶ commit until it is decided
 
 The assignment brings what earlier attempts have stored, so skipping a step needs no I/O. A child
 process commits through its own node, because the fencing number is all that it takes (`_sagas.py`).
@@ -19,7 +18,7 @@ from contextvars import ContextVar
 from functools import partial
 from hashlib import blake2b
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, TypeVar, get_args, get_origin
+from typing import TYPE_CHECKING, Any, TypeVar, cast, get_args, get_origin
 
 import trio
 
@@ -31,7 +30,9 @@ from microos._base.values import Codec, InvalidValueError, hints_of, storage_cod
 from microos._base.values.secrets import add_marker, without_marker
 from microos._endpoints.remote import DECLARATION, contract_of, reject_coroutine
 from microos._kernel.execution.current_node import hosting_node, using_node
+from microos._kernel.execution.handle import in_caller, in_node
 from microos._kernel.execution.portal.activity import current_activity
+from microos._kernel.execution.portal.proxy import FrontEnd, SameLoopAdapter
 from microos._kernel.execution.portal.threads import is_thread_abandoned
 from microos.errors import (
     LeaseLostError,
@@ -153,7 +154,7 @@ class AttemptSteps:
                 if name not in self._uncommitted:
                     self._uncommitted[name] = await self._produce(name, call, codec, subject)
                 request, result = self._uncommitted[name]
-                await self._in_node(self._commit(request, subject))
+                await self._through_front_end(self._commit(request, subject))
             except BaseException:
                 self._step_names.remove(name)  # The task may try again, as in a loop.
                 raise
@@ -251,6 +252,7 @@ class AttemptSteps:
         if name in task.compensations:
             return
 
+        @in_caller
         async def commit() -> None:
             self._store.kernel.access.require("task.write", function)
             id = new_id(self._store.kernel)
@@ -258,7 +260,7 @@ class AttemptSteps:
             await self._commit(request, subject)
 
         try:
-            await self._in_node(commit())
+            await self._through_front_end(commit())
         except BaseException:
             names.remove(name)
             raise
@@ -302,13 +304,17 @@ class AttemptSteps:
             return self._front_ends.node_for_application
         return self._front_ends.node_for_threads
 
-    async def _in_node(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        if self._is_in_application_loop():
-            await self._front_ends.application.callback(lambda: coroutine)()
-        else:
+    async def _through_front_end(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Run an `in_caller` coroutine, as the caller's kind of proxy would."""
+        if not self._is_in_application_loop():
             # This also serves a loop that a `def` task runs, which nothing else depends on.
             self._front_ends.threads.run(coroutine)
+        elif isinstance(self._front_ends.application, SameLoopAdapter):
+            await coroutine
+        else:
+            await cast(FrontEnd, self._front_ends.application).run(coroutine)
 
+    @in_caller
     async def _commit(self, request: RecordStep | AddCompensation, subject: str) -> None:
         result = await self._submit_until_decided(request, subject)
         if result.lacks_room:
@@ -331,7 +337,10 @@ class AttemptSteps:
             with suppress(UnavailableError, UncertainError):
                 return await self._store.submit([request], TIMEOUT)
             self._require_current(subject)
-            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+            await in_node(self._pause())
+
+    async def _pause(self) -> None:
+        await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
 
 
 def _as_microos_call(call: FunctionCall) -> FunctionCall:

@@ -403,7 +403,7 @@ class TaskTable:
         if task.state not in FINISHED or task.is_failed_compensation:
             self.backlog_size += size
             add_to(self.backlogs, task.name, size)
-            if task.is_saga:
+            if task.steps or task.compensations:
                 arguments = sum(each.size for each in task.compensations)
                 add_to(self._saga_backlogs, task.name, size + count * arguments)
             if task.machine:

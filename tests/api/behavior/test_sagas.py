@@ -257,7 +257,7 @@ async def test_a_task_that_swallows_its_interruption_does_not_succeed(app: App) 
                 has_started.set()
 
     handle = await (await app.open()).tasks.enqueue(place)
-    with suppress(microos.ShutdownError):
+    with suppress(microos.errors.ShutdownError):
         async with app.running(orders, shutdown={"grace_period": 0.1}):
             await app.eventually(has_started.is_set)
 
