@@ -393,6 +393,10 @@ def _child_processes(
     middleware: Sequence[Callable[..., Any]],
 ) -> ChildProcesses | None:
     """Return the pool for the node's `def` tasks, if it has any that run in child processes."""
+    if kernel.settings.task.executor == "test":
+        from microos.task._importability import check_for_test
+
+        check_for_test(host.process_tasks(), middleware)
     if not has_process_tasks(host.services, kernel.settings.task):
         return None
     # These load `multiprocessing` and `tblib`, which other nodes don't need.

@@ -14,6 +14,7 @@ from __future__ import annotations
 import hmac
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
+from math import inf
 from typing import Any, TypeVar
 
 from microos._base import limits
@@ -63,6 +64,13 @@ class SignedBucket:
     def read(self, key: str) -> bytes | None:
         return self._verify(key, self._run(lambda bucket: bucket.get(key)))
 
+    def ttl(self, key: str) -> float:
+        """Return the seconds until a key expires: 0 if it is missing, and `inf` if it won't."""
+        item = self._run(lambda bucket: bucket.read(key))
+        if item is None or self._verify(key, item.value) is None:
+            return 0.0
+        return inf if item.expires is None else float(item.expires)
+
     def read_many(self, keys: list[str]) -> dict[str, bytes]:
         values = self._run(lambda bucket: bucket.get_many(keys))
         payloads = {key: self._verify(key, value) for key, value in values.items()}
@@ -89,7 +97,7 @@ class SignedBucket:
         return self._update(key, lambda old: payload if old is None else None, ttl) is not None
 
     def replace(
-        self, key: str, change: Callable[[bytes], bytes], ttl: float | None
+        self, key: str, change: Callable[[bytes], bytes | None], ttl: float | None
     ) -> bytes | None:
         """Change a key if it exists, and return its new payload. A TTL of None keeps the expiry."""
         return self._update(key, lambda old: None if old is None else change(old), ttl)

@@ -242,7 +242,7 @@ class ServiceHost:
         for service in self.services:
             if service._is_reserved:
                 continue
-            tasks = [each for each in self._selected_tasks(service) if self._uses_process(each)]
+            tasks = [each for each in self._selected_tasks(service) if each.asks_for_process]
             # A service without such tasks only lends its name, for config and access rules.
             resources = service._resources if tasks else []
             lifespans = [(resource._function, resource) for resource in resources]

@@ -47,9 +47,9 @@ class TaskSettings(Section, frozen=True, kw_only=True):
     them is an error. Calls, events and schedules aren't affected.
     """
 
-    executor: Literal["process", "thread"] = "process"
+    executor: Literal["process", "thread", "test"] = "process"
     """With `thread`, all `def` tasks run in threads of the worker, whatever they declare. Test
-    clusters set this, so that mocks work.
+    clusters set `test`, which does the same, but still rejects a task that a child couldn't import.
     """
 
     processes: _Processes | None = None

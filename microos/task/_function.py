@@ -172,14 +172,15 @@ class TaskEndpoint(Endpoint):
         self._has_ignored_field = False
         self.is_async = is_async(function)
         self.invoke = _noting_return(self.name, self.invoke, is_async=self.is_async)
-        if not self.is_async and options.executor == "process":
+        self.asks_for_process = not self.is_async and options.executor == "process"
+        if self.asks_for_process:
             remember_code(importing=getattr(function, "__module__", ""))
 
     def is_selected(self, settings: TaskSettings) -> bool:
         return not settings.only or not self.selectors.isdisjoint(settings.only)
 
     def uses_process(self, settings: TaskSettings) -> bool:
-        return not self.is_async and "thread" not in (self.options.executor, settings.executor)
+        return self.asks_for_process and settings.executor == "process"
 
     def arguments(self, body: bytes, *, is_json: bool = False) -> tuple[Any, ...]:
         """Decode the running attempt's arguments, or raise the error that declines its task."""

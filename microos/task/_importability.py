@@ -68,6 +68,25 @@ def describe_application(
     )
 
 
+def check_for_test(
+    services: Sequence[ProcessTasks], middleware: Sequence[Callable[..., Any]]
+) -> None:
+    """Raise the `SettingsError` that production would, although a test runs tasks in threads."""
+    for service in services:
+        if service.tasks:
+            _describe_service(service, is_excused=_is_test_double)
+            _pickle_middleware(middleware, service.tasks[0].name)
+
+
+def _is_test_double(target: object) -> bool:
+    """Return whether an object is a mock, or a substitute that a test has defined."""
+    if hasattr(target, "assert_called"):
+        return True
+    module = getattr(target, "__module__", None) or ""
+    is_from_test = any(part.startswith(("test", "conftest")) for part in module.split("."))
+    return is_from_test and not hasattr(target, DECLARATION)
+
+
 def _app_origins(kernel: Kernel, services: Sequence[ProcessTasks]) -> list[AppOrigin]:
     """Return how a child creates the web applications in whose contexts the tasks run."""
     origins: dict[AppOrigin, None] = {}
@@ -154,19 +173,23 @@ def resolve(path: ImportPath) -> object:
     return target
 
 
-def _describe_service(service: ProcessTasks) -> ChildService:
+def _describe_service(
+    service: ProcessTasks, is_excused: Callable[[object], bool] = lambda target: False
+) -> ChildService:
     """Return the import paths of a service's tasks and hooks, which must lead back to them."""
     tasks: list[ImportPath] = []
     for task in service.tasks:
         path = _path_of(task.handler, task.name, "it")
-        if getattr(resolve(path), DECLARATION, None) is not task:
+        target = resolve(path)
+        if getattr(target, DECLARATION, None) is not task and not is_excused(target):
             _reject(task.name, _not_found("it", path))
         tasks.append(path)
     lifespans: list[ImportPath] = []
     for function, resource in service.lifespans:
         subject = f"its service's lifespan hook {function.__name__}"
         path = _path_of(function, service.tasks[0].name, subject)
-        if resolve(path) is not resource:
+        target = resolve(path)
+        if target is not resource and not is_excused(target):
             _reject(service.tasks[0].name, _not_found(subject, path))
         lifespans.append(path)
     return ChildService(service.name, service.version, tasks, lifespans)

@@ -68,6 +68,7 @@ class nodes:
     Entering the block waits until all nodes are ready and have discovered each other, and returns
     them as a `LocalCluster`. The nodes are named `n0`, `n1` and so on. They support durable buckets
     even though they have no data directory, and run `def` tasks in threads, so that mocks work.
+    As in production, a task that a child process couldn't import raises `SettingsError`.
 
     With `async with`, the nodes have the API of the running library, asyncio or trio, and
     `async def` handlers run in your event loop. With `with`, the nodes have the blocking API, and
@@ -110,8 +111,10 @@ class nodes:
         self._policy = policy
         self._has_auth = accounts is not None or policy is not None
 
-        common = (settings or Settings.local()).replace(
-            kv={"require_data_dir": False}, task={"executor": "thread", "schedules": schedules}
+        settings = settings or Settings.local()
+        executor = "thread" if settings.task.executor == "thread" else "test"
+        common = settings.replace(
+            kv={"require_data_dir": False}, task={"executor": executor, "schedules": schedules}
         )
         # Accounts require a cluster with keys, from either a secret or join tokens.
         if self._has_auth and common.secret is None and not uses_tokens(common):

@@ -21,11 +21,19 @@ except ImportError as error:
 
 if TYPE_CHECKING:
     from microos.integrations.django._cache import MicroosCache
+    from microos.integrations.django._cache_lock import CacheLock
     from microos.integrations.django._node import node
     from microos.integrations.django._on_commit import enqueue_on_commit
     from microos.integrations.django._sessions import SessionStore
     from microos.integrations.django._task_backend import MicroosTaskBackend
 
-__all__ = ["MicroosCache", "MicroosTaskBackend", "SessionStore", "enqueue_on_commit", "node"]
+__all__ = [
+    "CacheLock",
+    "MicroosCache",
+    "MicroosTaskBackend",
+    "SessionStore",
+    "enqueue_on_commit",
+    "node",
+]
 
 export_lazily(globals())

@@ -15,7 +15,8 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from fnmatch import fnmatchcase
-from math import inf
+from math import ceil, inf
+from secrets import token_hex
 from typing import Any
 
 from asgiref.sync import sync_to_async
@@ -25,10 +26,12 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.utils.module_loading import import_string
 
 from microos._base import limits
+from microos._base.values.times import to_seconds
 from microos.errors import UnavailableError, UncertainError
 from microos.integrations._buckets import HASHED, hashed, require_usable_name
 from microos.integrations._frameworks import logger
 from microos.integrations._signed_bucket import PAYLOAD_MAX
+from microos.integrations.django._cache_lock import CacheLock
 from microos.integrations.django._signing import signed_bucket
 
 _DEFAULT_BUCKET = "django.cache"
@@ -103,6 +106,56 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
         with self._outage_policy():
             return self._bucket.replace(name, lambda same: same, self._ttl(timeout)) is not None
         return False
+
+    def ttl(self, key: Any, version: int | None = None) -> int | None:
+        """Return the seconds until a key expires: 0 if it is missing, and None if it won't."""
+        with self._outage_policy():
+            seconds = self._bucket.ttl(self._stored_key(key, version))
+            return None if seconds == inf else ceil(seconds)
+        return 0
+
+    def expire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
+        """Like `touch`, but also accept a `timedelta`, and return whether the key exists."""
+        return self.touch(key, to_seconds(timeout), version)
+
+    def lock(
+        self,
+        key: Any,
+        version: int | None = None,
+        timeout: float | None = None,
+        sleep: float = 0.1,
+        blocking: bool = True,
+        blocking_timeout: float | None = None,
+        *,
+        thread_local: bool = True,
+    ) -> CacheLock:
+        """Return a lock like that of django-redis, which is a key that is never evicted.
+
+        Args:
+            key: The lock's key. Deleting it frees the lock.
+            version: The version of the key. Defaults to the cache's `VERSION`.
+            timeout: Seconds after which the lock expires. By default, it lasts until you release
+                it, or for up to 30 seconds after your process has died.
+            sleep: Seconds between attempts to acquire it. Defaults to 0.1.
+            blocking: Whether to wait for it. Defaults to True.
+            blocking_timeout: The most seconds to wait. By default there is no limit.
+            thread_local: Whether only the acquiring thread owns the lock. Defaults to True.
+
+        Raises:
+            ValueError: If `timeout` is negative.
+        """
+        if timeout is not None and not timeout >= 0:
+            raise ValueError(f"a lock's timeout must not be negative, got {timeout}")
+        return CacheLock(
+            bucket=signed_bucket(self._bucket.name),
+            name=self._stored_key(key, version),
+            new_payload=lambda: _payload_of(self.make_key(key, version), token_hex()),
+            timeout=timeout,
+            sleep=sleep,
+            blocking=blocking,
+            blocking_timeout=blocking_timeout,
+            thread_local=thread_local,
+        )
 
     def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
         """Atomically add `delta` to a value, keeping its expiry, and return the result.

@@ -43,11 +43,12 @@ _borrower = threading.local()
 
 def private_settings(project: Settings) -> Settings:
     """Return settings that lead neither to the project's cluster nor to its external engines."""
+    executor = "thread" if project.task.executor == "thread" else "test"
     return Settings.local(
         config=project.config,
         kv={"require_data_dir": False},
         # A child process would use the real database, and miss the test's mocks.
-        task={"executor": "thread", "schedules": False},
+        task={"executor": executor, "schedules": False},
     )
 
 

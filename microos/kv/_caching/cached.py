@@ -123,7 +123,12 @@ class CacheDecorator(Protocol):
 
 
 def cached(
-    *, ttl: float, timeout: float = 30.0, name: str = "", near_cache: bool = False
+    *,
+    ttl: float,
+    timeout: float = 30.0,
+    name: str = "",
+    key: Callable[..., object] | None = None,
+    near_cache: bool = False,
 ) -> CacheDecorator:
     """Return a decorator that caches a function's results cluster-wide.
 
@@ -158,12 +163,15 @@ def cached(
             name, closures and bound methods share results only if they captured the same immutable
             values. Lambdas, and functions that captured any other kind of value, never share
             results, although `invalidate` and `clear` still apply to all workers.
+        key: Takes the function's arguments, with defaults filled in, and returns the value that
+            identifies a result, as in `lambda session, id: id`. By default, all arguments count.
         near_cache: If true, also keep recently used results in this process's memory, and return
             them without any I/O. After `invalidate` or `clear`, other processes may then return the
             old result for up to `kv.near_cache_staleness` seconds. Defaults to False.
 
     Raises:
-        TypeError: If the return type isn't supported. The decorated function also raises
+        TypeError: If the return type isn't supported, or `key` isn't a plain function.
+            The decorated function also raises
             `TypeError` if an argument can't be part of a key, or if the result doesn't match the
             return type.
         ValueError: If `ttl` or `timeout` is not positive.
@@ -186,9 +194,11 @@ def cached(
         if not value > 0.0:
             raise ValueError(f"{argument} must be positive, got {value!r}")
     require_bool("near_cache", near_cache)
+    if key is not None and (not callable(key) or inspect.iscoroutinefunction(key)):
+        raise TypeError(f"key must be a plain function, such as `lambda db, id: id`, got {key!r}")
 
     def decorate(function: Callable[..., Any], /) -> Any:
-        results = _CachedResults(function, name, ttl, timeout, near_cache)
+        results = _CachedResults(function, name, key, ttl, timeout, near_cache)
         if inspect.iscoroutinefunction(function):
             return _wrap_async(function, results)
         return _wrap_blocking(function, results)
@@ -296,7 +306,13 @@ class _CachedResults:
     """The codec, key scheme and per-node caches of one cached function."""
 
     def __init__(
-        self, function: Callable[..., Any], name: str, ttl: float, timeout: float, near_cache: bool
+        self,
+        function: Callable[..., Any],
+        name: str,
+        key: Callable[..., object] | None,
+        ttl: float,
+        timeout: float,
+        near_cache: bool,
     ) -> None:
         if not (name or hasattr(function, "__qualname__")):
             raise TypeError(
@@ -319,13 +335,15 @@ class _CachedResults:
 
         self._function = inspect.unwrap(function)
         self._signature = signature_of(function)
+        self._key = key
         self._ttl = ttl
         self._timeout = timeout
         self._near_cache = near_cache
 
         # A near-cache hit is so cheap that hashing the arguments would dominate it, so memoize the
         # keys. Defaults are part of a key, so a mutable one could make a memoized key go stale.
-        self._may_memoize = near_cache and _has_scalar_defaults(self._signature)
+        # So could a key function, which may read the current tenant or language.
+        self._may_memoize = near_cache and key is None and _has_scalar_defaults(self._signature)
 
         def key_of_call(*args: Any, **kwargs: Any) -> bytes:
             return self.key_of(args, kwargs)
@@ -380,10 +398,13 @@ class _CachedResults:
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
         try:
+            if self._key is not None:
+                return self.prefix + fingerprint([self._key(*bound.args, **bound.kwargs)])
             return self.prefix + fingerprint((bound.args, sorted(bound.kwargs.items())))
         except TypeError as error:
             raise TypeError(
-                f"{self.name}: cannot build a cache key from the arguments: {error}"
+                f"{self.name}: cannot build a cache key from the arguments: {error}; "
+                "`cached(key=...)` can select the parts that identify a result"
             ) from None
 
     def locate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[bytes, _CachingNode]:

@@ -54,6 +54,25 @@ async def test_one_caller_loads_however_the_arguments_are_passed(app: App) -> No
         await load(object())
 
 
+@pytest.mark.parametrize("near_cache", [False, True])
+async def test_a_key_function_decides_which_calls_share_a_result(
+    app: App, near_cache: bool
+) -> None:
+    tenants = ["a"]
+    serial = count()
+
+    @microos.cached(ttl=60.0, key=lambda _, user: (tenants[-1], user), near_cache=near_cache)
+    async def load(session: object, user_id: int = 1) -> int:
+        return next(serial)
+
+    await open_current_node(app)
+    assert [await load(object()), await load(None, user_id=1), await load(None, 2)] == [0, 0, 1]
+    await load.invalidate(None, 1)
+    assert [await load(object()), await load(None, 2)] == [2, 1]
+    tenants.append("b")
+    assert await load(None, 2) == 3
+
+
 @pytest.mark.guarantee("microoscached", "Keys, loads and invalidation")
 async def test_a_hit_equals_a_miss(app: App) -> None:
     @microos.cached(ttl=60.0)

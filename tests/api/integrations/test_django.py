@@ -193,6 +193,47 @@ class TestCache:
         assert (first.get_many(range(300)), second.get("key")) == ({}, 2)
         assert session.exists(session.session_key)
 
+    def test_ttl_and_expire_follow_django_redis(self) -> None:
+        cache = MicroosCache("lifetimes", {})
+        cache.set("key", 1, None)
+        assert (cache.ttl("key"), cache.ttl("missing"), cache.expire("missing", 9)) == (None, 0, 0)
+
+        assert cache.expire("key", timedelta(hours=1))
+        assert 3600 - TIMEOUT <= (cache.ttl("key") or 0) <= 3600
+        assert cache.expire("key", 0)
+        assert (cache.ttl("key"), cache.get("key")) == (0, None)
+
+    def test_a_lock_has_one_owner_until_it_is_released_or_expires(self) -> None:
+        cache = MicroosCache("locks", {})
+        shared = cache.lock("counter:lock", sleep=0.005)
+
+        def count_up() -> None:
+            with shared:
+                cache.set("counter", cache.get("counter", 0) + 1)
+
+        with ThreadPoolExecutor(4) as pool:
+            for job in [pool.submit(copy_context().run, count_up) for _ in range(12)]:
+                job.result()
+        assert (cache.get("counter"), shared.locked()) == (12, False)
+
+        expiring = cache.lock("job", timeout=0.05)
+        assert expiring.acquire(blocking=False)
+        with cache.lock("job", timeout=1000, blocking_timeout=TIMEOUT) as successor:
+            with pytest.raises(microos.LeaseLostError):
+                expiring.release()
+            with pytest.raises(microos.UnavailableError), cache.lock("job", blocking_timeout=0.2):
+                pass
+            assert successor.owned() and not expiring.owned()
+            assert successor.extend(1000) and (cache.ttl("job") or 0) > 1000
+            assert successor.reacquire() and (cache.ttl("job") or 0) <= 1000
+
+    def test_a_lock_without_a_timeout_is_renewed(self) -> None:
+        cache = MicroosCache("renewals", {})
+        with cache.lock("job"):
+            assert cache.ttl("job") in range(1, 31)
+            cache.expire("job", 1000)
+            eventually(lambda: cache.ttl("job") in range(1, 31), "the lock is renewed")
+
     def test_delete_pattern_follows_django_redis(self) -> None:
         cache = MicroosCache("patterns", {"KEY_PREFIX": "[shop]"})
         hashed = ["a" * 2000 + "x", "a" * 2000 + "y", "a\nx"]

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from fastapi import FastAPI, Request
+from anyio import to_thread
+from fastapi import Depends, FastAPI, Request
 from flask import Flask
 from starlette.applications import Starlette
 from starlette.middleware.cors import CORSMiddleware
@@ -21,13 +23,15 @@ from starlette.testclient import TestClient
 import microos
 from microos import blocking
 from microos._base.exceptions import error_from_name
+from microos._kernel.execution.portal import anyio_threads
+from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._kernel.execution.portal.proxy import handle_of
 from microos.integrations.fastapi import BlockingNodeDep, NodeDep, get_node, install
 from microos.integrations.flask import Microos
 from microos.integrations.gunicorn import post_worker_init
 from microos.testing import free_port
 from microos.trace import AsgiTracingMiddleware
-from tests.support.processes import TIMEOUT
+from tests.support.processes import TIMEOUT, eventually
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
@@ -316,3 +320,36 @@ def test_a_flask_worker_survives_an_unreachable_cluster(
     post_worker_init(None)
 
     assert [app.test_client().get(url).status_code for url in ("/health", "/name")] == [200, 503]
+
+
+def holding_the_ledger(node: BlockingNodeDep) -> Iterator[None]:
+    with node.sync.lock("ledger", wait=TIMEOUT):
+        yield
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+@pytest.mark.parametrize(("threads_max", "statuses"), [(1000, {200}), (5, {200, 503})])
+def test_requests_that_wait_for_a_lock_leave_threads_for_its_owner(
+    backend: Any, threads_max: int, statuses: set[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(anyio_threads, "THREADS_MAX", threads_max)
+    app = FastAPI()
+    install(app, settings=SETTINGS)
+
+    @app.get("/", dependencies=[Depends(holding_the_ledger)])
+    def book() -> None: ...
+
+    with TestClient(app, backend=backend) as client, ThreadPoolExecutor(12) as pool:
+        assert client.portal is not None
+        limiter = client.portal.call(to_thread.current_default_thread_limiter)
+        client.portal.call(setattr, limiter, "total_tokens", 2)
+        node = front_ends_of(app.state.microos).node_for_threads
+        with node.sync.lock("ledger"):
+            jobs = [pool.submit(client.get, "/") for _ in range(12)]
+            eventually(
+                lambda: len(node.sync.waiters("ledger")) == 12 or any(job.done() for job in jobs),
+                "the requests are waiting",
+            )
+
+        assert {job.result().status_code for job in jobs} == statuses
+        assert limiter.total_tokens == 2

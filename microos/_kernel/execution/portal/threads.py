@@ -17,7 +17,7 @@ from contextvars import ContextVar, copy_context
 from functools import partial
 from inspect import iscoroutinefunction
 from math import inf
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple, NoReturn, Protocol
 
 import trio
@@ -34,6 +34,7 @@ from microos._kernel.execution.handle import (
     runs_in_caller,
 )
 from microos._kernel.execution.portal.activity import current_activity
+from microos._kernel.execution.portal.anyio_threads import outside_thread_limit
 from microos._kernel.execution.portal.portal import (
     CANCELLED,
     Portal,
@@ -56,6 +57,9 @@ RESPONSE_TIMEOUT = 10.0
 
 _NO_TIMEOUT = -1
 """The timeout with which `Lock.acquire` waits indefinitely."""
+
+BRIEF_WAIT = 0.02
+"""Seconds for which a thread waits for a lock before it makes room in its pool."""
 
 STUCK_AFTER = 10.0
 """A handler that is still running this many seconds after its deadline is considered stuck."""
@@ -510,8 +514,11 @@ class ThreadBlock(HeldBlock):
         if job is not None and isinstance(held, PortalRequest):
             job.begin(held)
         try:
-            return self._updates.get()
-        except BaseException:  # KeyboardInterrupt
+            with suppress(Empty):
+                return self._updates.get(timeout=BRIEF_WAIT)
+            with outside_thread_limit():
+                return self._updates.get()
+        except BaseException:  # Too many threads are waiting, or this is a `KeyboardInterrupt`.
             held.cancel()
             raise
         finally:
