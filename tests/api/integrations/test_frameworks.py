@@ -328,7 +328,7 @@ def holding_the_ledger(node: BlockingNodeDep) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
-@pytest.mark.parametrize(("threads_max", "statuses"), [(1000, {200}), (5, {200, 503})])
+@pytest.mark.parametrize(("threads_max", "statuses"), [(1000, {200}), (5, {200, 429})])
 def test_requests_that_wait_for_a_lock_leave_threads_for_its_owner(
     backend: Any, threads_max: int, statuses: set[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
