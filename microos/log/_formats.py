@@ -11,6 +11,7 @@ Source: Elastic Common Schema 1.6, as written by the ecs-logging library.
 from __future__ import annotations
 
 import logging
+import threading
 import time
 from collections.abc import Mapping
 from typing import Any
@@ -103,10 +104,17 @@ def to_logging_record(entry: LogRecord) -> logging.LogRecord:
     return record
 
 
+class _Snapshot(logging.LogRecord):
+    """A copy of a record, which only the threads of our own outputs share."""
+
+    __slots__ = ("lock",)
+    lock: threading.Lock
+
+
 def snapshot_record(record: logging.LogRecord) -> logging.LogRecord:
     """Snapshot a record, so that the application can't mutate its values while it is queued."""
     message: Any = record.msg
-    if type(message) is StructuredMessage:
+    if type(message) is StructuredMessage and not record.exc_info:
         for value in message.fields.values():
             if type(value) not in IMMUTABLE:
                 break
@@ -115,7 +123,8 @@ def snapshot_record(record: logging.LogRecord) -> logging.LogRecord:
     event = message_of(record)
     fields = {key: snapshot_value(value) for key, value in event.fields.items()}
     # Copy the record manually, because the `copy` module doesn't work during interpreter shutdown.
-    copied = object.__new__(logging.LogRecord)
+    copied = object.__new__(_Snapshot)
+    copied.lock = threading.Lock()
     copied.__dict__ = {**record.__dict__, "msg": StructuredMessage(event.text, fields), "args": ()}
     return copied
 
@@ -236,6 +245,10 @@ def tracebacks_of(record: logging.LogRecord) -> list[str]:
     """Return a record's formatted traceback and stack, if it has them."""
     traces = []
     if record.exc_info and record.exc_info[0] is not None:
+        if isinstance(record, _Snapshot):
+            # A traceback costs more than a request, so one for each output would feed an overload.
+            with record.lock:
+                record.exc_text = record.exc_text or _formatter.formatException(record.exc_info)
         traces.append(record.exc_text or _formatter.formatException(record.exc_info))
     if record.stack_info:
         traces.append(record.stack_info)

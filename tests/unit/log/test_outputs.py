@@ -9,13 +9,14 @@ import resource
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from unittest.mock import Mock, call
 
 import pytest
 
 from microos._base.telemetry.background_sender import flush
 from microos.log._file import RotatingLogFile
 from microos.log._formats import EcsFormatter
-from microos.log._output import DAY, LogOutput, StandardStream
+from microos.log._output import DAY, BackgroundHandler, LogOutput, StandardStream
 
 
 def console(path: Path) -> StandardStream:
@@ -66,6 +67,24 @@ def test_every_output_has_all_lines_or_reports_how_many_were_dropped(
         *("c", "d"),
     ]
     assert lines[3]["labels.count"] == "2"
+
+
+def test_a_traceback_is_formatted_once_for_all_outputs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    format_exception = Mock(return_value="the traceback")
+    monkeypatch.setattr(logging.Formatter, "formatException", format_exception)
+    paths = [tmp_path / "first", tmp_path / "second"]
+    handler = BackgroundHandler([LogOutput(EcsFormatter({}), file(path)) for path in paths])
+    failure = (ValueError, ValueError(), None)
+    record = logging.LogRecord("shop", logging.ERROR, "", 0, "failed", (), failure)
+
+    handler.emit(record)
+    handler.stop()
+
+    assert all("the traceback" in path.read_text() for path in paths)
+    assert format_exception.call_args_list.count(call(failure)) == 1
+    assert record.exc_text is None  # The application's handlers may format it differently.
 
 
 def test_log_files_are_private(tmp_path: Path) -> None:
