@@ -11,7 +11,7 @@
 #   make sim [SEEDS=n START=m] [LAYER=cores|node|streams] [SEED=n]    simulation runs; SEED replays one
 #   make sim LAYER=node FAULT=operator SECONDS=60    only runs with this kind of fault, 60 s each
 #   make chaos [SECONDS=n SEED=n TOPOLOGY=embedded|dedicated]    real processes under faults; checks safety and liveness
-#   make soak [MINUTES=60]            the example shop under load, restarts and kills; checks for leaks and lost orders
+#   make soak [MINUTES=60 CORES=n]    the example shop under load and faults; finds lost work and leaks (LEAK=1 plants one)
 #   make fuzz [MINUTES=n SEED=n]      fuzzes all decoders, cores and file readers
 #   make bench                        the benchmarks in benchmarks/, one table each
 #   make chart                        measures microos against its peers, and updates the README's speed table and the comparison
@@ -170,7 +170,7 @@ chaos: $(READY)
 	$(BIN)/python -m tests.system.chaos $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED)) $(if $(TOPOLOGY),--topology $(TOPOLOGY))
 
 soak: $(READY)
-	$(BIN)/python -m tests.system.soak $(if $(MINUTES),--minutes $(MINUTES))
+	$(BIN)/python -m tests.system.soak $(if $(MINUTES),--minutes $(MINUTES)) $(if $(CORES),--cores $(CORES)) $(if $(LEAK),--leak)
 
 fuzz: $(READY)
 	$(BIN)/python -m tests.security.fuzz $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))

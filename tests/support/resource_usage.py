@@ -59,6 +59,20 @@ def descriptors(pid: int) -> int:
         raise ProcessLookupError(pid) from error
 
 
+def cpu_time(pid: int) -> float:
+    """Return the seconds of CPU time that a process has used.
+
+    Raises:
+        ProcessLookupError: If it has exited.
+    """
+    try:
+        fields = (PROC / str(pid) / "stat").read_bytes().rpartition(b")")[2].split()
+    except OSError as error:
+        raise ProcessLookupError(pid) from error
+    user, kernel = map(int, fields[11:13])
+    return (user + kernel) / os.sysconf("SC_CLK_TCK")
+
+
 def size_of(directory: Path) -> int:
     """Return the total size of the files below a directory, in bytes."""
     size = 0

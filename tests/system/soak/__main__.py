@@ -4,15 +4,9 @@
     customers ─ HTTP ───┼─▶ second   two recycled workers
                         └─▶ third    two recycled workers
 
-Each server is a uvicorn with a data directory. Its workers run `app.py`, and form the cluster
-themselves. Every five minutes, the Raft leader's server is killed, the restartable servers are
-restarted one after another, and a worker, an agent and a follower's server are killed. If the
-steady server has the leader, it is first suspended until it loses that role. `verdict.py` says what
-must hold at the end.
-
-The samples, the result and the logs are left in `build/soak`. A run of at least an hour also saves
-its result in `benchmarks/results` and its chart in `docs/images`. Much shorter runs usually fail,
-because buffers are still filling. The measurements come from /proc, so this needs Linux.
+Each server is a uvicorn with a data directory, an agent and a task runner. Its workers run
+`app.py`. `run.py` injects the faults, and `verdict.py` says what must hold at the end.
+`docs/internals/soak-test.md` explains the method, and where the results go.
 """
 
 from __future__ import annotations
@@ -23,6 +17,7 @@ import platform
 import shutil
 import signal
 import sys
+from math import inf
 from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
@@ -32,12 +27,15 @@ import msgspec
 import microos
 from microos._base import limits
 from tests.support import resource_usage as system
-from tests.system.soak import chart, cluster, load, records
+from tests.system.soak import chart, cluster, load, probe, records
 from tests.system.soak.cluster import ROOT
 from tests.system.soak.run import soak
 from tests.system.soak.verdict import Run
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+SAVED_FROM = {"soak": 60, "soak_1_core": 20, "soak_leak": 20}
+"""The minutes from which each kind of run replaces its saved result."""
 
 
 def main() -> int:
@@ -47,14 +45,23 @@ def main() -> int:
     add = parser.add_argument
     add("--minutes", type=float, default=60.0, help="how long the load runs (default: 60)")
     add("--rate", type=float, default=10.0, help="requests per second (default: 10)")
-    add("--port", type=int, default=14100, help="the first of 30 ports (default: 14100)")
-    add("--folder", type=Path, default=ROOT / "build/soak", help="where to put samples and logs")
+    add("--port", type=int, default=14100, help="the first of 61 ports (default: 14100)")
+    add("--cores", type=int, help="confine everything, including the load, to this many cores")
+    add("--leak", action="store_true", help="plant a leak in a worker, which must fail the test")
+    add("--folder", type=Path, help="where to put samples and logs (default: build/soak*)")
     add("--check", type=Path, metavar="FILE", help="only judge and plot the samples in this file")
     options = parser.parse_args()
-    samples: Path = options.check or options.folder.resolve() / "samples.jsonl"
+    folder = options.folder or ROOT / "build" / run_name(options.cores, has_leak=options.leak)
+    samples: Path = options.check or folder.resolve() / "samples.jsonl"
     if not options.check:
-        if not system.PROC.is_dir():
-            parser.error("the soak test needs Linux, because it reads /proc")
+        if not (system.PROC.is_dir() and probe.is_supported()):
+            parser.error("the soak test needs Linux with glibc 2.33 or later, to measure memory")
+        if sys.platform == "linux" and options.cores is not None:
+            available = sorted(os.sched_getaffinity(0))
+            if not 1 <= options.cores <= len(available):
+                parser.error(f"--cores must be between 1 and {len(available)}")
+            # Every thread and process that we start inherits this.
+            os.sched_setaffinity(0, available[-options.cores :])
         file_system = system.file_system(samples.parent)
         if file_system in system.IN_MEMORY:
             parser.error(f"{samples.parent} is on {file_system}; choose a --folder on a real disk")
@@ -63,17 +70,23 @@ def main() -> int:
         samples.write_bytes(b"")
         for number in STOP_SIGNALS:
             signal.signal(number, _interrupt)
-        soak(_setup(options.minutes, options.rate, file_system), samples, options.port)
+        soak(_setup(options, file_system), samples, options.port)
 
     run = Run(records.read(samples))
     report = run.report()
     print(report, end="")
     samples.with_name("soak.txt").write_text(report, encoding="utf-8")
     samples.with_name("soak.svg").write_text(chart.render(run), encoding="utf-8")
-    if run.setup.minutes >= 60 and run.books is not None:
-        shutil.copy(samples.with_name("soak.txt"), ROOT / "benchmarks/results")
-        shutil.copy(samples.with_name("soak.svg"), ROOT / "docs/images")
+    name = run_name(run.setup.cores, has_leak=run.setup.has_leak)
+    if run.books is not None and run.setup.minutes >= SAVED_FROM.get(name, inf):
+        shutil.copy(samples.with_name("soak.txt"), ROOT / f"benchmarks/results/{name}.txt")
+        if name == "soak":
+            shutil.copy(samples.with_name("soak.svg"), ROOT / "docs/images")
     return 1 if run.failures() else 0
+
+
+def run_name(cores: int | None, *, has_leak: bool) -> str:
+    return "soak" + (f"_{cores}_core" if cores else "") + ("_leak" if has_leak else "")
 
 
 def _interrupt(number: int, frame: object) -> None:
@@ -83,7 +96,7 @@ def _interrupt(number: int, frame: object) -> None:
     sys.exit(128 + number)
 
 
-def _setup(minutes: float, rate: float, file_system: str) -> records.Setup:
+def _setup(options: argparse.Namespace, file_system: str) -> records.Setup:
     settings = msgspec.structs.asdict(microos.Settings.local())
     defaults = SimpleNamespace(**settings, limits=limits)
     shortened = [
@@ -96,11 +109,16 @@ def _setup(minutes: float, rate: float, file_system: str) -> records.Setup:
         f"the shop's review mail is sent after {load.REVIEW_DELAY} s (default three days)",
         f"the shop's reservations are settled after {load.RESERVATION_AGE} s (default nightly)",
     ]
+    cores = f"{os.cpu_count()} cores"
+    if options.cores:
+        cores = f"confined to {options.cores} of {cores}"
     environment = (
         f"microos {microos.__version__}, Python {platform.python_version()}, "
-        f"{platform.system()}, {os.cpu_count()} cores, data directories on {file_system}"
+        f"{platform.system()}, {cores}, data directories on {file_system}"
     )
-    return records.Setup(minutes, rate, environment, shortened)
+    return records.Setup(
+        options.minutes, options.rate, environment, shortened, options.cores, options.leak
+    )
 
 
 if __name__ == "__main__":

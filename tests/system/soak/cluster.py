@@ -1,4 +1,4 @@
-"""The shop's processes: three uvicorn servers, whose workers form the cluster themselves."""
+"""The shop's processes: three uvicorn servers, whose agents form the cluster, and a canary."""
 
 from __future__ import annotations
 
@@ -18,14 +18,15 @@ from microos.errors import MicroosError
 from tests.support import resource_usage as system
 from tests.support.processes import Process, eventually
 from tests.support.tuning import tuned_environment
+from tests.system.soak import probe
 from tests.system.soak.records import STEADY, Role, Usage
 
 CLUSTER = "soak"
 ROOT = Path(__file__).parents[3]
 
-SERVICES = ("orders", "stock", "mail")
+SERVICES = ("orders", "stock", "payment", "mail", "office")
 
-PORTS = 10
+PORTS = 20
 """The ports of one server: one for HTTP, and the rest for its nodes."""
 
 WORKER_REQUESTS = 200
@@ -41,6 +42,7 @@ SHORTENED = {
     "kv.tombstone_window": 300,
     "gossip.reconnect_timeout": 600,
     "limits.INSTANCE_CHANGES_MAX": 500,
+    "limits.KV_DURABLE_CHANGES": 4096,
     "limits.LOG_RECENT_MAX": 200,
 }
 """The settings and limits whose defaults would keep memory growing after half an hour."""
@@ -71,8 +73,14 @@ class Server(Process):
             "MICROOS_DATA_DIR": str(folder / name),
             # The servers share an IP address, so one of them could otherwise hold a key's majority.
             "MICROOS_RING__ZONE": name,
+            "SHOP_DIRECTORY": str(folder / name),
             "SHOP_LOG_FILE": str(folder / "logs" / f"{name}.json"),
         }
+        self.probes = folder / "probes"
+        if name == STEADY:
+            startup = Path(__file__).with_name("startup")
+            own["PYTHONPATH"] = f"{startup}{os.pathsep}{environment['PYTHONPATH']}"
+            own["SOAK_PROBES"] = str(self.probes)
         super().__init__(name, port + 1, folder, options, {**environment, **own}, CLUSTER)
         self.http_port = port
         self.worker_count = workers
@@ -117,33 +125,51 @@ class Server(Process):
         """Return the agent, or None while it is being replaced."""
         return listener_pid(self.data / NAME)
 
+    def runners(self) -> list[int]:
+        return [each.pid for each in live_processes(self.data) if each.role == "runner"]
+
     def workers(self) -> list[int]:
         """Return the process IDs of uvicorn's workers."""
         return [pid for pid in system.descendants(self.pid) if _is_worker(pid)]
 
     def usage(self) -> list[Usage]:
         """Measure each of the server's processes."""
-        agent_pid = self.agent_pid()
-        measured = []
+        roles: dict[int, Role] = {self.pid: "supervisor"}
+        for pid in system.descendants(self.pid):
+            roles[pid] = "worker" if _is_worker(pid) else "helper"
         # The agent and the task runner lose their parent when it is recycled.
-        roots = [self.pid, *(each.pid for each in live_processes(self.data) if each.is_companion)]
-        for pid in {pid for root in roots for pid in (root, *system.descendants(root))}:
+        for process in live_processes(self.data):
+            if process.role == "agent":
+                roles[process.pid] = "agent"
+            elif process.role == "runner":
+                roles[process.pid] = "runner"
+                for pid in system.descendants(process.pid):
+                    # The fork server and the keepers have no threads, and therefore no probe.
+                    roles[pid] = "task child" if probe.read(self.probes, pid) else "helper"
+
+        measured = []
+        for pid, role in roles.items():
             with suppress(ProcessLookupError):
-                role = self._role(pid, agent_pid)
                 memory, rss = system.memory(pid)
-                measured.append(Usage(pid, self.name, role, memory, rss, system.descriptors(pid)))
+                descriptors = system.descriptors(pid)
+                cpu = system.cpu_time(pid)
+                heap = probe.read(self.probes, pid)
+                measured.append(Usage(pid, self.name, role, memory, rss, descriptors, heap, cpu))
         return measured
 
-    def _role(self, pid: int, agent_pid: int | None) -> Role:
-        if pid == self.pid:
-            return "supervisor"
-        if pid == agent_pid:
-            return "agent"
-        if _is_worker(pid):
-            return "worker"
-        if b"microos-runner-" in system.command_line(pid):
-            return "task child"
-        return "helper"
+
+class Canary(Process):
+    """A client that runs `canary.py`."""
+
+    def spawn(self, options: Sequence[str | Path], log: IO[bytes]) -> subprocess.Popen[bytes]:
+        own = {"MICROOS_CLIENT": "true", "MICROOS_BIND": self.address}
+        return subprocess.Popen(
+            [Path(sys.executable).with_name("microos"), "run", "tests.system.soak.canary:service"],
+            env={**os.environ, **self._environment, **own},
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+        )
 
 
 def _is_worker(pid: int) -> bool:
@@ -151,18 +177,24 @@ def _is_worker(pid: int) -> bool:
 
 
 class Shop:
-    """The three servers, which use `3 * PORTS` ports, beginning with `port`."""
+    """The three servers and the canary, which use `3 * PORTS + 1` ports, beginning with `port`."""
 
     def __init__(self, folder: Path, port: int) -> None:
         self.logs = folder / "logs"
         self.sent_mails = folder / "sent-mails.txt"
+        self.exports = folder / "exports.jsonl"
         ports = [port, port + PORTS, port + 2 * PORTS]
         environment = tuned_environment(SHORTENED)
-        environment["PYTHONPATH"] += f"{os.pathsep}{ROOT / 'examples' / 'shop'}"
+        environment["PYTHONPATH"] += f"{os.pathsep}{ROOT}{os.pathsep}{ROOT / 'examples' / 'shop'}"
         environment |= {
             "MICROOS_CLUSTER": CLUSTER,
             "MICROOS_SEEDS": ",".join(f"127.0.0.1:{first + 1}" for first in ports),
             "MICROOS_SECRET": generate_secret(),
+            # With one child for each CPU, a long task could hold up all of a server's mail.
+            "MICROOS_TASK__PROCESSES": "3",
+            # Replacing the children would hide a leak.
+            "MICROOS_TASK__MAX_TASKS_PER_CHILD": "1000000",
+            "SHOP_EXPORTS": str(self.exports),
             "SHOP_DATABASE": f"sqlite:///{folder / 'shop.db'}",
             "SHOP_SENT_MAILS": str(self.sent_mails),
         }
@@ -176,8 +208,10 @@ class Shop:
             Server("third", ports[2], folder, environment, workers=2, options=recycling),
         ]
         self.all = [self.steady, *self.restartable]
+        self.canary = Canary("canary", port + 3 * PORTS, folder, (), environment, CLUSTER)
 
     def end(self) -> None:
+        self.canary.end()
         for server in self.all:
             server.end()
 

@@ -15,8 +15,18 @@ STEADY = "steady"
 SQLITE_CACHE = 64
 """The size in KiB of the page cache of each connection to the shop's database."""
 
-Role = Literal["supervisor", "agent", "worker", "task child", "helper"]
-"""What a process is. A `helper` is any other, such as the task runner or its fork server."""
+SAMPLE_INTERVAL = 10.0
+
+SHIPPING_TIME = 0.5
+"""Seconds that the last step of a checkout takes."""
+
+CANARY_VERSION = "2.0"
+
+Role = Literal["supervisor", "agent", "worker", "runner", "task child", "helper"]
+"""What a process is. A `helper` is any other, such as a fork server or a child's keeper."""
+
+Expectation = Literal["completed", "declined", "cancelled", "uncertain"]
+"""How a checkout must end, given what its customer was told."""
 
 
 class Setup(msgspec.Struct, frozen=True, tag="setup"):
@@ -26,6 +36,20 @@ class Setup(msgspec.Struct, frozen=True, tag="setup"):
     rate: float
     environment: str
     shortened: list[str]
+    cores: int | None = None
+    """The number of cores to which everything was confined, if it was."""
+    has_leak: bool = False
+
+
+class Heap(msgspec.Struct, frozen=True, array_like=True):
+    """The live memory of one process."""
+
+    blocks: int
+    """The number of blocks that Python has allocated."""
+    malloc: int
+    """The bytes in use by `malloc`, which serves libraries and Python's large objects."""
+    pause: float
+    """Milliseconds of CPU time that this measurement took."""
 
 
 class Usage(msgspec.Struct, frozen=True, array_like=True):
@@ -41,6 +65,20 @@ class Usage(msgspec.Struct, frozen=True, array_like=True):
     """
     rss: int
     descriptors: int
+    heap: Heap | None = None
+    """Only known for those of the steady server's processes that have threads."""
+    cpu: float = 0.0
+    """The seconds of CPU time since it started."""
+
+
+class FailedRequest(msgspec.Struct, frozen=True):
+    start: float
+    end: float
+    action: str
+    server: str
+    kind: str
+    """The HTTP status and the error's cause, without anything that varies between requests."""
+    detail: str
 
 
 class Sample(msgspec.Struct, frozen=True, tag="sample"):
@@ -54,7 +92,7 @@ class Sample(msgspec.Struct, frozen=True, tag="sample"):
     """The size in bytes of all log files."""
     latencies: list[float]
     """Milliseconds from when each request was due until it succeeded or failed."""
-    errors: list[str]
+    errors: list[FailedRequest]
     calibration: float
     """Milliseconds of CPU time that a fixed loop took, which measures the machine's speed."""
 
@@ -65,6 +103,18 @@ class Fault(msgspec.Struct, frozen=True, tag="fault"):
     victim: str
     in_flight: int = 0
     """The number of unanswered requests at the moment of a kill."""
+
+
+class Recovery(msgspec.Struct, frozen=True, tag="recovery"):
+    """The cluster is healthy again after the latest fault."""
+
+    time: float
+
+
+class Leak(msgspec.Struct, frozen=True, tag="leak"):
+    """Where the leak was planted. The report mentions this, but the verdict ignores it."""
+
+    pid: int
 
 
 class Problem(msgspec.Struct, frozen=True, tag="problem"):
@@ -81,6 +131,30 @@ class Purchase(msgspec.Struct, frozen=True, array_like=True):
     count: int
 
 
+class Checkout(msgspec.Struct, frozen=True):
+    """What has become of a checkout. A refund undoes `is_paid`, and a recall `is_shipped`."""
+
+    state: str
+    is_paid: bool
+    is_shipped: bool
+    was_charged: bool
+
+    @property
+    def is_settled(self) -> bool:
+        if self.state in ("failed", "cancelled"):
+            return not self.is_paid and not self.is_shipped
+        return self.state in ("succeeded", "unknown") and self.is_paid == self.is_shipped
+
+
+class Export(msgspec.Struct, frozen=True):
+    """A long task that has run to its end."""
+
+    id: str
+    attempt: int
+    outlived: int
+    """How many of its server's workers exited during that attempt."""
+
+
 class Books(msgspec.Struct, frozen=True, tag="books"):
     """What the customers were told, and what the shop holds after the load has stopped."""
 
@@ -92,9 +166,18 @@ class Books(msgspec.Struct, frozen=True, tag="books"):
     """How far the stock of each item has dropped."""
     mails: list[str]
     """The IDs of the mail tasks that have run."""
+    expected_checkouts: dict[str, Expectation]
+    checkouts: dict[str, Checkout]
+    leftovers: list[str]
+    """The orders that were paid or shipped without a checkout, or after it was settled."""
+    acknowledged_exports: list[str]
+    exports: list[Export]
+    written_keys: dict[str, str]
+    """The in-memory keys whose writes were acknowledged, and their values."""
+    read_keys: dict[str, str | None]
 
 
-Record = Setup | Sample | Fault | Problem | Books
+Record = Setup | Sample | Fault | Recovery | Leak | Problem | Books
 
 
 def mail_ids(order_id: str) -> set[str]:
@@ -117,8 +200,8 @@ class Journal:
     def add(self, record: Record) -> None:
         with self._lock, self._path.open("ab") as file:
             file.write(msgspec.json.encode(record) + b"\n")
-        if isinstance(record, Fault | Problem):
-            print(record, flush=True)
+        if isinstance(record, Fault | Recovery | Problem):
+            print(time.strftime("%X"), record, flush=True)
 
 
 def read(path: Path) -> list[Record]:

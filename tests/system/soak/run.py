@@ -14,17 +14,38 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from microos.errors import MicroosError
 from tests.support import resource_usage as system
-from tests.support.processes import eventually
+from tests.support.processes import eventually, persistently
+from tests.system.soak import load, probe
 from tests.system.soak.cluster import RECOVERY_TIMEOUT, Server, Shop
 from tests.system.soak.load import Bookkeeper, Customers, RequestFailedError
-from tests.system.soak.records import Fault, Journal, Problem, Sample, Setup
-from tests.system.soak.verdict import CYCLE, SAMPLE_INTERVAL
+from tests.system.soak.records import (
+    CANARY_VERSION,
+    SAMPLE_INTERVAL,
+    Fault,
+    Journal,
+    Leak,
+    Problem,
+    Recovery,
+    Sample,
+    Setup,
+)
+from tests.system.soak.verdict import CYCLE
 
 RECONCILE_INTERVAL = 3.0
 
 FAULT_INTERVAL = CYCLE / 4
 """Seconds from one of the four faults to the next."""
+
+CANARY_INTERVAL = 1800.0
+CANARY_SHARE = 0.2
+
+CALLS_AFTER_ROLLBACK = 50
+"""If the canary still had its share, it would almost certainly get one of this many calls."""
+
+FINISH_TIMEOUT = 600.0
+"""Seconds for the work that remains after the load, which may include a backlog of long tasks."""
 
 DRAIN_TIME = 1.0
 """Seconds between taking a server out of the load balancer and stopping it."""
@@ -38,29 +59,69 @@ class Faults:
         self._customers = customers
         self._journal = journal
         # Restarts would hide a leak, so these two of the steady server's workers are left alone.
-        self._spared = set(shop.steady.workers()[:2])
+        self.spared = set(shop.steady.workers()[:2])
+        self._canary_due = 0.0
 
     def run(self, seconds: float) -> None:
         faults = itertools.cycle(
             [self._kill_leader, self._restart_all, self._kill_workers, self._kill_follower]
         )
         due = FAULT_INTERVAL / 2
-        while due < seconds:
+        while max(due, self._journal.now()) < seconds:
             time.sleep(max(0.0, due - self._journal.now()))
             try:
                 self._restart_crashed()
                 next(faults)()
-            except (AssertionError, OSError, subprocess.TimeoutExpired) as error:
+                if self._journal.now() >= self._canary_due:
+                    self._canary_due += CANARY_INTERVAL
+                    self._release_canary()
+            except (AssertionError, MicroosError, OSError, subprocess.TimeoutExpired) as error:
                 self._report(str(error))
-            due = max(due + FAULT_INTERVAL, self._journal.now())
+            due += FAULT_INTERVAL
         time.sleep(max(0.0, seconds - self._journal.now()))
         self._restart_crashed()
 
     def _report(self, what: str) -> None:
         self._journal.add(Problem(self._journal.now(), what))
 
-    def _record(self, kind: str, victim: str, in_flight: int = 0) -> None:
-        self._journal.add(Fault(self._journal.now(), kind, victim, in_flight))
+    def _record(self, kind: str, victim: str) -> None:
+        self._journal.add(Fault(self._journal.now(), kind, victim))
+
+    def _interrupt(self, kind: str, server: Server, kill: Callable[[], None]) -> None:
+        began = self._journal.now()  # Requests fail before `kill` returns.
+        self._journal.add(Fault(began, kind, server.name, self._customers.interrupt(kill)))
+
+    def _recover(self) -> None:
+        self._shop.wait_until_healthy()
+        self._journal.add(Recovery(self._journal.now()))
+
+    def _release_canary(self) -> None:
+        steady = self._shop.steady
+        canary = self._shop.canary
+
+        def split(shares: dict[str, float]) -> None:
+            route = partial(steady.ask, "route", service="stock", shares=shares)
+            persistently(route, "the traffic split is stored")
+
+        def is_rolled_back() -> bool:
+            return [each["share"] for each in steady.ask("routes", service="stock")] == ["0%"]
+
+        def is_avoided() -> bool:
+            call = partial(steady.ask, "call", endpoint="stock.products")
+            return all(call() for _ in range(CALLS_AFTER_ROLLBACK))
+
+        self._record("bad canary", canary.name)
+        split({CANARY_VERSION: CANARY_SHARE})
+        canary.start()
+        try:
+            eventually(is_rolled_back, "the canary is rolled back", timeout=RECOVERY_TIMEOUT)
+            self._record("canary rollback", canary.name)
+            eventually(is_avoided, "the canary gets no more calls")
+            canary.terminate(RECOVERY_TIMEOUT)
+        finally:
+            canary.end()
+        self._recover()
+        split({})
 
     def _restart_crashed(self) -> None:
         for server in self._shop.all:
@@ -72,7 +133,7 @@ class Faults:
     def _start(self, server: Server) -> None:
         server.start()
         server.is_draining = False
-        self._shop.wait_until_healthy()
+        self._recover()
 
     def _restart_all(self) -> None:
         for server in self._shop.restartable:
@@ -98,7 +159,7 @@ class Faults:
         while (leader := self._shop.leader()) is self._shop.steady:
             self._record("leader pause", leader.name)
             self._shop.depose_steady()
-            self._shop.wait_until_healthy()
+            self._recover()
         self._kill("leader kill", leader)
 
     def _kill_follower(self) -> None:
@@ -108,21 +169,23 @@ class Faults:
 
     def _kill(self, kind: str, server: Server) -> None:
         """Kill a server with all of its workers, as if its machine had crashed."""
-        self._record(kind, server.name, self._customers.interrupt(server.kill))
+        self._interrupt(kind, server, server.kill)
         self._start(server)
 
     def _kill_workers(self) -> None:
-        """Kill a sibling of the spared workers, and another server's agent."""
+        """Kill a sibling of the spared workers, and another server's agent and task runner."""
         self._kill_worker("worker kill", self._shop.steady, self._expendable_worker())
         server = random.choice(self._shop.restartable)
         agent_pid = eventually(server.agent_pid, "an agent holds the directory")
         assert agent_pid is not None
         self._kill_worker("agent kill", server, agent_pid)
+        runners = eventually(server.runners, "a task runner is running", timeout=RECOVERY_TIMEOUT)
+        self._kill_worker("runner kill", server, runners[0])
 
     def _kill_worker(self, kind: str, server: Server, pid: int) -> None:
         with suppress(ProcessLookupError):  # It may have just been recycled.
             kill = partial(os.kill, pid, signal.SIGKILL)
-            self._record(kind, server.name, self._customers.interrupt(kill))
+            self._interrupt(kind, server, kill)
         self._wait_until_replaced(server, {pid})
 
     def _wait_until_replaced(self, server: Server, pids: set[int]) -> None:
@@ -131,11 +194,11 @@ class Faults:
             return pids.isdisjoint(server.workers())
 
         eventually(are_gone, "the old workers have exited", timeout=RECOVERY_TIMEOUT)
-        self._shop.wait_until_healthy()
+        self._recover()
 
     def _expendable_worker(self) -> int:
         def expendable() -> set[int]:
-            return set(self._shop.steady.workers()) - self._spared
+            return set(self._shop.steady.workers()) - self.spared
 
         return eventually(expendable, "the steady server has a third worker").pop()
 
@@ -145,13 +208,15 @@ def soak(setup: Setup, samples: Path, port: int) -> None:
     shop = Shop(samples.parent / "shop", port)
     shop.logs.mkdir(parents=True)
     shop.sent_mails.touch()
+    shop.exports.touch()
+    shop.steady.probes.mkdir()
     customers = Customers(shop.all)
-    bookkeeper = Bookkeeper(shop.steady, shop.sent_mails)
+    bookkeeper = Bookkeeper(shop, customers)
     stopping = threading.Event()
 
     def is_serving() -> bool:
         with suppress(OSError, RequestFailedError):
-            return bool(customers.request("/products"))
+            return bool(customers.request("GET", "/products"))
         return False
 
     def sample() -> None:
@@ -164,14 +229,14 @@ def soak(setup: Setup, samples: Path, port: int) -> None:
         calibration = system.time_fixed_loop()
         journal.add(Sample(journal.now(), processes, disk, logged, latencies, errors, calibration))
 
-    def repeat(measurement: Callable[[], object], interval: float) -> None:
+    def repeat(job: Callable[[], object], interval: float) -> None:
         while not stopping.wait(interval):
             try:
-                measurement()
+                job()
             except Exception as error:
                 # Faults break measurements too. The verdict notices lasting gaps.
                 print(
-                    f"{journal.now():.0f} s: will retry {measurement.__name__}: {error!r}",
+                    f"{journal.now():.0f} s: will retry {job.__name__}: {error!r}",
                     flush=True,
                 )
 
@@ -179,6 +244,8 @@ def soak(setup: Setup, samples: Path, port: int) -> None:
         for server in shop.all:
             server.start()
         shop.wait_until_healthy()
+        for server in shop.all:
+            eventually(server.runners, "the task runner has started", timeout=RECOVERY_TIMEOUT)
         bookkeeper.open_shop()
         eventually(is_serving, "the shop serves requests", timeout=RECOVERY_TIMEOUT)
         customers.sign_up()
@@ -187,13 +254,23 @@ def soak(setup: Setup, samples: Path, port: int) -> None:
         journal.add(setup)
         jobs: list[Callable[[], None]] = [
             partial(customers.run, setup.rate, stopping),
+            partial(repeat, customers.send_checkout, load.CHECKOUT_INTERVAL),
+            partial(repeat, customers.send_note, load.NOTE_INTERVAL),
+            partial(repeat, customers.send_export, load.EXPORT_INTERVAL),
             partial(repeat, sample, SAMPLE_INTERVAL),
             partial(repeat, bookkeeper.reconcile, RECONCILE_INTERVAL),
+            partial(repeat, bookkeeper.settle_checkouts, RECONCILE_INTERVAL),
+            partial(repeat, bookkeeper.read_notes, SAMPLE_INTERVAL),
         ]
         threads = [threading.Thread(target=job, daemon=True) for job in jobs]
         for thread in threads:
             thread.start()
-        Faults(shop, customers, journal).run(60 * setup.minutes)
+        faults = Faults(shop, customers, journal)
+        if setup.has_leak:
+            pid = min(faults.spared)
+            probe.plant_leak(shop.steady.probes, pid)
+            journal.add(Leak(pid))
+        faults.run(60 * setup.minutes)
         stopping.set()
         for thread in threads:
             thread.join()
@@ -201,9 +278,8 @@ def soak(setup: Setup, samples: Path, port: int) -> None:
         sample()
 
         with suppress(AssertionError):  # The books show what is missing.
-            eventually(bookkeeper.reconcile, "all orders are settled", timeout=RECOVERY_TIMEOUT)
-        books = partial(bookkeeper.books, customers)
-        journal.add(eventually(books, "the books can be read", timeout=RECOVERY_TIMEOUT))
+            eventually(bookkeeper.finish, "all work is settled", timeout=FINISH_TIMEOUT)
+        journal.add(eventually(bookkeeper.books, "the books can be read", timeout=RECOVERY_TIMEOUT))
     finally:
         stopping.set()
         shop.end()

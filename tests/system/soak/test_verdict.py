@@ -15,42 +15,69 @@ from tests.system.soak import chart, records
 from tests.system.soak.records import (
     STEADY,
     Books,
+    Checkout,
+    Export,
+    FailedRequest,
     Fault,
+    Heap,
     Problem,
     Purchase,
     Record,
+    Recovery,
     Sample,
     Setup,
     Usage,
 )
-from tests.system.soak.verdict import MIB, Run
+from tests.system.soak.verdict import BLOCK_SIZE, MEASURES, MIB, PROBED_ROLES, Run
 
 PEN = Purchase("o1", "ann", "pen", 2)
 BOOK = Purchase("o2", "bob", "book", 1)
 ABANDONED = Purchase("o3", "bob", "pen", 3)
 
 MAILS = ["confirm-o1", "review-o1", "confirm-o2", "review-o2"]
-BOOKS = Books([PEN], [BOOK, ABANDONED], [PEN, BOOK], {"pen": 2, "book": 1}, MAILS)
-
+DELIVERED = Checkout("succeeded", is_paid=True, is_shipped=True, was_charged=True)
+REFUNDED = Checkout("cancelled", is_paid=False, is_shipped=False, was_charged=True)
+DECLINED = Checkout("failed", is_paid=False, is_shipped=False, was_charged=False)
+CHECKOUTS = {"a": DELIVERED, "b": REFUNDED, "c": DECLINED, "d": DELIVERED}
+BOOKS = Books(
+    acknowledged=[PEN],
+    uncertain=[BOOK, ABANDONED],
+    stored=[PEN, BOOK],
+    taken={"pen": 2, "book": 1},
+    mails=MAILS,
+    expected_checkouts={"a": "completed", "b": "cancelled", "c": "declined", "d": "uncertain"},
+    checkouts=CHECKOUTS,
+    leftovers=[],
+    acknowledged_exports=["e1"],
+    exports=[Export("e1", attempt=1, outlived=1)],
+    written_keys={"key": "value"},
+    read_keys={"key": "value"},
+)
+ERROR = FailedRequest(39, 41, "order", "third", "503", "")
 
 AGENT = 1
 WORKER = 2
 CHILD = 3
 SUPERVISOR = 4
+RUNNER = 5
 """The IDs of the steady server's lasting processes."""
 
 
 def healthy(minute: float) -> Sample:
     """Return a sample of a run that warms up for 15 minutes, and compacts its logs every 7."""
     memory = int((100 + min(minute, 15)) * MIB)
+    # The allocators keep what a stall in the 40th minute has needed.
+    heap = Heap(500_000, memory // 4 + (20 * MIB if 40 < minute < 43 else 0), 5.0)
+    kept = memory + (20 * MIB if minute > 40 else 0)
     # This worker is replaced every two minutes, and grows by a tenth in that time.
     restarts, age = divmod(minute, 2)
     young_memory = int((100 + 5 * age) * MIB)
     processes = [
-        Usage(AGENT, STEADY, "agent", memory, memory, 40),
-        Usage(WORKER, STEADY, "worker", memory, memory, 40),
-        Usage(CHILD, STEADY, "task child", memory, memory, 10),
+        Usage(AGENT, STEADY, "agent", kept, kept, 40, heap),
+        Usage(WORKER, STEADY, "worker", kept, kept, 40, heap),
+        Usage(CHILD, STEADY, "task child", kept, kept, 10, heap),
         Usage(SUPERVISOR, STEADY, "supervisor", memory, memory, 10),
+        Usage(RUNNER, STEADY, "runner", kept, kept, 10, heap),
         Usage(100 + int(restarts), "second", "worker", young_memory, young_memory, 40),
     ]
     disk = dict.fromkeys([STEADY, "second"], (16 if minute % 7 < 1 else 8) * MIB)
@@ -60,21 +87,26 @@ def healthy(minute: float) -> Sample:
 
 def hour(sample: Callable[[float], Sample] = healthy, books: Books = BOOKS) -> list[Record]:
     samples = [sample(number / 6) for number in range(1, 361)]
-    return [Setup(60, 10, "", []), *samples, Fault(40, "leader kill", "second", 3), books]
+    faults = [Fault(40, "leader kill", "second", 3), Fault(80, "canary rollback", "canary")]
+    return [Setup(60, 10, "", []), *samples, *faults, Recovery(50), books]
 
 
 def test_a_run_that_levels_off_passes() -> None:
-    assert Run(hour()).failures() == []
+    run = Run(hour())
+
+    assert run.failures() == []
+    assert chart.render(run).count("Live memory") == len(PROBED_ROLES)
 
 
 @pytest.mark.parametrize(
     ("index", "field", "per_minute", "expected"),
     [
-        # This is 1.1% in half an hour. The RSS stays flat, as if the kernel had dropped file pages.
-        (0, "memory", 0.043 * MIB, "Memory in MiB, steady agent"),
-        (1, "memory", 0.043 * MIB, "Memory in MiB, steady worker"),
-        (2, "memory", 0.043 * MIB, "Memory in MiB, steady task child"),
-        (4, "memory", 0.2 * MIB, "Memory in MiB, average restarted worker"),
+        # This is 1.2 MiB in half an hour.
+        (0, "malloc", 0.04 * MIB, "Live memory in MiB, steady agent"),
+        (1, "blocks", 0.04 * MIB / BLOCK_SIZE, "Live memory in MiB, steady worker"),
+        (2, "malloc", 0.04 * MIB, "Live memory in MiB, steady task child"),
+        (3, "memory", 0.04 * MIB, "Live memory in MiB, steady supervisor"),
+        (4, "malloc", 0.04 * MIB, "Live memory in MiB, steady runner"),
         (0, "descriptors", 0.5, "File descriptors, steady server"),
     ],
 )
@@ -84,8 +116,9 @@ def test_a_leak_in_one_process_fails(
     def leaking(minute: float) -> Sample:
         sample = healthy(minute)
         usage = sample.processes[index]
-        leaked = getattr(usage, field) + int(per_minute * minute)
-        sample.processes[index] = replace(usage, **{field: leaked})
+        part: Any = usage if hasattr(usage, field) else usage.heap
+        grown = replace(part, **{field: getattr(part, field) + int(per_minute * minute)})
+        sample.processes[index] = grown if part is usage else replace(usage, heap=grown)
         return sample
 
     (failure,) = Run(hour(leaking)).failures()
@@ -97,10 +130,41 @@ def test_a_restart_cannot_hide_a_leak() -> None:
     def restarted(minute: float) -> Sample:
         sample = healthy(minute)
         if minute > 50:
-            sample.processes[2] = replace(sample.processes[2], pid=5)
+            sample.processes[2] = replace(sample.processes[2], pid=6)
         return sample
 
     assert Run(hour(restarted)).failures() == ["no task child lived through the second half"]
+
+
+def test_a_silent_probe_cannot_hide_a_leak() -> None:
+    def silent(minute: float) -> Sample:
+        sample = healthy(minute)
+        if minute > 50:
+            sample.processes[0] = replace(sample.processes[0], heap=None)
+        return sample
+
+    (failure,) = Run(hour(silent)).failures()
+
+    assert failure.endswith("agent 1: too many measurements are missing")
+
+
+@pytest.mark.parametrize(("percent", "passes"), [(2, True), (3, False)])
+def test_one_core_has_its_own_limit(percent: int, passes: bool) -> None:
+    _, *rest = hour(lambda minute: replace(healthy(minute), errors=[ERROR] * percent))
+
+    failures = Run([Setup(60, 10, "", [], cores=1), *rest]).failures()
+
+    assert failures == ([] if passes else ["more than 2.0% of the requests failed"])
+
+
+def test_failed_requests_are_attributed_to_faults() -> None:
+    errors = [ERROR, ERROR, replace(ERROR, server="second"), replace(ERROR, start=60, end=61)]
+
+    report = Run([*hour(), replace(healthy(1.1), errors=errors)]).report()
+
+    assert "2  leader kill: 503 (order; first at 41 s)" in report
+    assert "1  leader kill, at the victim: 503" in report
+    assert "1  no fault: 503" in report
 
 
 @pytest.mark.linux("/proc")
@@ -111,10 +175,11 @@ def test_a_folder_in_memory_is_recognized() -> None:
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
-        (lambda minute: {"latencies": [minute] * 100}, "p99 latency"),
+        (lambda minute: {"latencies": [20.0] * 98 + [minute] * 2}, "p99 latency"),
+        (lambda minute: {"latencies": [minute] * 98 + [90.0] * 2}, "Median latency"),
         (lambda minute: {"disk": {STEADY: int(minute * MIB), "second": 1 << 30}}, "Data directory"),
         (lambda minute: {"logged": 0}, "log files"),
-        (lambda minute: {"errors": ["503"]}, "of the requests failed"),
+        (lambda minute: {"errors": [ERROR]}, "of the requests failed"),
         (lambda minute: {"latencies": [20.0] * (100 if minute < 50 else 0)}, "are missing"),
     ],
 )
@@ -134,6 +199,26 @@ def test_deteriorating_service_fails(
         ({"uncertain": []}, "orders that nobody placed"),
         ({"taken": {"pen": 2 + ABANDONED.count, "book": 1}}, "items whose stock doesn't match"),
         ({"mails": MAILS[:-1]}, "mails that weren't sent"),
+        (
+            {"checkouts": CHECKOUTS | {"d": replace(DELIVERED, is_shipped=False)}},
+            "checkouts that are",
+        ),
+        (
+            {"checkouts": CHECKOUTS | {"d": replace(DECLINED, state="running")}},
+            "checkouts that are",
+        ),
+        (
+            {"checkouts": CHECKOUTS | {"d": replace(DELIVERED, state="failed")}},
+            "checkouts that are",
+        ),
+        ({"checkouts": CHECKOUTS | {"a": REFUNDED}}, "checkouts that didn't end as"),
+        ({"checkouts": CHECKOUTS | {"c": DELIVERED}}, "checkouts that didn't end as"),
+        ({"checkouts": CHECKOUTS | {"b": DECLINED}}, "no charge was refunded"),
+        ({"leftovers": ["b"]}, "orders that were paid or shipped outside"),
+        ({"acknowledged_exports": ["e1", "e2"]}, "long tasks that didn't finish"),
+        ({"exports": [Export("e1", attempt=2, outlived=0)]}, "no long task outlived"),
+        ({"read_keys": {}}, "in-memory keys that weren't read back"),
+        ({"read_keys": {"key": None}}, "in-memory keys that were lost"),
     ],
 )
 def test_unbalanced_books_fail(changes: dict[str, Any], expected: str) -> None:
@@ -156,10 +241,11 @@ def test_an_aborted_run_fails_but_can_be_read_and_plotted(tmp_path: Path) -> Non
 
     assert run.failures() == [
         "too many samples or requests are missing",
-        "no supervisor or agent or worker or task child lived through the second half",
+        "no supervisor or agent or worker or runner or task child lived through the second half",
         "no leader was killed while requests were in flight",
+        "no canary was rolled back",
         "the run ended before the books were read",
     ]
     assert "FAILED" in run.report()
     plots = ElementTree.fromstring(chart.render(run)).findall(".//{*}polyline")
-    assert len(plots) == len(run.measures)
+    assert len(plots) == len(MEASURES)

@@ -1,29 +1,33 @@
 """Decides whether a soak test has passed.
 
-The first half of a run is its warm-up. A measure has leveled off if its median in the last five
-minutes exceeds that in the five minutes before halftime by no more than its tolerance. In a run of
-an hour, these windows are half an hour apart, and each sees every fault once. Medians ignore the
-spikes of restarts, and the moments when a member holds two log segments.
+Memory is judged by its trend over the last half hour, or the last half of a shorter run, in each
+process that lives through that period. A process that has just started always grows, so the
+restarted ones can't be judged. They run the same code as the lasting ones, which must therefore
+include every role.
 
-Memory is judged for each process that lives through both windows. A process that has just started
-always grows, so the restarted ones can't be judged that way. They run the same code as the lasting
-ones, which must therefore include every role, and their average must not rise either.
+The other measures compare two windows: the five minutes before that period, and its last five.
+Each sees every fault once. `docs/internals/soak-test.md` gives the reasons for the limits.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from math import ceil, nan
+from itertools import combinations
+from math import ceil, inf, isnan, nan
 from statistics import mean, median
 from typing import NamedTuple
 
 from tests.system.soak.records import (
+    SAMPLE_INTERVAL,
     STEADY,
     Books,
+    FailedRequest,
     Fault,
+    Leak,
     Problem,
     Record,
+    Recovery,
     Role,
     Sample,
     Setup,
@@ -33,18 +37,29 @@ from tests.system.soak.records import (
 
 MIB = 1024 * 1024
 
-SAMPLE_INTERVAL = 10.0
+COLUMNS = "  growth  limit"
 
 CYCLE = 300.0
 """Seconds after which the faults repeat."""
 
-GROWTH_MAX = 0.01
-"""The fraction by which the memory of a process may grow in the second half of the run."""
+TREND_PERIOD = 1800.0
 
-ROLES: tuple[Role, ...] = ("supervisor", "agent", "worker", "task child")
+GROWTH_MAX = 1.0
+"""The MiB by which the trend of a process's live memory may rise during the judged period."""
+
+BLOCK_SIZE = 64
+"""The bytes that each of Python's blocks counts for, since Python only reports their number."""
+
+AFTERMATH = 5.0
+"""Seconds after a recovery in which a failed request is still attributed to the fault."""
+
+PROBED_ROLES: tuple[Role, ...] = ("agent", "worker", "runner", "task child")
+
+ROLES: tuple[Role, ...] = ("supervisor", *PROBED_ROLES)
 """At least one process in each of these roles must live through the second half."""
 
 FAILED_MAX = 0.005
+FAILED_MAX_ON_ONE_CORE = 0.02
 """The fraction of requests that may fail. Customers don't retry, so kills cost a few."""
 
 COVERAGE_MIN = 0.9
@@ -55,6 +70,40 @@ class Measure(NamedTuple):
     name: str
     tolerance: float
     of: Callable[[Sample], float]
+    summary: Callable[[list[float]], float] = median
+
+
+class Trend(NamedTuple):
+    """A process's live memory in MiB, and the ends of a line through the judged period."""
+
+    name: str
+    of: Callable[[Sample], float]
+    first: float
+    last: float
+
+    @property
+    def growth(self) -> float:
+        return self.last - self.first
+
+
+def lower_quartile(values: list[float]) -> float:
+    return sorted(values)[len(values) // 4]
+
+
+def _live_memory(process: Usage) -> Callable[[Sample], float]:
+    """Return a function that reads a process's live memory in MiB, or NaN if that is unknown."""
+
+    def read(sample: Sample) -> float:
+        usage = next((each for each in sample.processes if each.pid == process.pid), None)
+        if usage is None:
+            return nan
+        if process.role not in PROBED_ROLES:
+            return usage.memory / MIB  # These hardly allocate, so all their memory can count.
+        if usage.heap is None:
+            return nan
+        return (usage.heap.blocks * BLOCK_SIZE + usage.heap.malloc) / MIB
+
+    return read
 
 
 def p99(latencies: Sequence[float]) -> float:
@@ -85,17 +134,17 @@ def _is_worker(process: Usage) -> bool:
     return process.role == "worker"
 
 
-SHARED_MEASURES = (
-    # The ages of these workers, and how many have taken a directory over, vary between windows.
-    Measure("Memory in MiB, average restarted worker", 0.03, _of_restarted("memory", MIB)),
+MEASURES = (
     # Connection pools vary by a few descriptors. Leaking one per restart would add dozens.
     Measure("File descriptors, steady server", 0.10, _steady_descriptors),
     Measure("File descriptors, average restarted worker", 0.10, _of_restarted("descriptors")),
     # Snapshots vary in size. A single log segment that is never deleted would add far more.
     Measure("Data directory in MiB, steady server", 0.10, lambda s: s.disk[STEADY] / MIB),
     Measure("Data directories in MiB, all servers", 0.10, lambda s: sum(s.disk.values()) / MIB),
-    # Tail latency is noisy. If it grew in proportion to the work done, it would double.
-    Measure("p99 latency in ms, per 10 s", 0.50, lambda sample: p99(sample.latencies)),
+    # If latency grew in proportion to the work done, it would double.
+    Measure("Median latency in ms", 0.50, lambda sample: median(sample.latencies or [0])),
+    # Faults disturb almost half of the samples, so their median would jump between the two kinds.
+    Measure("p99 latency in ms, in a calm 10 s", 0.50, lambda s: p99(s.latencies), lower_quartile),
 )
 
 
@@ -109,33 +158,63 @@ class Run:
         self.problems = [each for each in records if isinstance(each, Problem)]
         self.books = next((each for each in records if isinstance(each, Books)), None)
         self.seconds = 60 * self.setup.minutes
-        length = min(CYCLE, self.seconds / 2)
-        self.windows = [(end - length, end) for end in (self.seconds / 2, self.seconds)]
+        self.recoveries = [each.time for each in records if isinstance(each, Recovery)]
+        self.leaks = [each for each in records if isinstance(each, Leak)]
+        self.warm_up = max(self.seconds / 2, self.seconds - TREND_PERIOD)
+        length = min(CYCLE, self.warm_up)
+        self.windows = [(end - length, end) for end in (self.warm_up, self.seconds)]
         """The start and end of the two periods that are compared, in seconds."""
         self.lasting = self._lasting_processes()
-        self.measures = [*map(_memory_measure, self.lasting), *SHARED_MEASURES]
+        self.trends = [self._trend(process) for process in self.lasting]
         self.requests = len(_latencies(self.samples))
-        self.failed = sum(len(sample.errors) for sample in self.samples)
+        self.failed = [error for sample in self.samples for error in sample.errors]
+        self.is_on_one_core = self.setup.cores == 1
+        self.failed_max = FAILED_MAX_ON_ONE_CORE if self.is_on_one_core else FAILED_MAX
 
     def _between(self, start: float, end: float) -> list[Sample]:
         return [sample for sample in self.samples if start < sample.time <= end]
 
     def _lasting_processes(self) -> list[Usage]:
-        """Return the processes that ran from the start of one window to the end of the other."""
-        (start, _), (_, end) = self.windows
-        samples = self._between(start, end)
+        """Return the steady server's processes that ran from the end of the warm-up onward."""
+        samples = self._between(self.warm_up, self.seconds)
         if not samples:
             return []
-        survivors = {process.pid for process in samples[-1].processes}
-        return [process for process in samples[0].processes if process.pid in survivors]
+        early = {process.pid for process in samples[0].processes if process.server == STEADY}
+        return [process for process in samples[-1].processes if process.pid in early]
 
-    def medians(self, of: Callable[[Sample], float]) -> list[float]:
-        """Return the median of a measure in each window."""
+    def _trend(self, process: Usage) -> Trend:
+        """Fit a Theil-Sen line, whose slope is the median over all pairs, and so ignores peaks."""
+        name = f"Live memory in MiB, {_name(process)}"
+        of = _live_memory(process)
+        samples = self._between(self.warm_up, self.seconds)
+        points = [(each.time, of(each)) for each in samples if not isnan(of(each))]
+        if len(points) < max(2, COVERAGE_MIN * len(samples)):
+            return Trend(name, of, nan, nan)
+        slope = median((y2 - y1) / (x2 - x1) for (x1, y1), (x2, y2) in combinations(points, 2))
+        offset = median(y - slope * x for x, y in points)
+        return Trend(name, of, offset + slope * self.warm_up, offset + slope * self.seconds)
+
+    def levels(
+        self, of: Callable[[Sample], float], summary: Callable[[list[float]], float] = median
+    ) -> list[float]:
+        """Return the level of a measure in each window."""
         windows = [self._between(start, end) for start, end in self.windows]
-        return [median(map(of, samples)) if samples else nan for samples in windows]
+        return [summary(list(map(of, samples))) if samples else nan for samples in windows]
+
+    def cause(self, request: FailedRequest) -> str:
+        """Return the latest fault before a request failed, unless that was over before it began."""
+        earlier = [fault for fault in self.faults if fault.time <= request.end]
+        if earlier:
+            fault = earlier[-1]
+            recovered = next((time for time in self.recoveries if time > fault.time), inf)
+            if request.start <= recovered + AFTERMATH:
+                return (
+                    f"{fault.kind}, at the victim" if request.server == fault.victim else fault.kind
+                )
+        return "no fault"
 
     def growth(self, measure: Measure) -> float:
-        before, after = self.medians(measure.of)
+        before, after = self.levels(measure.of, measure.summary)
         return after / before - 1 if before else nan
 
     def _is_covered(self, start: float, end: float) -> bool:
@@ -151,23 +230,32 @@ class Run:
         halves = [(0.0, self.seconds / 2), (self.seconds / 2, self.seconds)]
         if not all(self._is_covered(start, end) for start, end in (*halves, *self.windows)):
             found.append("too many samples or requests are missing")
-        lasting_roles = {process.role for process in self.lasting}
-        if missing := [role for role in ROLES if role not in lasting_roles]:
-            found.append(f"no {' or '.join(missing)} lived through the second half")
-        found += [
-            f"{measure.name}: grew by {self.growth(measure):.2%}"
-            for measure in self.measures
-            if self.growth(measure) > measure.tolerance
-        ]
+        if not self.is_on_one_core:  # There, these would measure the backlog of the moment.
+            found += self._growth_failures()
         if not any(sample.logged for sample in self.samples):
             found.append("nothing was written to the log files")
-        if self.failed > FAILED_MAX * self.requests:
-            found.append(f"more than {FAILED_MAX:.1%} of the requests failed")
+        if len(self.failed) > self.failed_max * self.requests:
+            found.append(f"more than {self.failed_max:.1%} of the requests failed")
         if not any(fault.kind == "leader kill" and fault.in_flight for fault in self.faults):
             found.append("no leader was killed while requests were in flight")
+        if not any(fault.kind == "canary rollback" for fault in self.faults):
+            found.append("no canary was rolled back")
         if self.books is None:
             return [*found, "the run ended before the books were read"]
-        return [*found, *imbalances(self.books)]
+        return [*found, *imbalances(self.books), *_untested(self.books)]
+
+    def _growth_failures(self) -> Iterator[str]:
+        lasting_roles = {process.role for process in self.lasting}
+        if missing := [role for role in ROLES if role not in lasting_roles]:
+            yield f"no {' or '.join(missing)} lived through the second half"
+        for trend in self.trends:
+            if isnan(trend.growth):
+                yield f"{trend.name}: too many measurements are missing"
+            elif trend.growth > GROWTH_MAX:
+                yield f"{trend.name}: grew by {trend.growth:.2f}"
+        for measure in MEASURES:
+            if self.growth(measure) > measure.tolerance:
+                yield f"{measure.name}: grew by {self.growth(measure):.2%}"
 
     def report(self) -> str:
         setup = self.setup
@@ -175,20 +263,24 @@ class Run:
         kinds = Counter(fault.kind for fault in self.faults)
         processes = [process for sample in self.samples for process in sample.processes]
         workers = {process.pid for process in processes if _is_worker(process)}
-        children = {process.pid for process in processes if process.role == "task child"}
+        runners = {process.pid for process in processes if process.role == "runner"}
         logged = max((sample.logged for sample in self.samples), default=0)
         lines = [
             f"The example shop for {setup.minutes:g} minutes at {setup.rate:g} requests per second",
             setup.environment,
+            *(f"A leak was planted in worker {leak.pid}." for leak in self.leaks),
             "",
             *self._table(),
             "",
             f"Faults: {', '.join(f'{count} × {kind}' for kind, count in kinds.items())}",
             f"Kills with requests in flight: {sum(bool(each.in_flight) for each in self.faults)}",
-            f"Processes seen: {len(workers)} workers and {len(children)} task children",
+            f"Processes seen: {len(workers)} workers and {len(runners)} task runners",
+            f"Cores in use: {self._cores_by_role()}",
             f"Log files: {logged / MIB:.1f} MiB",
-            f"Requests: {self.failed:,} of {self.requests:,} failed (limit {FAILED_MAX:.1%}); "
+            f"Requests: {len(self.failed):,} of {self.requests:,} failed "
+            f"({len(self.failed) / max(1, self.requests):.2%}, limit {self.failed_max:.1%}); "
             f"the slowest took {max(_latencies(self.samples), default=0):,.0f} ms",
+            *self._failed_requests(),
         ]
         if books := self.books:
             accepted = len(set(books.uncertain) & set(books.stored))
@@ -198,6 +290,7 @@ class Run:
                 f"Items: {sum(order.count for order in books.stored):,} ordered, "
                 f"{sum(books.taken.values()):,} taken from stock",
                 f"Mails: {len(books.mails):,} sent (two are due per order)",
+                *_background_work(books),
             ]
         lines += [
             "",
@@ -206,30 +299,97 @@ class Run:
             "Memory is anonymous memory, resident or swapped out, which excludes mapped files.",
             "Disk use excludes the shop's database, which keeps every order, and the log files.",
             "",
-            "FAILED" if failures else "PASSED: all measures leveled off, and the books balance",
+            "FAILED" if failures else "PASSED: all limits were kept, and the books balance",
             *(f"  {failure}" for failure in failures),
         ]
         return "\n".join([*lines, ""])
 
+    def _cores_by_role(self) -> str:
+        before = {each.pid: each.cpu for sample in self.samples[:1] for each in sample.processes}
+        latest = {each.pid: each for sample in self.samples for each in sample.processes}
+        used: dict[Role, float] = {}
+        for pid, process in latest.items():
+            used[process.role] = used.get(process.role, 0.0) + process.cpu - before.get(pid, 0.0)
+        return ", ".join(f"{role} {seconds / self.seconds:.2f}" for role, seconds in used.items())
+
+    def _failed_requests(self) -> Iterator[str]:
+        groups: dict[tuple[str, str], list[FailedRequest]] = {}
+        for request in self.failed:
+            groups.setdefault((self.cause(request), request.kind), []).append(request)
+        for (cause, kind), requests in sorted(groups.items(), key=lambda group: -len(group[1])):
+            actions = ", ".join(sorted({request.action for request in requests}))
+            first = requests[0].end
+            yield f"{len(requests):6}  {cause}: {kind} ({actions}; first at {first:.0f} s)"
+
     def _table(self) -> Iterator[str]:
+        if self.is_on_one_core:
+            yield "On one core, growth is shown but not judged."
+        yield _row("Trend between the minutes", [self.warm_up / 60, self.setup.minutes]) + COLUMNS
+        for trend in self.trends:
+            growth = f"{trend.growth:+8.2f}{GROWTH_MAX:7.1f}"
+            yield _row(trend.name, [trend.first, trend.last]) + growth
+        yield ""
         minutes = [f"{start / 60:g}-{end / 60:g}" for start, end in self.windows]
-        yield f"{'Median during the minutes':<48}{minutes[0]:>8}{minutes[1]:>8}  growth  limit"
-        for measure in self.measures:
+        yield f"{'Level during the minutes':<48}{minutes[0]:>8}{minutes[1]:>8}{COLUMNS}"
+        for measure in MEASURES:
             growth = f"{self.growth(measure):+8.2%}{measure.tolerance:7.0%}"
-            yield _row(measure.name, self.medians(measure.of)) + growth
+            yield _row(measure.name, self.levels(measure.of, measure.summary)) + growth
         yield ""
         yield "Not judged:"
         for process in self.lasting:
-            rss = _of_process(process.pid, "rss", MIB)
-            yield _row(f"RSS in MiB, {_name(process)}", self.medians(rss))
+            if process.role in PROBED_ROLES:
+                memory = _of_process(process.pid, "memory", MIB)
+                yield _row(f"Memory in MiB, {_name(process)}", self.levels(memory))
+        restarted = _of_restarted("memory", MIB)
+        yield _row("Memory in MiB, average restarted worker", self.levels(restarted))
+        yield _row("Longest pause to measure live memory in ms", self.levels(_longest_pause))
         overall = [p99(_latencies(self._between(start, end))) for start, end in self.windows]
         yield _row("p99 of all requests in ms", overall)
-        yield _row("CPU time of a fixed loop in ms", self.medians(lambda s: s.calibration))
+        yield _row("CPU time of a fixed loop in ms", self.levels(lambda s: s.calibration))
 
 
-def _memory_measure(process: Usage) -> Measure:
-    memory = _of_process(process.pid, "memory", MIB)
-    return Measure(f"Memory in MiB, {_name(process)}", GROWTH_MAX, memory)
+def _longest_pause(sample: Sample) -> float:
+    return max((each.heap.pause for each in sample.processes if each.heap), default=0.0)
+
+
+def _refunded(books: Books) -> int:
+    return sum(each.was_charged and not each.is_paid for each in books.checkouts.values())
+
+
+def _lost_keys(books: Books) -> set[str]:
+    return {key for key, value in books.read_keys.items() if value != books.written_keys[key]}
+
+
+def _background_work(books: Books) -> Iterator[str]:
+    expected = Counter(books.expected_checkouts.values()).most_common()
+    delivered = sum(each.is_paid and each.is_shipped for each in books.checkouts.values())
+    yield (
+        f"Checkouts: {', '.join(f'{count:,} {kind}' for kind, count in expected)}; "
+        f"{delivered:,} paid and shipped, {_refunded(books):,} charged and refunded"
+    )
+    yield (
+        f"Long tasks: {len(books.acknowledged_exports)} acknowledged, "
+        f"{len({each.id for each in books.exports})} finished, "
+        f"{sum(each.outlived > 0 for each in books.exports)} outlived a worker, "
+        f"{sum(each.attempt > 1 for each in books.exports)} had to start over"
+    )
+    yield (
+        f"In-memory keys: {len(books.written_keys):,} acknowledged, "
+        f"{len(books.read_keys):,} read back, {len(_lost_keys(books)):,} lost"
+    )
+
+
+def _untested(books: Books) -> Iterator[str]:
+    """Yield what the run has failed to exercise, because empty books always balance."""
+    for kind in ("completed", "declined", "cancelled"):
+        if kind not in books.expected_checkouts.values():
+            yield f"no checkout was {kind}"
+    if not _refunded(books):
+        yield "no charge was refunded"
+    if not any(each.outlived for each in books.exports):
+        yield "no long task outlived a worker"
+    if not books.written_keys:
+        yield "no in-memory key was written"
 
 
 def _name(process: Usage) -> str:
@@ -252,6 +412,9 @@ def imbalances(books: Books) -> Iterator[str]:
     ordered: Counter[str] = Counter()
     for order in books.stored:
         ordered[order.item] += order.count
+    expected = books.expected_checkouts
+    settled = {id: each for id, each in books.checkouts.items() if each.is_settled}
+    exported = {each.id for each in books.exports}
     wrong = {
         "acknowledged orders that are missing": {order.id for order in acknowledged - stored},
         "orders that are stored twice": {id for id, count in copies.items() if count > 1},
@@ -260,6 +423,16 @@ def imbalances(books: Books) -> Iterator[str]:
             item for item, taken in books.taken.items() if taken != ordered[item]
         },
         "mails that weren't sent": due - set(books.mails),
+        "checkouts that are unfinished or half done": expected.keys() - settled.keys(),
+        "checkouts that didn't end as the customer was told": {
+            id
+            for id, each in settled.items()
+            if expected[id] != "uncertain" and each.is_paid != (expected[id] == "completed")
+        },
+        "orders that were paid or shipped outside a checkout": set(books.leftovers),
+        "long tasks that didn't finish": set(books.acknowledged_exports) - exported,
+        "in-memory keys that weren't read back": books.written_keys.keys() - books.read_keys.keys(),
+        "in-memory keys that were lost": _lost_keys(books),
     }
     for what, names in wrong.items():
         if names:

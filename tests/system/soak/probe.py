@@ -1,0 +1,92 @@
+"""Measures live memory, which only a process itself can tell from what its allocators keep."""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import os
+import signal
+import sys
+import threading
+import time
+from pathlib import Path
+
+import msgspec
+
+from tests.system.soak.records import SAMPLE_INTERVAL, Heap
+
+STARTUP_TIME = 30.0
+"""Seconds after which a process has imported its modules."""
+
+LEAK_RATE = 3 * 1024
+"""The bytes per second that a planted leak keeps, or under 2 KiB for each request of a worker."""
+
+
+class _MallocInfo(ctypes.Structure):
+    """See mallinfo2(3)."""
+
+    _fields_ = tuple(
+        (name, ctypes.c_size_t)
+        for name in (
+            *("arena", "ordblks", "smblks", "hblks", "hblkhd"),
+            *("usmblks", "fsmblks", "uordblks", "fordblks", "keepcost"),
+        )
+    )
+
+
+def is_supported() -> bool:
+    return hasattr(ctypes.pythonapi, "mallinfo2")
+
+
+def measure() -> Heap:
+    """Return what this process holds once its garbage is gone."""
+    started = time.thread_time()
+    gc.collect()
+    mallinfo = ctypes.pythonapi.mallinfo2
+    mallinfo.restype = _MallocInfo
+    info = mallinfo()
+    blocks = sys.getallocatedblocks()
+    pause = round(1000 * (time.thread_time() - started), 1)
+    return Heap(blocks, info.uordblks + info.hblkhd, pause)
+
+
+def start_with_first_thread() -> None:
+    """Probe this process and its forks. An earlier thread would keep the runner from forking."""
+    start = threading.Thread.start
+    probed: set[int] = set()
+
+    def start_with_probe(thread: threading.Thread) -> None:
+        if os.getpid() not in probed:
+            probed.add(os.getpid())
+            start(threading.Thread(target=_publish, name="soak-probe", daemon=True))
+        start(thread)
+
+    threading.Thread.start = start_with_probe  # type: ignore[assignment]
+
+
+def _publish() -> None:
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    path = Path(os.environ["SOAK_PROBES"], str(os.getpid()))
+    time.sleep(STARTUP_TIME)
+    gc.collect()
+    gc.freeze()  # Searching the modules in every collection would show in the latency.
+    leaked = []
+    while True:
+        if path.with_suffix(".leak").exists():
+            leaked.append(os.urandom(int(LEAK_RATE * SAMPLE_INTERVAL)))
+        draft = path.with_suffix(".new")
+        draft.write_bytes(msgspec.json.encode(measure()))
+        draft.replace(path)
+        time.sleep(SAMPLE_INTERVAL)
+
+
+def read(folder: Path, pid: int) -> Heap | None:
+    """Return a process's measurement, unless it is stale, which would pass for a flat trend."""
+    path = folder / str(pid)
+    if not path.exists() or time.time() - path.stat().st_mtime > 3 * SAMPLE_INTERVAL:
+        return None
+    return msgspec.json.decode(path.read_bytes(), type=Heap)
+
+
+def plant_leak(folder: Path, pid: int) -> None:
+    (folder / f"{pid}.leak").touch()
