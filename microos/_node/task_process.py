@@ -59,6 +59,7 @@ from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._node.startup.open import opener
 from microos.log._forwarding import forward_logs, pack_exception
+from microos.log._output import pause_log_threads
 from microos.service._service import Service, unannounced_service
 from microos.task._attempt import AttemptEnd, LocalAttempt
 from microos.task._child_messages import (
@@ -111,6 +112,7 @@ def run_fork_server(channel: int) -> NoReturn:
     own_descriptors = platform.stateful_descriptors()
     try:
         loaded = load_application(application, node_for_lazy=give_up)
+        pause_log_threads()
         obstacle = obstacle_to_forking(own_descriptors)
     except BaseException as error:  # This includes a `sys.exit` in the application's imports.
         parent.send(describe_failure(error))

@@ -311,6 +311,21 @@ def uninstall() -> None:
         _handler = None
 
 
+def pause_log_threads() -> None:
+    """End the threads of `setup`, so that the process can fork. Callers then write their lines."""
+    if _handler is not None:
+        flush(_handler._senders)
+
+
+def resume_log_threads() -> None:
+    if _handler is not None:
+        for output in _handler.outputs:
+            if output.sender.has_exited:
+                output._reported_drops = 0
+        for sender in _handler._senders:
+            sender.restart()
+
+
 class ConsoleSetup(NamedTuple):
     """How a process prints its node's events, for another process that shares its output."""
 

@@ -131,6 +131,11 @@ class BackgroundSender(Generic[T]):
             self._stopping.set()
             self._queue.put(_SenderWakeup.STOP)
 
+    def restart(self) -> None:
+        """Start a new thread with new counters, if the last one has exited."""
+        if self.has_exited:
+            self._start()
+
     def _items(self) -> Iterator[T]:
         is_stopped = False
         while not (is_stopped and self._queue.empty()):

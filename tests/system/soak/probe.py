@@ -56,7 +56,8 @@ def start_with_first_thread() -> None:
     probed: set[int] = set()
 
     def start_with_probe(thread: threading.Thread) -> None:
-        if os.getpid() not in probed:
+        # The runner stops its log threads in order to fork.
+        if os.getpid() not in probed and thread.name != "microos-log":
             probed.add(os.getpid())
             start(threading.Thread(target=_publish, name="soak-probe", daemon=True))
         start(thread)
