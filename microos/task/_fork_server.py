@@ -15,6 +15,7 @@ import signal
 import socket
 import sys
 import threading
+import time
 import warnings
 import weakref
 from collections.abc import Collection
@@ -40,8 +41,7 @@ def obstacle_to_forking(own_descriptors: Collection[int]) -> str:
     if not _survives_fork():
         return "one of the application's `os.register_at_fork` hooks hangs"
     # We count after that fork, before which libraries such as NumPy's OpenBLAS stop their threads.
-    usage = platform.process_usage()
-    if usage is not None and usage.threads > 1:
+    if _keeps_native_threads():
         return "importing the application starts a native thread"
 
     if django := sys.modules.get("microos.integrations.django._connections"):
@@ -50,6 +50,16 @@ def obstacle_to_forking(own_descriptors: Collection[int]) -> str:
         if descriptor not in own_descriptors:
             return f"importing the application leaves {name} open, which children would share"
     return ""
+
+
+def _keeps_native_threads() -> bool:
+    """Look for up to a second, because a thread exits only some time after it has been joined."""
+    for _ in range(100):
+        usage = platform.process_usage()
+        if usage is None or usage.threads <= 1:
+            return False
+        time.sleep(0.01)
+    return True
 
 
 def _survives_fork() -> bool:

@@ -350,10 +350,11 @@ def is_forked() -> bool:
     ("on_import", "is_forked"),
     [
         ("log = open('log', 'a'); socket.setdefaulttimeout(30)", True),
+        ("import microos.log; microos.log.setup(file='log', console=False)", True),
         ("threading.Thread(target=threading.Event().wait, daemon=True).start()", False),
         ("connections = socket.socketpair()", False),
     ],
-    ids=["log file", "thread", "connection"],
+    ids=["log file", "log.setup", "thread", "connection"],
 )
 def test_children_are_forked_only_if_that_is_safe(
     tmp_path: Path, on_import: str, is_forked: bool
