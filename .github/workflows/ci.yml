@@ -21,7 +21,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # tests/system/proc/test_upgrade.py takes the last release from the history.
+          fetch-depth: 0 # tests/support/previous_release.py takes the last release from the history.
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:

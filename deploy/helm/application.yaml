@@ -14,9 +14,16 @@ spec:
         microos-client: "true" # The chart's NetworkPolicy admits pods with this label.
     spec:
       terminationGracePeriodSeconds: 60 # More than shutdown.grace_period.
+      securityContext: # This and the container's satisfy the `restricted` pod policy.
+        runAsNonRoot: true
+        runAsUser: 10001
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: shop
           image: registry.example.com/shop:1.0
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
           env:
             - {name: MICROOS_CLIENT, value: "true"}
             - {name: MICROOS_CLUSTER, value: shop}

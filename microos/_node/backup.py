@@ -29,7 +29,7 @@ from microos._base.codec import Decoder, encode
 from microos._base.security.keyring import DecryptionError, Keyring
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.kernel import Kernel
-from microos._kernel.storage.files import FORMAT, without_advice
+from microos._kernel.storage.files import FORMAT, READABLE_FORMATS, without_advice
 from microos._kernel.storage.snapshot import MAGIC, decode_snapshot, encode_snapshot
 from microos.auth import _state_machine as accounts
 from microos.auth._rejections import RejectionAuditor
@@ -251,10 +251,11 @@ def _decode_backup(
             raise DecryptionError(_PROBLEMS[error.reason]) from error
     mark, (first, *chunks) = decode_snapshot(data, "the backup")
     header = _decode_header(first)
-    if header.format != FORMAT:
+    if header.format not in READABLE_FORMATS:
         raise StorageError(
             f"the file uses format version {header.format}, but this release of microos only "
-            f"supports version {FORMAT}; restore it with the release that created it",
+            f"supports versions {READABLE_FORMATS[0]} to {FORMAT}; restore it with the release "
+            "that created it",
             reason="foreign",
         )
     return mark, header, tuple(chunks)

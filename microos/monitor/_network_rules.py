@@ -84,6 +84,7 @@ _ADMISSION_FAILURES = {
     "identity": "its node ID belongs to another machine",
     "full": "the cluster has reached its member limit",
     "too_many_processes": "its machine runs too many processes",
+    "wrong_version": "it runs an incompatible release of microos",
 }
 
 
@@ -335,6 +336,8 @@ def _diagnose_rejections(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 "if that process should join, check its log, and give it a new token from "
                 "`microos cluster token`; otherwise, stop it"
             )
+        if reason == "wrong_version":
+            advice = "stop that process, and start it with the same release as the cluster"
         since = snapshot.time - max(each.age for each in rejections)
         yield Finding(
             "rejected_join",

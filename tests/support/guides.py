@@ -31,6 +31,14 @@ def commands(guide: str, program: str) -> list[str]:
     return [line for line in lines if line.startswith(program)]
 
 
+def runbook_steps(page: str, heading: str) -> list[list[str]]:
+    """Return the commands of each shell block in a section of a runbook."""
+    text = (DOCS / "runbooks" / page).read_text(encoding="utf-8")
+    [section] = [each for each in text.split("\n## ") if each.startswith(f"{heading}\n")]
+    steps = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
+    return [[line.strip() for line in step.strip().splitlines()] for step in steps]
+
+
 class Folder:
     """A working directory that contains a guide's files and runs its commands.
 

@@ -29,7 +29,7 @@ secret:
 env: []
 
 storage:
-  size: 5Gi
+  size: 5Gi # To raise it later, follow docs/runbooks/scaling.md.
   className: "" # Defaults to the cluster's default class.
 
 # There is no CPU limit, because throttling delays heartbeats. The memory request covers a node whose

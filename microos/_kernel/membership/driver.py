@@ -39,6 +39,7 @@ from microos._kernel.net.wire import (
     Channel,
     Datagram,
     WrongClusterError,
+    has_other_version,
     pack_datagram,
     unpack_datagram,
 )
@@ -183,7 +184,7 @@ class GossipDriver:
             self._drop(source, error.reason)
             return
         except RemoteProtocolError:
-            self._drop(source, "foreign")
+            self._drop(source, "wrong_version" if has_other_version(data) else "foreign")
             return
 
         if self.keyring is None and self.user_credential is None:

@@ -20,6 +20,15 @@ SOURCES_MAX = 16
 UDP source addresses can be spoofed, so without this limit an attacker could flood the logs.
 """
 
+_JOIN_FAILURES = (
+    "unauthenticated",
+    "plain",
+    "encrypted",
+    "other_user",
+    "wrong_cluster",
+    "wrong_version",
+)
+
 
 class LinkUp(msgspec.Struct, frozen=True):
     """A link to a peer process was established."""
@@ -70,9 +79,10 @@ class ForeignTraffic(msgspec.Struct, frozen=True):
     what: str
     """The kind of traffic.
 
-    One of `http`, `foreign`, `malformed`, `silent` or `wrong_cluster`. Encryption failures are
-    reported as `plain`, `encrypted` or `unauthenticated`, and a missing user credential as
-    `other_user`. For datagrams, the value can also be `unknown_key`, `forged` or `replayed`.
+    One of `http`, `foreign`, `malformed`, `silent`, `wrong_cluster` or `wrong_version`.
+    Encryption failures are reported as `plain`, `encrypted` or `unauthenticated`, and a missing
+    user credential as `other_user`. For datagrams, the value can also be `unknown_key`, `forged` or
+    `replayed`.
     """
 
 
@@ -124,7 +134,7 @@ class RejectionReporter:
     def foreign_connection(self, source: Address, what: str) -> None:
         """Count a foreign connection, and report it at most once a minute per source."""
         self._counters[f"links.{what}"] += 1
-        if what in ("unauthenticated", "plain", "encrypted", "other_user", "wrong_cluster"):
+        if what in _JOIN_FAILURES:
             self.reject(source, what)
         self.foreign(source, what)
 

@@ -484,4 +484,6 @@ def describe_foreign(head: bytes) -> str:
         return "http"
     if head.startswith(wire.TLS):
         return "encrypted"
+    if wire.has_other_version(head):
+        return "wrong_version"
     return "malformed" if head[:2] == wire.MAGIC else "foreign"

@@ -5,7 +5,7 @@ A datagram's payload is a single MessagePack array of gossip messages, which may
 | offset | size | field |
 |---|---|---|
 | 0 | 2 | magic `MO` |
-| 2 | 1 | protocol version, 12 |
+| 2 | 1 | protocol version, 13 |
 | 3 | 1 | flags: 1 encrypted, 8 contact (for the replay guard); receivers ignore others |
 | 4 | 4 | label hash: the low 32 bits of the cluster label's xxh64 |
 | 8 | 1 | key ID, or 0 for plaintext |
@@ -210,6 +210,11 @@ def unpack_datagram(data: bytes, label: int, keyring: Keyring | None = None) -> 
 def pack_preface(label: int, flags: int = 0) -> bytes:
     """Return the 8-byte preface that starts a stream."""
     return _PREFACE.pack(MAGIC, VERSION, flags, label)
+
+
+def has_other_version(data: bytes) -> bool:
+    """Return whether a datagram or a preface starts like one of an incompatible release."""
+    return len(data) >= PREFACE_SIZE and data.startswith(MAGIC) and data[len(MAGIC)] != VERSION
 
 
 def unpack_preface(data: bytes, label: int) -> int:

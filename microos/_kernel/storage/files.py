@@ -55,7 +55,10 @@ RECOVERY_ADVICE = (
 )
 
 SMALL_MAX = 4 * limits.MIB
-FORMAT = 3
+FORMAT = 4
+"""The version of data directories and backups. Raising it keeps earlier releases out of them."""
+
+READABLE_FORMATS = range(3, FORMAT + 1)
 
 _NUMBERS_AND_SUFFIXES = re.compile(r"[0-9a-f]{16}(-[0-9a-f]{16})?(\.(wal|snap|broken))?(\.new)?")
 
@@ -109,8 +112,8 @@ async def load_identity(disk: Disk) -> DirectoryIdentity | None:
     """Return the identity saved in the directory, or None if the directory is new.
 
     Raises:
-        StorageError: With reason `damaged` or `failed`, or `foreign` if the directory has a
-            different format version.
+        StorageError: With reason `damaged` or `failed`, or `foreign` if the directory has an
+            unsupported format version.
     """
     data = await read_small(disk, IDENTITY)
     if data is None:
@@ -126,11 +129,11 @@ async def load_identity(disk: Disk) -> DirectoryIdentity | None:
             file=IDENTITY,
         ) from error
 
-    if identity.format != FORMAT:
+    if identity.format not in READABLE_FORMATS:
         raise StorageError(
             f"the data directory uses format version {identity.format}, but this release of "
-            f"microos only supports version {FORMAT}; run the release that created the directory, "
-            "or use an empty data directory",
+            f"microos only supports versions {READABLE_FORMATS[0]} to {FORMAT}; run the release "
+            "that last used the directory, or use an empty data directory",
             reason="foreign",
         )
     return identity
@@ -155,7 +158,7 @@ async def save_identity(disk: Disk, identity: DirectoryIdentity) -> None:
         StorageError: With reason `full` or `failed`.
     """
     assert len(identity.node_id) == 32
-    await write_small(disk, IDENTITY, encode(identity))
+    await write_small(disk, IDENTITY, encode(msgspec.structs.replace(identity, format=FORMAT)))
     with wrap_os_errors(QUARANTINE):
         if QUARANTINE in await disk.names():
             await disk.remove(QUARANTINE)

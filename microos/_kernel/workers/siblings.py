@@ -147,15 +147,24 @@ class SiblingRegistry(WorkerRegistry):
                 await _in_thread(self._unregister)
 
     def _check(self, other: WorkerRegistration) -> None:
-        if reason := self.own.conflict(other):
-            raise StorageError(
-                f"data directory {self.directory} is in use by process {other.pid}, and {reason}; "
-                "only workers of the same application can share a data directory, so stop that "
-                "process, choose a different data_dir, or connect with client=True",
-                reason="locked",
-                path=str(self.directory),
-                holder=str(other.pid),
+        if other.protocol != self.own.protocol:
+            problem = (
+                "that process runs an incompatible release of microos; a reload can't upgrade it, "
+                "so stop the server and everything else that uses the directory, and start it again"
             )
+        elif conflict := self.own.conflict(other):
+            problem = (
+                f"{conflict}; only workers of the same application can share a data directory, so "
+                "stop that process, choose a different data_dir, or connect with client=True"
+            )
+        else:
+            return
+        raise StorageError(
+            f"data directory {self.directory} is in use by process {other.pid}, and {problem}",
+            reason="locked",
+            path=str(self.directory),
+            holder=str(other.pid),
+        )
 
     async def read(self) -> Registrations:
         if self._reader is None:

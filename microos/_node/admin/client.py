@@ -316,8 +316,11 @@ class ControlClient(AbstractContextManager["ControlClient"]):
 
     def _closed_error(self, error: OSError | None) -> UnavailableError:
         detail = f": {error.strerror or error}" if error else ""
+        advice = "retry, or try another node"
+        if not (self._head or self._is_past_preface):
+            advice += ", and check that it runs the same release of microos"
         return UnavailableError(
-            f"the node at {self.address} closed the connection{detail}; retry, or try another node"
+            f"the node at {self.address} closed the connection{detail}; {advice}"
         )
 
 

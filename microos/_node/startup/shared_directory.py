@@ -22,6 +22,7 @@ from microos._base.app_server import AppServer
 from microos._base.security.keyring import parse_keys
 from microos._base.telemetry.log_record import log_event
 from microos._base.version import microos_version
+from microos._kernel.net import wire
 from microos._kernel.net.local import WORKERS_DIRECTORY
 from microos._kernel.storage.files import storage_error
 from microos._kernel.workers.registry import WorkerRegistration
@@ -140,6 +141,7 @@ def _registration(plan: NodePlan, server: AppServer | None) -> WorkerRegistratio
     server_pid = os.getpid() if server is None else server.pid
     return WorkerRegistration(
         pid=os.getpid(),
+        protocol=wire.VERSION,
         pid_namespace=platform.pid_namespace(),
         network=platform.network_id(),
         cluster=settings.cluster,

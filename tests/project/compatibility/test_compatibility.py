@@ -20,6 +20,7 @@ import microos
 from microos._base.codec import encode_in_order
 from microos._base.types import BootId
 from microos._kernel.net import wire
+from microos._kernel.storage import files
 from microos.blocking import Node
 from microos.errors import RejectedError, RemoteProtocolError, StorageError
 from tests.project.compatibility import shop
@@ -95,6 +96,10 @@ def test_a_node_starts_from_a_saved_data_directory(release: Path, tmp_path: Path
         owner = node.sync.owner("held")
         assert owner is not None and owner.token == saved["fencing_token"]
         assert_has_the_saved_data(node, saved["fencing_token"])
+
+    # This keeps that release from misreading what we have written.
+    identity = (tmp_path / files.IDENTITY).read_bytes()[files.HEAD_SIZE :]
+    assert msgspec.msgpack.decode(identity, type=files.DirectoryIdentity).format == files.FORMAT
 
 
 @pytest.mark.slow

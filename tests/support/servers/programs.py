@@ -27,6 +27,7 @@ def extend_path() -> None:
             SERVERS / name / "bin"
             for name in ("kubernetes-helm", "docker-compose", "actionlint", "traefik")
         ),
+        SERVERS / "kubernetes-server/bin",
         *(*SERVERS.glob(postgresql), *Path("/").glob(postgresql)),
     ]
     _prepend("PATH", programs)

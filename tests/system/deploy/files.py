@@ -13,6 +13,7 @@ from typing import Any
 
 import yaml
 
+from tests.support.guides import runbook_steps
 from tests.support.servers.programs import program
 
 ROOT = Path(__file__).parents[3]
@@ -32,10 +33,7 @@ def snippet(name: str) -> str:
 
 def runbook_commands(page: str, heading: str) -> list[str]:
     """Return the shell commands in a section of a runbook."""
-    text = (ROOT / "docs/runbooks" / page).read_text(encoding="utf-8")
-    [section] = [each for each in text.split("\n## ") if each.startswith(f"{heading}\n")]
-    blocks = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
-    return [line.strip() for block in blocks for line in block.strip().splitlines()]
+    return [command for step in runbook_steps(page, heading) for command in step]
 
 
 def run(tool: str, *arguments: str | Path, given: str = "", **environment: str) -> str:

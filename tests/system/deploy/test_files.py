@@ -20,23 +20,7 @@ from microos._base.types import parse_port_range
 from microos._cli import daemon
 from microos.settings import Settings
 from tests.system.deploy import files
-from tests.system.deploy.files import CHART, DEPLOY, PAGE, ROOT, run
-
-CUSTOMIZED = {
-    "image": {"tag": "1", "pullSecrets": [{"name": "registry"}]},
-    "replicas": 5,
-    "maintenance": [3],
-    "cluster": "123",
-    "secret": {"name": "shared", "key": "microos"},
-    "env": [{"name": "MICROOS_RAFT__VOTERS", "value": "5"}],
-    "storage": {"className": "fast"},
-    "podSecurityContext": {"runAsUser": None, "runAsGroup": None, "fsGroup": None},
-    "podAnnotations": {"team": "platform"},
-    "nodeSelector": {"disk": "ssd"},
-    "tolerations": [{"key": "dedicated", "operator": "Exists"}],
-    "affinity": {"podAntiAffinity": {}},
-    "networkPolicy": {"clients": [], "http": []},
-}
+from tests.system.deploy.files import DEPLOY, PAGE, ROOT, run
 
 
 def selects(selector: dict[str, Any], workload: dict[str, Any]) -> bool:
@@ -145,26 +129,6 @@ def test_grafana_is_provisioned_with_prometheus_and_the_dashboard() -> None:
 
     assert source["url"] == f"http://prometheus:{services['prometheus']['ports'][0]['target']}"
     assert files.load(mounts[provider["options"]["path"]])["uid"] == "microos"
-
-
-@pytest.mark.srv
-@pytest.mark.parametrize("values", [{}, CUSTOMIZED], ids=["default", "customized"])
-def test_the_chart_renders_valid_manifests(values: dict[str, Any], tmp_path: Path) -> None:
-    import kubernetes_validate  # Only `make test-all` installs its 100 MB of schemas.
-
-    (tmp_path / "values.yaml").write_text(yaml.safe_dump(values))
-    option = f"--values={tmp_path}/values.yaml"
-
-    run("helm", "lint", "--strict", option, CHART)
-    manifests = files.chart(option)
-
-    del manifests["ServiceMonitor"], manifests["PrometheusRule"]  # These are custom resources.
-    kinds = {"ConfigMap", "NetworkPolicy", "PodDisruptionBudget", "Service", "StatefulSet"}
-    assert set(manifests) == (kinds | {"Pod"} if "maintenance" in values else kinds)
-    built_in = [each for each in files.manifests(option) if each["kind"] in manifests]
-    for manifest in [*built_in, files.load("helm/application.yaml")]:
-        kubernetes_validate.validate(manifest, kubernetes_validate.latest_version(), strict=True)
-    assert all(rule["from"] for rule in manifests["NetworkPolicy"]["spec"]["ingress"])
 
 
 @pytest.mark.srv

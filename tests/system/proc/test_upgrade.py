@@ -1,136 +1,165 @@
-"""A node running the previous release is upgraded as docs/reference/compatibility.md describes."""
+"""The previous release is upgraded to this one with the commands in docs/runbooks/upgrade.md.
+
+Two programs are imitated: `systemctl` starts and stops the processes, and `pip` changes the link
+through which they import microos.
+"""
 
 from __future__ import annotations
 
-import os
+import re
+import shutil
 import subprocess
-import sys
-import tarfile
-from io import BytesIO
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from microos._kernel.net import wire
-from microos._kernel.storage import files
-from tests.support.processes import Process, Processes, eventually
+from microos._base.security.keyring import format_key
+from tests.support import previous_release
+from tests.support.guides import ROOT, blocks, runbook_steps
+from tests.support.processes import TIMEOUT, eventually, free_port
+from tests.system.proc.machines import HEALTH_CHECK_TIMEOUT, Machine
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
-ROOT = Path(__file__).parents[3]
+PATIENCE = 4 * TIMEOUT
 
 
-def git(*arguments: str) -> bytes:
-    """Return git's output, or nothing if git isn't available."""
-    try:
-        return subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True).stdout
-    except OSError:
-        return b""
+class Host(Machine):
+    """A machine with its own installation of microos, and one systemd unit."""
+
+    def __init__(self, path: Path, package: Path) -> None:
+        super().__init__(path)
+        self.unit = ""
+        self.settings: dict[str, object] = {"timeout": TIMEOUT, "task__processes": 1}
+        (path / "site").mkdir(parents=True)
+        shutil.copy(Path(__file__).with_name("upgraded_app.py"), path)
+        self.install(package)
+
+    def install(self, package: Path) -> None:
+        link = self.path / "site/microos"
+        link.unlink(missing_ok=True)
+        link.symlink_to(package)
+
+    def launch(self, command: str) -> subprocess.Popen[str]:
+        return self.start(f"export PYTHONPATH=$PWD/site; {command}", **self.settings)
+
+    def run(self, command: str, status: int = 0) -> str:
+        process = self.launch(command)
+        output, _ = process.communicate(timeout=PATIENCE)
+        assert process.returncode == status, f"{command}: {output}"
+        return output.strip()
+
+    def run_client(self, function: str) -> Path:
+        """Call a function of `upgraded_app`, and return the package that it has used."""
+        return Path(self.run(f"python -c 'import upgraded_app; upgraded_app.{function}()'"))
+
+    def follow(self, *commands: str) -> None:
+        for command in commands:
+            if command.startswith("systemctl start"):
+                self.process = self.launch(f"exec {self.unit} >&2")
+            elif command.startswith("systemctl stop"):
+                self.process.terminate()
+                self.process.wait(PATIENCE)
+            elif "pip install" in command:
+                self.install(ROOT / "microos")
+                (self.path / "upgraded").touch()
+            else:
+                self.run(re.sub(r"/var/lib/\w+", "./data", command))
+
+    def wait_for(self, text: str, count: int = 1) -> None:
+        eventually(lambda: self.log.count(text) >= count, f"the log has {text}", timeout=PATIENCE)
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return previous_release.unpack("microos", tmp_path_factory.mktemp("release"))
 
 
 @pytest.fixture
-def released(tmp_path: Path) -> Path:
-    """A directory with the package as of the last version bump."""
-    changed = ("log", "-1", "--format=%H", "-G^__version__ = ", "--", "microos/__init__.py")
-    commit = git(*changed).decode().strip()
-    if not commit:
-        pytest.skip("the history of the repository is missing")
-    with tarfile.open(fileobj=BytesIO(git("archive", commit, "microos"))) as archive:
-        archive.extractall(tmp_path / "released", filter="data")
-    return tmp_path / "released"
+def web(old: Path, tmp_path: Path) -> Iterator[Host]:
+    with closing(Host(tmp_path / "web", old)) as host:
+        yield host
 
 
-def source_of(released: Path, suffix: str) -> str:
-    """Return the module whose path ends like this. Private packages move between releases."""
-    (path,) = released.rglob(f"*{suffix}")
-    return path.read_text()
+@pytest.fixture
+def daemons(old: Path, tmp_path: Path) -> Iterator[list[Host]]:
+    hosts = [Host(tmp_path / name, old) for name in "abc"]
+    yield hosts
+    for host in hosts:
+        host.close()
 
 
-def is_fully_replicated(node: Process) -> bool:
-    ring = node.ask("ring")
-    replicas = [member["replicas"] for member in ring["members"]]
-    return replicas == [1024, 1024] and not ring["joint"]
+def test_the_readme_application_keeps_its_data_and_can_go_back(web: Host, old: Path) -> None:
+    shop = blocks("../../README.md", "python")["shop.py"]
+    shop = shop.replace("install(app, stock)", "install(app, stock, *SERVICES)")
+    (web.path / "shop.py").write_text(f"from upgraded_app import SERVICES\n{shop}")
+    web.settings["node"] = "./data"
+    server = "env -u MICROOS_NODE MICROOS_DATA_DIR=data uvicorn shop:app"
+    web.unit = f"{server} --workers 2 --port {web.port}"
+    web.unit += f" --timeout-worker-healthcheck {HEALTH_CHECK_TIMEOUT}"
+    stop, start, wait = runbook_steps("upgrade.md", "An embedded application")
+
+    web.follow("systemctl start")
+    web.wait_for("startup complete", 2)
+    assert web.run_client("store") == old
+    assert web.request("POST", "/orders", {"item": "book", "count": 2}) == {"left": 98}
+
+    # This is what a worker meets that is recycled after `pip install`.
+    early = web.launch(f"PYTHONPATH={ROOT} {server} --port {free_port()} 2>&1")
+    assert "runs an incompatible release" in early.communicate(timeout=PATIENCE)[0]
+
+    web.follow(*stop, *start)
+    web.wait_for("startup complete", 4)
+    web.follow(*wait)
+    assert web.run_client("check") == ROOT.resolve() / "microos"
+    assert web.request("POST", "/orders", {"item": "book"}) == {"left": 97}
+
+    web.follow("systemctl stop")
+    web.install(old)
+    refusal = web.run("microos-node --data-dir data --bind 127.0.0.1:0 2>&1", status=1)
+    assert "format version" in refusal
+    web.unit = f"{server} --port {web.port}"
+    web.follow("rm -r data; mv data.old data", "systemctl start")
+    web.wait_for("Uvicorn running", 3)
+    assert web.request("POST", "/orders", {"item": "book", "count": 8}) == {"left": 90}
 
 
-def test_a_node_of_the_last_release_is_upgraded(released: Path, tmp_path: Path) -> None:
-    if f"\nVERSION = {wire.VERSION}\n" in source_of(released, "net/wire.py"):
-        check_rolling_upgrade(released, tmp_path)
-    else:
-        check_upgrade_after_stopping(released, tmp_path)
+def test_three_daemons_keep_their_data(daemons: list[Host], web: Host, old: Path) -> None:
+    seeds = ",".join(f"127.0.0.1:{host.port}" for host in daemons)
+    cluster = {"cluster": "shop", "secret": format_key(bytes(range(32))), "seeds": seeds}
+    for host in daemons:
+        host.settings |= {**cluster, "node": "./data", "raft__quiet": 0.5}
+        host.unit = f"microos-node --name {host.path.name} --data-dir data"
+        host.unit += f" --bind 127.0.0.1:{host.port}"
+        host.follow("systemctl start")
+    for host in daemons:
+        host.wait_for("node.ready")
+    web.settings |= {**cluster, "client": "true", "bind": "127.0.0.1:0"}
+    web.unit = "microos run upgraded_app:office"
+    web.follow("systemctl start")
+    assert web.run_client("store") == old
+    stop, start, wait = runbook_steps("upgrade.md", "Daemons")
 
+    web.follow("systemctl stop")
+    for host in daemons:
+        host.follow(*stop)
+    *others, forgotten = daemons
+    forgotten.follow("systemctl start")
+    for host in others:
+        host.follow(*start)
+    eventually(
+        lambda: any("wrong_version" in host.log for host in others),
+        "the new nodes report the old one",
+        timeout=PATIENCE,
+    )
+    forgotten.process.kill()
+    forgotten.process.wait(PATIENCE)
+    forgotten.follow(*start)
+    forgotten.wait_for("node.ready", 2)
+    forgotten.follow(*wait)
 
-def check_upgrade_after_stopping(released: Path, tmp_path: Path) -> None:
-    """Nodes with different protocol versions stay apart, and the data is never harmed."""
-    with Processes(tmp_path, PYTHONPATH=str(released)) as nodes:
-        old, new = nodes.make(2, seeds=1)
-        new._environment = {**new._environment, "PYTHONPATH": str(ROOT)}
-        old.start()
-        command = [str(Path(sys.executable).with_name("microos")), "config", "set", "orders", "1"]
-        command += ["--node", old.address, "--cluster", nodes.cluster]
-        environment = {**os.environ, **old._environment}
-        eventually(lambda: "node.ready" in old.log_text(), "the old node is ready")
-        subprocess.run(command, env=environment, check=True)
-
-        new.start()
-        eventually(lambda: "links.foreign" in old.log_text(), "the old node rejects the new one")
-        assert not new.status()["ready"]
-
-        assert old.terminate() == 0
-        formats = source_of(released, "storage/files.py")
-        if f"\nFORMAT = {files.FORMAT}\n" not in formats:
-            check_data_directory_is_refused(old, new)
-            return
-        old._environment = new._environment
-        old.start()
-        nodes.wait_until_formed()
-        for node in (old, new):
-            assert node.read("orders")["value"] == 1
-
-
-def check_data_directory_is_refused(old: Process, new: Process) -> None:
-    def contents() -> dict[str, bytes]:
-        paths = [path for path in old.data.iterdir() if path.is_file()]
-        return {path.name: path.read_bytes() for path in paths if path.name != "lock"}
-
-    before = contents()
-    old._environment = new._environment
-    old.start()
-
-    eventually(lambda: "run the release that created" in old.log_text(), "the node has refused")
-    assert before and contents() == before
-
-
-def check_rolling_upgrade(released: Path, tmp_path: Path) -> None:
-    with Processes(tmp_path, PYTHONPATH=str(released)) as nodes:
-        old, new = nodes.make(2, seeds=1)
-        new._environment = {**new._environment, "PYTHONPATH": str(ROOT)}
-        old.start()
-        eventually(lambda: old.status()["ready"], "the old node is ready")
-        old.ask("kv.put", bucket="carts", key="ann", value=["book"])
-        assert old.set("orders", 1) == 1
-
-        new.start()
-        nodes.wait_until_formed()
-        assert new.status()["version_held_by"] in ([], ["a"])
-        assert new.set("orders", 2) == 2
-        assert old.read("orders")["value"] == 2
-
-        # Cluster-wide queries reach the old node, and its responses can be decoded.
-        assert not new.ask("config.set", path="orders", value=3, dry_run=True).get("missing")
-        new.ask("policy.mode", mode="permissive")
-        eventually(lambda: old.ask("policy.list")["mode"] == "permissive", "the mode has changed")
-        old.ask("kv.list")
-        report = new.ask("policy.denials")
-        assert report["missing"] == []
-        reasons = {each["resource"]: each["reason"] for each in report["denials"]}
-        assert "kv:read" in reasons["microos.kv.list"]
-
-        # The store is in memory, and the old node held the only replicas.
-        eventually(lambda: is_fully_replicated(new), "both nodes hold replicas of all keys")
-        assert old.terminate() == 0
-        old._environment = new._environment
-        old.start()
-        nodes.wait_until_formed()
-        for node in (old, new):
-            assert node.read("orders")["value"] == 2
-            assert node.ask("kv.get", bucket="carts", key="ann")["value"] == ["book"]
+    web.unit += " upgraded_app:mailer"
+    web.follow("pip install", "systemctl start")
+    assert web.run_client("check") == ROOT.resolve() / "microos"

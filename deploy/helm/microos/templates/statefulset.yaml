@@ -1,8 +1,18 @@
 {{- $name := include "microos.name" . -}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+  {{- $size := (first .spec.volumeClaimTemplates).spec.resources.requests.storage }}
+  {{- $asWritten := dig "annotations" "microos/storage-size" $size .metadata }}
+  {{- if not (has $.Values.storage.size (list $size $asWritten)) }}
+    {{- fail (printf "Kubernetes can't change the volumes of an existing StatefulSet; keep storage.size=%s, or follow 'Grow the volumes on Kubernetes' in docs/runbooks/scaling.md" $size) }}
+  {{- end }}
+{{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   {{- include "microos.metadata" . | nindent 2 }}
+  annotations:
+    # Kubernetes rewrites the size below, for example from 1.5Gi to 1536Mi.
+    microos/storage-size: {{ .Values.storage.size | quote }}
 spec:
   serviceName: {{ $name }}
   replicas: {{ if .Values.maintenance }}0{{ else }}{{ .Values.replicas }}{{ end }}

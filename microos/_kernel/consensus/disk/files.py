@@ -29,6 +29,7 @@ from microos._kernel.runtime import Runtime
 from microos._kernel.storage.disk import Disk
 from microos._kernel.storage.files import (
     FIRST_STATE,
+    FORMAT,
     RECOVERY_ADVICE,
     CorruptionError,
     DirectoryIdentity,
@@ -125,6 +126,9 @@ class NodeFiles:
                 "different data directory",
                 reason="foreign",
             )
+        if identity.format != FORMAT:
+            # The earlier release would misread what we are about to write, so keep it out.
+            await save_identity(runtime.disk, identity)
         return cls(runtime, identity)
 
     async def remembered(self) -> MemberFile | None:

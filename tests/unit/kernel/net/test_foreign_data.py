@@ -72,7 +72,7 @@ async def assert_alive(sim: Simulation, node: Node) -> None:
         (b"SSH-2.0-OpenSSH_9.2\r\n", "foreign"),
         (b"\x00" * 100, "foreign"),
         (wire.pack_preface(LABEL + 1), "wrong_cluster"),
-        (b"MO\x7f\x00" + PREFACE[4:], "malformed"),
+        (b"MO\x7f\x00" + PREFACE[4:], "wrong_version"),
         (PREFACE + b"\xff" * limits.FRAME_HEADER, "malformed"),
         (PREFACE + link_frame(UseLink()), "malformed"),
         (PREFACE + link_frame(LinkKeepalive(1)), "malformed"),

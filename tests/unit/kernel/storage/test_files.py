@@ -10,6 +10,7 @@ import pytest
 from microos._base.codec import encode
 from microos._kernel.storage.files import (
     FORMAT,
+    READABLE_FORMATS,
     CorruptionError,
     DirectoryIdentity,
     is_quarantined,
@@ -111,7 +112,7 @@ async def test_identity_round_trips() -> None:
     [
         (b"no identity", "damaged"),
         (encode(msgspec.structs.replace(IDENTITY, node_id="short")), "damaged"),
-        (encode(msgspec.structs.replace(IDENTITY, format=FORMAT - 1)), "foreign"),
+        (encode(msgspec.structs.replace(IDENTITY, format=READABLE_FORMATS[0] - 1)), "foreign"),
         (encode(msgspec.structs.replace(IDENTITY, format=FORMAT + 1)), "foreign"),
     ],
 )

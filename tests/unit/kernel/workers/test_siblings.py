@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from microos._base.types import BootId, NodeId
 from microos._kernel.workers.registry import WorkerRegistration
 from microos._kernel.workers.siblings import SPARES, SiblingRegistry, live_processes
+from microos.errors import StorageError
 
 REGISTRATION = WorkerRegistration(0, "", "", (), ("shop",), is_member=True)
 
@@ -49,6 +50,19 @@ async def test_a_closed_worker_shows_whether_its_code_may_still_run(
             worker.keep_in_use()
 
     assert (await only_ended_worker(tmp_path)).may_still_run == leaves_code_running
+
+
+async def test_a_worker_with_another_protocol_starts_only_after_the_others_have_stopped(
+    tmp_path: Path,
+) -> None:
+    newer = SiblingRegistry(tmp_path, replace(REGISTRATION, pid=1, protocol=1), is_temporary=False)
+    async with running_worker(tmp_path):
+        with pytest.raises(StorageError, match="incompatible release"):
+            async with newer.enter(holds="never"):
+                pass
+
+    async with newer.enter(holds="never"):
+        assert len(live_processes(tmp_path)) == 1
 
 
 async def test_a_copied_registration_proves_nothing_about_its_sessions(tmp_path: Path) -> None:
