@@ -22,6 +22,7 @@ CONTROLLERS = "deployment,garbagecollector,replicaset,serviceaccount,statefulset
 @contextmanager
 def control_plane(folder: Path) -> Iterator[Path]:
     """Run etcd, the API server and the controllers that create pods, and yield a kubeconfig."""
+    programs = program("kube-apiserver").parent  # The benchmarks have another etcd on PATH.
     store = f"http://127.0.0.1:{free_port()}"
     port = free_port()
     url = f"https://127.0.0.1:{port}"
@@ -41,7 +42,7 @@ def control_plane(folder: Path) -> Iterator[Path]:
 
     def start(name: str, *options: str) -> None:
         with (folder / f"{name}.log").open("w") as log:
-            process = subprocess.Popen([program(name), *options], cwd=folder, stderr=log)
+            process = subprocess.Popen([programs / name, *options], cwd=folder, stderr=log)
         stack.callback(process.wait)
         stack.callback(process.kill)
 
