@@ -172,9 +172,9 @@ def test_raising_the_storage_size_leads_to_a_runbook_that_keeps_the_pods(
     bound = json.dumps({"status": {"phase": "Bound"}})  # This is the provisioner's part.
     namespace.run(f"kubectl patch pvc {claims} --subresource=status --patch '{bound}'")
 
-    with pytest.raises(RuntimeError) as refusal:
+    with pytest.raises(RuntimeError) as rejection:
         namespace.run(f"{UPGRADE} --set storage.size=20Gi")
-    [(heading, page)] = re.findall(r"follow '(.+)' in docs/runbooks/(\S+)", str(refusal.value))
+    [(heading, page)] = re.findall(r"follow '(.+)' in docs/runbooks/(\S+)", str(rejection.value))
     for command in files.runbook_commands(page, heading):
         namespace.run(command)
 

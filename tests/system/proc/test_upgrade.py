@@ -118,8 +118,8 @@ def test_the_readme_application_keeps_its_data_and_can_go_back(web: Host, old: P
 
     web.follow("systemctl stop")
     web.install(old)
-    refusal = web.run("microos-node --data-dir data --bind 127.0.0.1:0 2>&1", status=1)
-    assert "format version" in refusal
+    rejection = web.run("microos-node --data-dir data --bind 127.0.0.1:0 2>&1", status=1)
+    assert "format version" in rejection
     web.unit = f"{server} --port {web.port}"
     web.follow("rm -r data; mv data.old data", "systemctl start")
     web.wait_for("Uvicorn running", 3)
