@@ -7,11 +7,11 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from microos._base import limits
-from microos._base.types import Address, NodeId
+from microos._base.types import Address, NodeId, is_in_region
 from microos._kernel.local_node import LocalNode
 from microos._kernel.membership.driver import GossipDriver
 from microos._kernel.membership.health import HealthAnnouncer, health_of
-from microos._kernel.membership.ring_membership import RingMembership
+from microos._kernel.membership.ring_membership import RingMembership, advert_of
 from microos.errors import LimitError, UnauthorizedError
 from microos.gossip.members import GossipMember, MemberState
 
@@ -83,6 +83,18 @@ class MemberDirectory:
     def with_log(self) -> list[NodeId]:
         """Return the other live nodes that store a replica of the Raft log. Cost: O(members)."""
         return [node_id for node_id in self.adverts.with_log() if node_id != self._local.node_id]
+
+    def with_log_in_region(self) -> list[NodeId]:
+        """Like `with_log`, but only in this node's region. Empty if its zone names none."""
+        zone = self._local.settings.ring.zone
+        if "/" not in zone:
+            return []
+        with_log = set(self.with_log())
+        return [
+            member.node_id
+            for member in self.all()
+            if member.node_id in with_log and is_in_region(advert_of(member).zone, zone)
+        ]
 
     def returning(self) -> dict[NodeId, float]:
         """See `RingMembership.returning`."""

@@ -1,4 +1,4 @@
-"""A cluster that spans two regions 80 ms apart survives a partition between them."""
+"""A cluster that spans regions 80 ms apart survives partitions between them."""
 
 from __future__ import annotations
 
@@ -145,3 +145,110 @@ def test_one_node_in_a_third_region_keeps_the_cluster_working_when_any_region_is
 
     zones = ("eu/a", "eu/b", "us/a", "us/b", "asia/a")
     run_cluster(scenario, 5, first=4, settings=microos.Settings.wan(), zones=zones)
+
+
+@pytest.mark.seeds(1)
+def test_a_region_rejoins_after_its_nodes_were_replaced_and_forgotten(seed: int) -> None:
+    zones = [f"{region}/{zone}" for zone in "abc" for region in ("eu", "us", "asia")]
+    servers, callers = (6, 7, 8), (3, 4, 5)
+    locate = microos.remote("atlas.locate", returns=int)
+    locate_later = microos.remote("atlas.locate_later", returns=int)
+
+    def services(machine: int) -> list[microos.Service]:
+        atlas = microos.Service("atlas")
+
+        @atlas.rpc
+        async def locate() -> int:
+            return machine
+
+        @atlas.task
+        async def locate_later() -> int:
+            return machine
+
+        return [atlas] if machine in servers else []
+
+    async def scenario(cluster: Cluster) -> None:
+        def has_voters(*counts: int) -> bool:
+            names = cluster[cluster.leader()].statistics().voters
+            regions = Counter(region_of(zones[int(name.removeprefix("n"))]) for name in names)
+            return sorted(regions.values()) == [*counts]
+
+        async def call_locally(seconds: int) -> None:
+            for _ in range(seconds):
+                for caller, server in zip(callers, servers, strict=True):
+                    assert await cluster[caller].call(locate) == server
+                await cluster.sleep(1.0)
+
+        for number in servers:
+            cluster.start(number, client=True, data_dir=None)
+        await ready(cluster)
+        await cluster.wait_until(lambda: has_voters(1, 2, 2), 60.0)
+        island = cluster.regions()[region_of(zones[cluster.leader()])]
+        others = [number for number in range(len(zones)) if number not in island]
+        inside, outside = cluster[island[-1]], cluster[others[-1]]
+        assert await put(cluster, island[-1], 0) == {*KEYS}
+        await inside.kv.bucket("carts", int).put("deleted", 0)
+        await inside.kv.bucket("orders", int, durable=True).incr("total")
+        stranded = await inside.tasks.enqueue(locate_later, delay=1.0)
+
+        cluster.partition(island, others)
+        await call_locally(50)
+        assert cluster[others[0]].statistics().voters_may_fail == 1
+        assert len(inside.members()) == len(island)
+        assert len(outside.members()) == len(others)
+        assert await outside.tasks.get(stranded.id, locate_later).result(timeout=1.0) in others
+        assert await put(cluster, others[-1], 1) == {*KEYS}
+        await outside.kv.bucket("carts", int).delete("deleted")
+        await outside.kv.bucket("orders", int, durable=True).incr("total")
+
+        cluster.heal()
+        await call_locally(10)
+        await ready(cluster)
+        await cluster.wait_until(lambda: has_voters(1, 2, 2), 60.0)
+        for key in KEYS:
+            assert await inside.kv.bucket("carts", int).get(str(key)) == 1
+            owners = cluster.replica_owners("carts", str(key))
+            assert len({region_of(zones[owner]) for owner in owners}) == 3
+        assert await inside.kv.bucket("carts", int).get("deleted") is None
+        assert await inside.kv.bucket("orders", int, durable=True).get("total") == 2
+        task = await inside.tasks.enqueue(locate_later)
+        assert await task.result(timeout=5.0) in island
+
+    # With `wan`, the same takes a cut of more than a day.
+    settings = microos.Settings.lan(gossip={"reconnect_timeout": 20.0}, raft={"dead_after": 10.0})
+    run_cluster(scenario, 9, seed=seed, first=6, settings=settings, services=services, zones=zones)
+
+
+@pytest.mark.seeds(1)
+def test_clients_write_without_a_detour_through_another_region(seed: int) -> None:
+    clients = range(3, 6)
+
+    async def scenario(cluster: Cluster) -> None:
+        async def check_latency() -> None:
+            for client in clients:
+                bucket = cluster[client].kv.bucket("orders", int, durable=True)
+                await bucket.put("first", 0)  # This one also opens a session.
+                started = cluster.now
+                await bucket.put("second", 0)
+                round_trips = 1 if client % 3 == cluster.leader() else 2
+                assert cluster.now - started < 0.08 * round_trips + 0.06
+
+        await ready(cluster)
+        for client in clients:
+            cluster.start(client, client=True, data_dir=None)
+        await ready(cluster)
+        assert [cluster.followed(client) for client in clients] == [0, 1, 2]
+        await check_latency()
+
+        for member in range(3):  # Each restart drives a region's clients abroad.
+            await cluster.stop(member)
+            cluster.start(member)
+            await ready(cluster)
+        await cluster.wait_until(
+            lambda: all(cluster.followed(each) in (each % 3, cluster.leader()) for each in clients),
+            40.0,
+        )
+        await check_latency()
+
+    zones = ("eu/a", "us/a", "asia/a", "eu/b", "us/b", "asia/b")
+    run_cluster(scenario, 6, seed=seed, first=3, settings=microos.Settings.wan(), zones=zones)

@@ -76,11 +76,13 @@ class Commands:
         return self._lease.token
 
 
-async def main(make_commands: Callable[[microos.Node, AsyncExitStack], object]) -> None:
+async def main(
+    make_commands: Callable[[microos.Node, AsyncExitStack], object], served: microos.Service = echo
+) -> None:
     lines = asyncio.StreamReader(limit=1 << 20)
     protocol = asyncio.StreamReaderProtocol(lines)
     await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, sys.stdin)
-    services = [echo] if "serve" in sys.argv else []
+    services = [served] if "serve" in sys.argv else []
     async with microos.aio.open(*services) as node, AsyncExitStack() as stack:
         commands = make_commands(node, stack)
         async for line in lines:

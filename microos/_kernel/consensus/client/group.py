@@ -8,8 +8,9 @@ reads config, locks and the ring locally like any other node. The client follows
 time, which streams state to the client and accepts its commands. If that member stops, lags or
 loses its leader, the client fails over to another member and resumes from the last applied entry.
 
-A worker prefers its own agent. Other clients choose at random, which spreads the streams. A client
-that commits many commands moves to the leader if that has room, saving two messages per command.
+A worker prefers its own agent. Other clients choose at random, which spreads the streams, but in
+their own region if they can. A client that commits many commands moves to the leader if that has
+room, saving two messages per command.
 
 An idle stream is indistinguishable from a broken link. The client therefore asks the member every
 `FRESHNESS_INTERVAL` seconds to obtain a log index that a majority has recently confirmed. If the
@@ -108,7 +109,7 @@ BUSY_COMMANDS = 50
 """A client that submits this many commands between two checks tries to move to the leader."""
 
 VACANCY_TIMEOUT = 0.5
-"""Seconds that a busy client waits for the leader's consent. It must not delay the next check."""
+"""Seconds that a client waits for a better member's response. It must not delay the next check."""
 
 CLUSTER_TIMEOUT = 10.0
 """Seconds without a usable member after which a client also accepts members of other clusters."""
@@ -322,9 +323,8 @@ class ClientGroup:
         insist_on_cluster_until = -inf
         while True:
             self._members_changed = trio.Event()
-            member = self._chooser.choose(
-                self._parts.members.with_log(), self._parts.members.nearest
-            )
+            members = self._usable_in_region() or self._parts.members.with_log()
+            member = self._chooser.choose(members, self._parts.members.nearest)
             if member is None:
                 self._origin.unpin()
                 await self._members_changed.wait()
@@ -340,6 +340,10 @@ class ClientGroup:
             if await self._try_to_begin_log():
                 return
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+
+    def _usable_in_region(self) -> list[NodeId]:
+        members = self._parts.members.with_log_in_region()
+        return [member for member in members if not self._chooser.is_avoided(member)]
 
     async def _follow_until_failover(self, member: NodeId) -> None:
         """Follow a member, and any that this client moves to, until the last stream ends."""
@@ -505,6 +509,24 @@ class ClientGroup:
                 messages.end(UnavailableError(str(error)))
                 return
             await self._move_to_leader_if_busy(member)
+            await self._return_to_region(member)
+
+    async def _return_to_region(self, member: NodeId) -> None:
+        """Leave a follower in another region, through which every command takes a detour."""
+        if member == self.leader or self._next_member is not None:
+            return
+        if member in self._parts.members.with_log_in_region():
+            return
+        nearby = self._chooser.choose(self._usable_in_region(), self._parts.members.nearest)
+        if nearby is None:
+            return
+        try:
+            await self._calls.attempt(nearby, FRESHNESS, b"", self._clock.now() + VACANCY_TIMEOUT)
+        except MicroosError:
+            self._chooser.report_failure(nearby)  # The current member still works, so stay with it.
+        else:
+            self._next_member = nearby
+            self._stream_scope.cancel()
 
     async def _move_to_leader_if_busy(self, member: NodeId) -> None:
         """Leave `member` for the leader, if enough commands were sent since the last check."""
