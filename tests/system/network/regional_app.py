@@ -128,10 +128,12 @@ class Commands(app.Commands):
     async def acknowledged(self) -> dict[str, list[str]]:
         return self._acknowledged
 
-    async def lost(self, written: dict[str, list[str]]) -> list[str]:
-        """Return the keys that are missing, once all the tasks have succeeded."""
-        handles = [self._node.tasks.get(id, locate_later) for id in written["task"]]
+    async def wait_for_tasks(self, ids: list[str]) -> None:
+        handles = [self._node.tasks.get(id, locate_later) for id in ids]
         await asyncio.gather(*(handle.result(timeout=30.0) for handle in handles))
+
+    async def lost(self, written: dict[str, list[str]]) -> list[str]:
+        """Return the keys that are missing."""
         lost: list[str] = []
         for kind, bucket in (("memory", self._memory), ("durable", self._durable)):
             values = await asyncio.gather(*map(bucket.get, written[kind]))

@@ -96,7 +96,7 @@ class Region:
             f"{self.name} writes keys and enqueues tasks",
         )
 
-    def check_writes_of(self, writer: Region) -> None:
+    def check_keys_of(self, writer: Region) -> None:
         assert self.caller.insist("lost", writer.caller.ask("acknowledged")) == []
 
 
@@ -134,7 +134,8 @@ def test_work_stays_in_its_region_fails_over_and_survives_a_cut(regions: list[Re
 
     for writer, reader in zip(regions, [*others, eu], strict=True):
         writer.caller.ask("stop_writing")
-        reader.check_writes_of(writer)
+        reader.check_keys_of(writer)
+        reader.caller.insist("wait_for_tasks", writer.caller.ask("acknowledged")["task"])
 
 
 def check_distance(host: Host, other: Host, seconds: float) -> None:
@@ -204,7 +205,7 @@ def check_cut(island: Region, regions: list[Region]) -> None:
         for region in others:
             region.wait_until_served_by(region)
         others[0].wait_until_connected(others[1])
-        others[0].check_writes_of(island)
+        others[0].check_keys_of(island)
         island.check_calls_stay()
         assert island.count_writes() == stranded
 
