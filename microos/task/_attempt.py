@@ -5,9 +5,9 @@ A child process runs its attempts with this module too, while its parent watches
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Awaitable, Callable
 from math import inf
-from threading import Lock
 from typing import NamedTuple, Protocol
 
 import trio
@@ -126,7 +126,7 @@ class LocalAttempt:
         self.has_ended = False
         self._steps: AttemptSteps | None = None
         """Created on demand, so that a task without steps doesn't pay for it."""
-        self._creating_steps = Lock()
+        self._creating_steps = threading.Lock()
         self._store = store
         self._kernel = store.kernel
         self._clock = store.kernel.runtime.clock

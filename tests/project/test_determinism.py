@@ -125,8 +125,14 @@ EXEMPT = {
     "_node/admin/tls_socket.py": ("*", "the control client's socket within TLS"),
     "_node/admin/client.py": ("*", "the client side of the control connection"),
     "_node/task_process.py": ("*", "a real child process"),
-    "task/_attempt.py": ("threading", "a mutex, because a task may run steps in several threads"),
-    "task/_steps.py": ("threading", "a mutex, because a task may run steps in several threads"),
+    "task/_attempt.py": (
+        "LocalAttempt",
+        "a mutex, because a task may run steps in several threads",
+    ),
+    "task/_steps.py": (
+        "AttemptSteps _asyncio_loop",
+        "steps run in any of a task's threads and loops",
+    ),
     "task/_function.py": (
         "task_modules on_task_module",
         "only the Django backend and real children add to it",

@@ -191,6 +191,7 @@ def signatures() -> Iterator[tuple[str, Any]]:
     """Yield every public function, method and class that has annotations."""
     made_by_microos = (
         microos.db.Outbox,
+        microos.integrations.django.CacheLock,
         Handle,
         LazyNode,
         SelectedInstance,

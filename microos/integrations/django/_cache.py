@@ -108,14 +108,25 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
         return False
 
     def ttl(self, key: Any, version: int | None = None) -> int | None:
-        """Return the seconds until a key expires: 0 if it is missing, and None if it won't."""
+        """Return the seconds until a key expires: 0 if it is missing, and None if it won't.
+
+        Args:
+            key: The key.
+            version: The version of the key. Defaults to the cache's `VERSION`.
+        """
         with self._outage_policy():
             seconds = self._bucket.ttl(self._stored_key(key, version))
             return None if seconds == inf else ceil(seconds)
         return 0
 
     def expire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
-        """Like `touch`, but also accept a `timedelta`, and return whether the key exists."""
+        """Set a key's timeout, like django-redis, and return whether the key exists.
+
+        Args:
+            key: The key.
+            timeout: In seconds or as a `timedelta`. With 0 or less, the key is deleted.
+            version: The version of the key. Defaults to the cache's `VERSION`.
+        """
         return self.touch(key, to_seconds(timeout), version)
 
     def lock(

@@ -29,7 +29,7 @@ _SCREENING = """\
 
 
 def next_release(source: str) -> str:
-    """Return `orders.py` with a checkout that has a new first step, and ships before it charges."""
+    """Return the orders service with a checkout that adds a step, and ships before it charges."""
     assert source.count(_PAYING + _SHIPPING) == 1
     return source.replace(_PAYING + _SHIPPING, _SCREENING + _SHIPPING + _PAYING)
 

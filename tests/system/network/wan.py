@@ -32,7 +32,7 @@ TUN_TRIAL = "ip tuntap add delay mode tun"
 TUNSETIFF = 0x400454CA
 IFF_TUN = 0x0001
 
-# A closed port is enough, because the other kernel's refusal takes one round trip.
+# A closed port is enough, because the other kernel's reset takes one round trip.
 PROBE = """
 import socket, sys, timeit
 def knock():

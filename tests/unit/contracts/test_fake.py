@@ -61,7 +61,7 @@ def test_a_fake_serves_the_steps_and_compensations_of_a_cancelled_task(client: A
     has_added, may_stop = threading.Event(), threading.Event()
     seen: list[Any] = []
 
-    @visits.task
+    @visits.task(executor="thread")
     def visit() -> None:
         task = microos.blocking.current_task()
         task.on_failure("feed", client.feed_all, client.Cat())

@@ -238,7 +238,7 @@ def test_a_closure_is_rejected_at_startup_unless_it_runs_in_a_thread() -> None:
 
     with pytest.raises(SettingsError, match=r'jobs\.closure: .*executor="thread"'):
         blocking.open(service).__enter__()
-    with testing.nodes(1, service) as (node,):
+    with testing.nodes(1, service, settings=Settings.local(task={"executor": "thread"})) as (node,):
         assert node.tasks.enqueue(closure).result(timeout=PATIENCE) == os.getpid()
 
 

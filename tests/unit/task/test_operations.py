@@ -36,7 +36,8 @@ def test_an_operator_finds_retries_and_cancels_tasks() -> None:
             declared: Any = operations()[f"task.{operation}"]
             caller = AdminCaller(node, kernel.runtime.clock, kernel.access, 5.0)
             result = to_jsonable(await declared.invoke(caller, arguments))
-            assert not callable(declared.show) or result is None or [*declared.show(result, {})]
+            if callable(declared.show) and result is not None:
+                assert [*declared.show(result, arguments)]
             return result
 
         failed = await node.tasks.enqueue(send, 1 << 60, id="failed")
@@ -75,7 +76,12 @@ def test_an_operator_finds_retries_and_cancels_tasks() -> None:
         assert (counts["succeeded"], counts["cancelled"], counts["failed"]) == (1, 1, 0)
 
         bulk = {"name": "mailer.send", "state": "cancelled"}
-        assert await run("bulk", action="retry", **bulk) == {"count": 1}
+        assert await run("bulk", action="retry", **bulk) == {
+            "count": 1,
+            "spared": 0,
+            "given_up": 0,
+            "notice": "",
+        }
         assert await node.tasks.get("later").result() == 3
         await run("delete", id="failed")
         assert [task["id"] for task in await run("list")] == ["later"]
