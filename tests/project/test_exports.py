@@ -28,6 +28,7 @@ import microos
 from microos._base.exports import INTEGRATIONS
 from microos._kernel.execution.handle import Handle
 from microos.blocking import LazyNode
+from microos.integrations.django import CacheLock
 from microos.router import SelectedInstance
 from microos.service import Remote, RemoteStream
 from microos.testing import Cluster
@@ -191,7 +192,7 @@ def signatures() -> Iterator[tuple[str, Any]]:
     """Yield every public function, method and class that has annotations."""
     made_by_microos = (
         microos.db.Outbox,
-        microos.integrations.django.CacheLock,
+        CacheLock,
         Handle,
         LazyNode,
         SelectedInstance,
