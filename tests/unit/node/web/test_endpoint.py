@@ -22,7 +22,15 @@ from microos.http import create_app
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
-APPLICATION_VALUES = {"value", "effective", "data", "result", "parameters", "fields"}
+APPLICATION_VALUES = {
+    "progress_data",
+    "value",
+    "effective",
+    "data",
+    "result",
+    "parameters",
+    "fields",
+}
 """The fields that hold a value, a log field or a JSON schema that an application has defined."""
 
 Connect = Callable[..., TestClient]
