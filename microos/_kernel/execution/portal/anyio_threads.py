@@ -32,7 +32,7 @@ def outside_thread_limit() -> Iterator[None]:
 
 
 def _change_limit(change: int) -> bool:
-    if "anyio" not in sys.modules:
+    if "anyio.to_thread" not in sys.modules:
         return False
 
     def in_event_loop() -> None:
