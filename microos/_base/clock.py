@@ -11,9 +11,14 @@ import math
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
+from contextvars import Context, copy_context
+from functools import partial
 from typing import Protocol
 
 import trio
+
+from microos._base.callbacks import do_nothing
+from microos._base.timers import TimerHeap
 
 
 class Clock(Protocol):
@@ -54,15 +59,15 @@ class SystemClock:
     """Reads the running trio loop's clock, which lets tests substitute trio's `MockClock`."""
 
     def __init__(self) -> None:
-        self._spawn: _Spawn = trio.lowlevel.spawn_system_task
+        self._timers = _TimerTask(trio.lowlevel.spawn_system_task)
 
     def run_timers_with(self, spawn: _Spawn) -> None:
-        """Run future `call_at` callbacks in tasks that `spawn` starts.
+        """Run future `call_at` callbacks in a task that `spawn` starts.
 
         The clock exists before any nursery does, so it begins with trio's system tasks. An
         exception in one of those crashes the whole run as an internal error.
         """
-        self._spawn = spawn
+        self._timers = _TimerTask(spawn)
 
     def now(self) -> float:
         # This method is called several times per RPC, so rebind it directly to the event loop's
@@ -80,12 +85,52 @@ class SystemClock:
         return trio.move_on_at(at)
 
     def call_at(self, at: float, fn: Callable[[], None]) -> Callable[[], None]:
-        scope = trio.CancelScope(deadline=math.inf)
+        return self._timers.add(at, fn)
 
-        async def wait() -> None:
-            with scope:
-                await trio.sleep_until(at)
-                fn()
 
-        self._spawn(wait)
-        return scope.cancel
+class _TimerTask:
+    """Runs timers in one task, which exists while any are pending.
+
+    Most timers are cancelled, and a task for each would cost several turns of the event loop.
+    """
+
+    def __init__(self, spawn: _Spawn) -> None:
+        self._spawn = spawn
+        self._heap: TimerHeap[int] = TimerHeap()
+        self._callbacks: dict[int, Callable[[], None]] = {}
+        self._count = 0
+        self._is_running = False
+        self._sleep = trio.CancelScope()
+
+    def add(self, at: float, callback: Callable[[], None]) -> Callable[[], None]:
+        if not self._is_running:
+            Context().run(self._spawn, self._run)  # The task outlives this caller's span.
+            self._is_running = True
+        self._count += 1
+        self._callbacks[self._count] = partial(copy_context().run, callback)
+        self._heap.set(self._count, at)
+        if at < self._sleep.deadline:
+            self._sleep.deadline = at
+        return partial(self._cancel, self._count)
+
+    def _cancel(self, number: int) -> None:
+        if self._callbacks.pop(number, None) is None:
+            return
+        self._heap.cancel(number)
+        if not self._callbacks:
+            self._sleep.cancel()
+        elif self._heap.deadline > self._sleep.deadline:
+            self._sleep.deadline = self._heap.deadline
+
+    async def _run(self) -> None:
+        try:
+            while self._callbacks:
+                with trio.move_on_at(self._heap.deadline) as self._sleep:
+                    await trio.sleep_forever()
+                # Timers that the callbacks add wait for the next turn, even if they are overdue.
+                pop_due = partial(self._heap.pop, trio.current_time())
+                for number in list(iter(pop_due, None)):
+                    self._callbacks.pop(number, do_nothing)()
+        finally:
+            self._is_running = False
+            self._callbacks.clear()  # If the task was cancelled, so are its timers.

@@ -300,6 +300,7 @@ class ChildNodes:
     def follow_agent(self, kernel: Kernel) -> None:
         """Have a node join whichever agent replaces the current one, on whatever port."""
         if self._setup.agent_dir is not None:
+            kernel.transport.links.watchdogs.has_siblings = True
             kernel.tasks.spawn(partial(_follow_agent, kernel, self._setup.agent_dir))
 
     def node_for_lazy(self) -> Any:

@@ -214,7 +214,9 @@ class Prober:
         state = self._state
         # A probe has two deadlines: we ask helpers at the ack timeout, and give up at the verdict.
         # An unhealthy node waits longer, so that it doesn't blame the member for its own delays.
-        slowdown = state.awareness.effective_score(now) + 1  # A healthy node's score is 0.
+        # A member that says that it is slow gets more time too. Accusing it would slow it further.
+        score = max(state.awareness.effective_score(now), min(entry.score, UNHEALTHY_SCORE))
+        slowdown = score + 1  # A healthy node's score is 0.
         base_timeout = ack_timeout(
             self._slowest_round_trip(entry), state.awareness.lag(now), state.settings
         )

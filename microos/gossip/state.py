@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.codec import encode
+from microos._base.timers import TimerHeap
 from microos._base.types import Address, BootId, Incarnation, NodeId, RandomSource
 from microos.gossip import diagnostics
 from microos.gossip.awareness import Awareness
@@ -43,7 +44,6 @@ from microos.gossip.messages import (
     AliveUpdate,
     BucketDigests,
     DatagramMessage,
-    DeadUpdate,
     DigestMessage,
     EvidenceKind,
     LeftUpdate,
@@ -54,7 +54,6 @@ from microos.gossip.messages import (
 from microos.gossip.outbox import DialRequest, GossipOutbox
 from microos.gossip.reconnect import JoinOutcome, Seed
 from microos.gossip.suspicion import Suspicion
-from microos.gossip.timers import TimerHeap
 from microos.settings import GossipSettings
 
 Announcement = TypeVar("Announcement", AliveUpdate, UserState)
@@ -149,7 +148,7 @@ class GossipState:
         """The incarnation for which this node's cached signature was computed, if any."""
         self.table = GossipTable()
         self.table.add(self.me)
-        self.timers = TimerHeap()
+        self.timers: TimerHeap[tuple[str, object]] = TimerHeap()
         self.out = GossipOutbox(settings.datagram_size)
         """The messages and other effects that the driver has yet to perform."""
 
@@ -323,11 +322,19 @@ class GossipState:
         self._changed_at = now
         if not self.me.is_leaf:
             self.queue.put(subject, encode(message))
-        elif isinstance(message, DeadUpdate):
-            return  # Nobody takes a leaf's word for a death.
+        elif not self._is_own_news(subject, message):
+            return  # A leaf has heard everything else from its anchors.
         self._unflooded[subject] = message
         if self.timers.due_at(("eager", "")) is None:
             self.timers.set(("eager", ""), now + self.settings.eager_delay)
+
+    def _is_own_news(self, subject: Subject, message: DatagramMessage) -> bool:
+        """Return whether an update starts at this leaf. Nobody takes its word for a death."""
+        match message:
+            case SuspectUpdate(accuser=origin) | LeftUpdate(by=origin):
+                return self.me.node_id in (origin, message.node_id)
+            case _:
+                return self.me.node_id in subject
 
     def on_eager(self, _: object, now: float) -> None:
         self._flood()

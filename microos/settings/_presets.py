@@ -10,7 +10,7 @@ PRESETS: dict[str, dict[str, Any]] = {
     "local": {
         "gossip": {
             "probe_interval": 0.5,
-            "probe_timeout_min": 0.01,
+            "probe_timeout_min": 0.1,
             "probe_timeout_max": 0.2,
             "suspicion_factor": 3.0,
             "refused_wait": 0.1,

@@ -18,7 +18,7 @@ The simulator's `cores` layer runs this class on its event heap
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from math import inf
 from operator import attrgetter
@@ -135,7 +135,7 @@ class GossipDriver:
         self._alarm = Alarm(self.runtime.clock, lambda: self.core.deadline, self.turn)
 
     def on_change(self, callback: Callable[[], None]) -> None:
-        """Call `callback` whenever `members` has been replaced."""
+        """Call `callback` whenever anything but a health score has changed in `members`."""
         self._on_change.append(callback)
 
     def on_echo(self, callback: Callable[[bytes, Address], None]) -> None:
@@ -364,6 +364,8 @@ class GossipDriver:
 
     def _publish(self, gossiped: tuple[GossipMember, ...]) -> None:
         """Rebuild `members` from the core's members and the reported ones, and notify."""
+        # Health scores fluctuate when the CPU is scarce, and notifying would make it scarcer.
+        is_news = self._has_reported_change or not _equal_but_for_scores(self._gossiped, gossiped)
         self._forget_senders_except(gossiped)
         self._gossiped = gossiped
         self._has_reported_change = False
@@ -372,9 +374,10 @@ class GossipDriver:
             self.members = tuple(sorted(merged, key=attrgetter("node_id")))
         else:
             self.members = gossiped
-        self.address_book.replace(self.members)
-        for callback in self._on_change:
-            callback()
+        if is_news:
+            self.address_book.replace(self.members)
+            for callback in self._on_change:
+                callback()
 
     def _publish_later(self) -> None:
         self._is_publish_scheduled = False
@@ -403,6 +406,13 @@ class GossipDriver:
             await write_small(self.runtime.disk, "members", encode(remembered))
         except (StorageError, OSError):
             self.runtime.counters["members.not_written"] += 1
+
+
+def _equal_but_for_scores(old: Sequence[GossipMember], new: Sequence[GossipMember]) -> bool:
+    return len(old) == len(new) and all(
+        before is after or replace(before, score=after.score) == after
+        for before, after in zip(old, new, strict=True)
+    )
 
 
 def _transitions(old: GossipMember | None, new: GossipMember) -> list[object]:

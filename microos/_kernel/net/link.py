@@ -106,8 +106,7 @@ class PeerLink:
             received=connection.bytes_past_handshake,
             now=links.clock.now(),
         )
-        is_local = self.stream.peer.host == links.me().address.host
-        self.watchdog = ConnectionWatchdog(watchdogs, self, is_local=is_local)
+        self.watchdog = ConnectionWatchdog(watchdogs, self)
 
         self._links = links
         self._clock = links.clock

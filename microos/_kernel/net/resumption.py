@@ -312,7 +312,6 @@ class ConnectionWatchdog:
 
     Args:
         idle_after: Seconds without an acknowledgment after which the connection gets a keepalive.
-        is_local: Whether this is a link within one host.
     """
 
     def __init__(
@@ -320,8 +319,6 @@ class ConnectionWatchdog:
         watchdogs: Watchdogs,
         connection: ResumableConnection,
         idle_after: float = IDLE_BEFORE_KEEPALIVE,
-        *,
-        is_local: bool = False,
     ) -> None:
         self.connection = connection
         self.has_written = False
@@ -332,7 +329,7 @@ class ConnectionWatchdog:
         self._clock = watchdogs.links.clock
         self._replay = connection.replay
         self._idle_after = idle_after
-        self._is_local = is_local
+        self._is_local = connection.stream.peer.host == self._links.me().address.host
 
         # Keepalives.
         self._keepalive_offset: int | None = None
@@ -374,6 +371,10 @@ class ConnectionWatchdog:
         self._keepalive_offset = None
         self._cancel_dial()
 
+    @property
+    def _leads_to_sibling(self) -> bool:
+        return self._is_local and self._watchdogs.has_siblings
+
     # Keepalives.
 
     def is_waiting(self) -> bool:
@@ -396,6 +397,8 @@ class ConnectionWatchdog:
         Args:
             urgent: Whether a lease or an election depends on the connection.
         """
+        if urgent and self._leads_to_sibling:
+            return  # The sibling can only be busy, and a handshake would make it busier.
         timeouts = self._links.timeouts
         base_wait = timeouts.urgent_keepalive if urgent else timeouts.routine_keepalive
         # Allow two round trips, but cap that, because the last one may have included a pause. Only
@@ -427,14 +430,15 @@ class ConnectionWatchdog:
 
     def _patience(self) -> float:
         """Return the shortest wait before a dial, which only matters if the peer is slow."""
+        if self._leads_to_sibling:
+            return KEEPALIVE_WAIT
         return min(4 * self._sustained_round_trip, KEEPALIVE_WAIT)
 
     def check(self, now: float, *, was_paused: bool) -> None:
         """Check a connection that was used or has been idle, and give up an unreachable host."""
         if not self.is_waiting():
-            is_sibling = self._is_local and self._watchdogs.has_siblings
             is_idle = now >= self._replay.acknowledged_at + self._idle_after
-            if is_idle or (self.has_written and not is_sibling):
+            if is_idle or (self.has_written and not self._leads_to_sibling):
                 self.check_alive()
         elif was_paused:
             self._keepalive_at = now  # Our own pause must not count as the peer's silence.

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import errno
 import os
+import selectors
 import socket
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
@@ -33,9 +34,11 @@ from microos._base.types import Address, is_loopback_host, parse_address
 from microos._kernel.net.network import ByteStream, StreamListener, UdpSocket
 from microos._kernel.net.system import (
     BACKLOG,
+    DATAGRAMS_PER_WAKE,
     SystemListener,
     SystemNetwork,
     SystemStream,
+    SystemUdp,
     close_socket,
 )
 
@@ -185,13 +188,17 @@ class _TwinnedUdp:
     """A UDP socket and its twin, whose datagrams start with their source address and a NUL."""
 
     def __init__(
-        self, udp: UdpSocket, twin: _Twin, elsewhere: Callable[[], dict[str, Path]]
+        self, udp: SystemUdp, twin: _Twin, elsewhere: Callable[[], dict[str, Path]]
     ) -> None:
         self.address = udp.address
         self._udp = udp
         self._twin = twin
         self._elsewhere = elsewhere
-        self._batches: list[list[tuple[bytes, Address]]] = []
+        self._either = selectors.DefaultSelector()
+        """Readable when either socket is. A task for each would cost as much as gossip itself."""
+        close_in_children(self._either, selectors.DefaultSelector.close)
+        self._either.register(udp, selectors.EVENT_READ)
+        self._either.register(twin.socket, selectors.EVENT_READ)
         others = elsewhere()
         self._is_alone = not others
         """Whether no other container is known, so that sending needn't read the directory."""
@@ -208,24 +215,29 @@ class _TwinnedUdp:
         self._udp.send(data, to)
 
     async def receive(self) -> list[tuple[bytes, Address]]:
-        await _wait_for_any(self._batches, self._udp.receive, self._receive_from_twin)
-        return self._batches.pop(0)
+        while self._udp.fileno() >= 0:
+            await trio.lowlevel.wait_readable(self._either)
+            if datagrams := self._udp.drain() + self._drain_twin():
+                return datagrams
+        raise trio.ClosedResourceError("the socket was closed")
 
-    async def _receive_from_twin(self) -> list[tuple[bytes, Address]]:
-        sock = self._twin.socket
-        while sock.fileno() >= 0:
+    def _drain_twin(self) -> list[tuple[bytes, Address]]:
+        datagrams = []
+        for _attempt in range(DATAGRAMS_PER_WAKE):
             try:
-                datagram = sock.recv(limits.DATAGRAM_MAX + limits.KIB)
-            except BlockingIOError:
-                await trio.lowlevel.wait_readable(sock)
-                continue
+                datagram = self._twin.socket.recv(limits.DATAGRAM_MAX + limits.KIB)
+            except OSError:
+                break  # The socket is empty or closed.
             self._is_alone = False
             source, _, data = datagram.partition(b"\0")
             with suppress(ValueError):  # A greeting has no address.
-                return [(data, parse_address(source.decode()))]
-        raise trio.ClosedResourceError("the socket was closed")
+                datagrams.append((data, parse_address(source.decode())))
+        return datagrams
 
     def close(self) -> None:
+        if self._udp.fileno() >= 0 and trio.lowlevel.in_trio_run():
+            trio.lowlevel.notify_closing(self._either)
+        self._either.close()
         self._twin.close()
         self._udp.close()
 

@@ -84,12 +84,15 @@ class SystemUdp:
         while True:
             if self._sock.fileno() < 0:
                 raise trio.ClosedResourceError("the socket was closed")
-            datagrams = self._drain()
+            datagrams = self.drain()
             if datagrams:
                 return datagrams
             await trio.lowlevel.wait_readable(self._sock)
 
-    def _drain(self) -> list[tuple[bytes, Address]]:
+    def fileno(self) -> int:
+        return self._sock.fileno()
+
+    def drain(self) -> list[tuple[bytes, Address]]:
         """Read the pending datagrams, copying each one because the buffer is reused."""
         datagrams: list[tuple[bytes, Address]] = []
         for _ in range(DATAGRAMS_PER_WAKE):

@@ -30,8 +30,26 @@ class ReadPacer:
         self._idle_interval = idle_interval
         self._news_at = self._clock.now()
         self._news = trio.Event()
-        kernel.members.on_change(self.notify)
-        kernel.telemetry.subscribe(LinkLost, lambda _: self.notify())
+        self._siblings: set[str] | None = None
+        """The node IDs in the last read, or None if any node's news may matter."""
+        self._members = {each.node_id: each for each in kernel.members.all()}
+        kernel.members.on_change(self._on_members_changed)
+        kernel.telemetry.subscribe(LinkLost, lambda lost: self._on_news_of(lost.node_id))
+
+    def _on_members_changed(self) -> None:
+        before = self._members
+        self._members = {each.node_id: each for each in self._kernel.members.all()}
+        for node_id, member in self._members.items():
+            old = before.get(node_id)
+            if member is not old:
+                self._on_news_of(node_id)
+            if old is None or old.boot != member.boot:
+                self._news.set()  # A process registers before it joins, so one read will find it.
+
+    def _on_news_of(self, node_id: str) -> None:
+        """Ignore other directories, because somewhere in a cluster there is always news."""
+        if self._siblings is None or node_id in self._siblings:
+            self.notify()
 
     def notify(self) -> None:
         """Return to frequent reads for a while."""
@@ -46,6 +64,7 @@ class ReadPacer:
             seconds: How long to wait unless the directory is idle.
             extra: How much longer to wait if it isn't idle. News cuts this part short.
         """
+        self._siblings = None if seen is None else {each.node_id for each in seen.live}
         now = self._clock.now()
         if seen is not None and self._is_idle(seen):
             read_at = next_second(now + self._idle_interval - 1)

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from heapq import heapify, heappop, heappush
 from math import inf
+from typing import Generic, TypeVar
 
-Key = tuple[str, object]
-"""A timer key: the kind of timer and its subject (a node ID, address or sequence number)."""
+Key = TypeVar("Key")
 
 
-class TimerHeap:
+class TimerHeap(Generic[Key]):
     """Keyed deadlines. Setting, cancelling and popping a timer cost amortized O(log n)."""
 
     def __init__(self) -> None:
