@@ -23,6 +23,7 @@ from microos import log
 from microos._base.platform import raise_descriptor_limit
 from microos._kernel.execution.current_node import lazy_nodes, nodes
 from microos.log import _output as output
+from tests.support.log_events import forget_recent_lines
 from tests.support.servers.caches import CACHES, cache_url
 from tests.support.servers.databases import DATABASES, Server, running
 from tests.support.servers.kafka import KafkaServer, running_kafka
@@ -121,6 +122,12 @@ def forget_lazy_nodes() -> Iterator[None]:
     yield
     for node in set(lazy_nodes) - earlier:
         del lazy_nodes[node]
+
+
+@pytest.fixture(autouse=True, scope="module")
+def forget_earlier_log_lines() -> None:
+    """Keep `doctor` from reporting what other modules' nodes have logged in this process."""
+    forget_recent_lines()
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -72,6 +72,11 @@ class StarvationDetector:
         self.last_short_at = -inf
         """When the latest stall of a shortage ended. Durations from before then are inflated."""
 
+    @property
+    def is_short(self) -> bool:
+        """Whether this process lacks CPU time, so that optional work should wait."""
+        return bool(self._supply)
+
     async def run(self) -> None:
         while True:
             due = self._next_sample_time()

@@ -16,6 +16,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from importlib import import_module
 from typing import NoReturn
 
 import trio
@@ -110,6 +111,8 @@ def _load(setup: RunnerSetup, nodes: ChildNodes) -> _Loading:
     if obstacle := obstacle_to_forking(own_descriptors):
         return _Loading(obstacle=obstacle, application=loaded)
 
+    if setup.child.settings.secret:
+        import_module("microos._kernel.net.tls")  # Otherwise, each child would import it.
     ours, theirs = socket.socketpair()
     close_in_children(ours, socket.socket.close)
     flush_output()

@@ -23,6 +23,9 @@ INTERVAL_WIDTH = 1.0
 RESERVE = 10
 """The number of retries allowed per ten seconds regardless of call volume."""
 
+FUTILE_HEDGES = 2
+"""After this many hedged calls in a row have gained nothing, all instances are taken to be slow."""
+
 
 class RetryBudget:
     """One caller's retry budget for one service."""
@@ -33,6 +36,9 @@ class RetryBudget:
         self._interval = 0
         self._ends = 0.0
         """The time at which the current one-second interval ends."""
+        self._futile_hedges = 0
+        """How many hedged calls in a row have gained nothing from their hedges."""
+        self._hedged_at = 0.0
 
     def record_call(self, now: float) -> None:
         """Count one logical call, excluding its retries, toward the budget."""
@@ -40,17 +46,29 @@ class RetryBudget:
             self._advance(now)
         self._calls[self._interval % INTERVALS] += 1
 
-    def take(self, now: float, share: float) -> bool:
+    def take(self, now: float, share: float, *, is_speculative: bool = False) -> bool:
         """Withdraw one retry from the budget. Return False if the budget is exhausted.
 
         Args:
             share: The number of retries allowed per call, between 0 and 1.
+            is_speculative: Whether this is a hedge for a request that is merely slow.
         """
         self._advance(now)
-        if self.used + 1 > RESERVE + share * sum(self._calls):
+        # Among many callers with few calls each, the reserves would double a slow service's load.
+        reserve = 0 if is_speculative and self._is_hedging_futile(now) else RESERVE
+        if self.used + 1 > reserve + share * sum(self._calls):
             return False
         self._used[self._interval % INTERVALS] += 1
         return True
+
+    def record_hedged_call(self, now: float, *, has_helped: bool) -> None:
+        """Record whether a hedge has responded before the original request."""
+        self._futile_hedges = 0 if has_helped else self._futile_hedges + 1
+        self._hedged_at = now
+
+    def _is_hedging_futile(self, now: float) -> bool:
+        is_recent = now < self._hedged_at + INTERVALS * INTERVAL_WIDTH
+        return is_recent and self._futile_hedges >= FUTILE_HEDGES
 
     @property
     def used(self) -> int:

@@ -71,11 +71,14 @@ class HedgedRequest:
         """The hedges in flight, not including the original request."""
         self.newest = request.attempt
         """The most recently sent request or hedge."""
+        self._has_helped = False
 
     def send(self, now: float) -> None:
         """Send a hedge to another instance, if one is available and the retry budget permits."""
         if self._waiter.is_settled:
             return  # The outcome has arrived, but the waiting task hasn't run yet.
+        if not self._retry_state.has_spare_attempt:
+            return
         candidate = self._choose_instance(now)
         if candidate is None:
             return
@@ -83,7 +86,9 @@ class HedgedRequest:
         # This uses up an attempt and some of the budget, so it comes after every other check.
         encoded = self._request.encoded
         endpoint = encoded.endpoint
-        has_reserved_retry = self._retry_state.hedge(now, endpoint.service.budget)
+        has_reserved_retry = self._retry_state.hedge(
+            now, endpoint.service.budget, is_speculative=not self.newest.is_orphaned
+        )
         if not has_reserved_retry:
             return
 
@@ -136,6 +141,7 @@ class HedgedRequest:
         with shared_state.lock:
             decides_call = not (self._waiter.is_settled or self._defers_to_others(hedge, outcome))
             if decides_call:
+                self._has_helped = not isinstance(outcome, MicroosError)
                 self._call.instance = hedge.instance
                 request.encoded.winning_hedge = hedge
                 self._waiter.settle(outcome)
@@ -191,6 +197,9 @@ class HedgedRequest:
 
     def end(self) -> None:
         """Cancel all outstanding hedges once the call has finished."""
+        if self.newest is not self._request.attempt:
+            budget = self._request.encoded.endpoint.service.budget
+            budget.record_hedged_call(self._scheduler.now(), has_helped=self._has_helped)
         for hedge, sent in self._in_flight.items():
             sent.cancel()
             self._close(hedge, sent.number, CANCELLED)

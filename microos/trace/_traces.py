@@ -487,6 +487,7 @@ class Traces(Handle):
             await self._clock.sleep_until(next_second(self._clock.now()))
             self._recorder.synchronize()
             self._recorder.expire()
+            self._recorder.is_cpu_short = self._kernel.starvation.is_short
             self._kernel.runtime.counters["traces.dropped"] = self._recorder.dropped
             try:
                 if needs_backfill and self._is_in_ring():
@@ -495,6 +496,8 @@ class Traces(Handle):
                 self._outbox.send()
                 now = self._clock.now()
                 due = [id for id, at in self._due.items() if at <= now]
+                if self._kernel.starvation.is_short:
+                    del due[1:]  # The rest can wait, unlike the requests that this node serves.
                 for begin in range(0, len(due), BATCH_SIZE):
                     await self._store(due[begin : begin + BATCH_SIZE])
             except Exception as error:
@@ -612,6 +615,8 @@ class _TraceOutbox:
         self._kernel = kernel
         self._owners_of = owners_of
         self._unacknowledged: dict[str, list[Span]] = {}
+        self._awaited: set[NodeId] = set()
+        """The owners that have yet to respond. Repeating a batch would slow them down further."""
 
     def _take_retained(self) -> None:
         """Move the recorder's retained traces to `_unacknowledged`, as far as there is room."""
@@ -639,11 +644,16 @@ class _TraceOutbox:
         """Send each retained trace to its first replica owner, which will store it."""
         self._take_retained()
         deadline = self._kernel.runtime.clock.now() + TIMEOUT
+        busy = set(self._awaited)
         for node_id, traces in list(self._batches(self._unacknowledged)):
-            done = partial(self._on_sent, traces)
+            if node_id in busy:
+                continue
+            self._awaited.add(node_id)
+            done = partial(self._on_sent, node_id, traces)
             self._kernel.calls.post(node_id, KEEP, encode(traces), deadline, done)
 
-    def _on_sent(self, traces: dict[str, list[Span]], outcome: Outcome) -> None:
+    def _on_sent(self, owner: NodeId, traces: dict[str, list[Span]], outcome: Outcome) -> None:
+        self._awaited.discard(owner)
         if not isinstance(outcome, MicroosError):
             for id, spans in traces.items():
                 # If the list has been replaced, it has new spans, and must be sent again.

@@ -197,12 +197,12 @@ def escape_for_terminal(text: str) -> str:
     """Escape control characters and indent continuation lines, to prevent log injection."""
     if text.isprintable():
         return text
+    if "\n" in text:  # The lines of a traceback rarely need escaping.
+        return "\n    ".join(map(escape_for_terminal, text.split("\n")))
     return "".join(map(_escape_character, text))
 
 
 def _escape_character(character: str) -> str:
-    if character == "\n":
-        return "\n    "
     if character.isprintable():
         return character
     return character.encode("unicode_escape").decode()

@@ -473,10 +473,9 @@ class _RetentionBucket:
         self, span: RecordedSpan, kind: tuple[str, ...], now: float, *, is_sample: bool
     ) -> bool:
         """Take a token for the trace of `span`, or return False if too few are left."""
-        is_familiar = now - self._retained_at.get(kind, -inf) <= FAMILIAR_FOR
         if is_sample:
             needed = 1.0 + BURST / 2
-        elif is_familiar or not self._rate:
+        elif self.is_familiar(kind, now) or not self._rate:
             needed = 1.0
         elif span.is_failure:
             needed = 1.0 - OVERDRAFT
@@ -487,6 +486,9 @@ class _RetentionBucket:
             return False
         self._tokens -= 1.0
         return True
+
+    def is_familiar(self, kind: tuple[str, ...], now: float) -> bool:
+        return now - self._retained_at.get(kind, -inf) <= FAMILIAR_FOR
 
     def mark_familiar(self, kind: tuple[str, ...], now: float) -> None:
         """Keep traces of this kind from overdrawing the bucket for `FAMILIAR_FOR` seconds."""
@@ -544,6 +546,10 @@ class SpanRecorder:
         """The spans of retained traces, by trace ID, until `trace/_traces.py` picks them up."""
         self.dropped = 0
         """The number of traces that were dropped because of the rate limit or a full queue."""
+        self.is_cpu_short = False
+        """Whether to retain only unfamiliar traces. Storing one costs more than most requests, and
+        without enough CPU time, every request is slow.
+        """
         self._bucket = _RetentionBucket(rate, now())
 
     def synchronize(self) -> None:
@@ -693,6 +699,8 @@ class SpanRecorder:
         """Take a token for a new trace, or return False if the bucket or the queue forbids it."""
         self._bucket.refill(now)
         if len(self.retained) >= limits.TRACES_WAITING:
+            return False
+        if self.is_cpu_short and not is_sample and self._bucket.is_familiar(kind, now):
             return False
         return self._bucket.take(span, kind, now, is_sample=is_sample)
 

@@ -194,7 +194,9 @@ def test_ctrl_c_reaches_a_trio_application_wherever_it_lands_and_spares_the_node
         [sys.executable, "-c", INTERRUPTED], capture_output=True, text=True, timeout=TIMEOUT
     )
 
-    assert (result.returncode, result.stderr) == (0, "")
+    # Another test's cluster may still be probing the previous owner of this node's port.
+    problems = [line for line in result.stderr.splitlines() if not line.startswith("links.foreign")]
+    assert (result.returncode, problems) == (0, [])
     assert result.stdout.splitlines() == [
         "handler",
         "weakref callback",

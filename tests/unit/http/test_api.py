@@ -158,7 +158,7 @@ def test_responses_match_the_documented_schema(
             eventually(lambda: get("/overview")["events"], "the cluster has published an event")
             found = get("/overview")
             alert, *risks = found["alerts"]
-            assert {each["check"] for each in risks} <= {"few_voters"}
+            assert {each["check"] for each in risks} <= {"few_voters"}, risks
             assert get("/findings")[0]["check"] == alert["check"] == "error_rate"
             assert alert["title"] == "1 of the last 5 calls to shop failed"
             assert (found["health"], found["service_count"]) == ("warn", 1)
