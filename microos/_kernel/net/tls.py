@@ -158,6 +158,8 @@ class OpenSslSession:
         self._in = ssl.MemoryBIO()
         self._out = ssl.MemoryBIO()
         self._ssl = context.wrap_bio(self._in, self._out, server_side=server)
+        self._is_drained = False
+        """Whether all input has been read. Learning that from OpenSSL costs an exception."""
         self.peer = ""
         """The peer's verified node ID (`CONTROL` for the CLI), set once the handshake completes."""
         self.service = ""
@@ -168,6 +170,7 @@ class OpenSslSession:
     def feed(self, data: bytes) -> None:
         """Add bytes received from the network."""
         self._in.write(data)
+        self._is_drained = False
 
     def data_to_send(self) -> bytes:
         """Remove and return the bytes that must be sent to the network."""
@@ -196,6 +199,8 @@ class OpenSslSession:
         Raises:
             RemoteProtocolError: If the data was tampered with or the peer rejected our certificate.
         """
+        if self._is_drained:
+            return None
         try:
             data = read_some(self._read_record, size_max)
         except ssl.SSLWantReadError:
@@ -203,6 +208,7 @@ class OpenSslSession:
         except (ssl.SSLError, ValueError) as error:
             raise RemoteProtocolError(f"TLS read failed: {error}") from error
         if len(data) < RECORD_SIZE:
+            self._is_drained = 0 < len(data) < size_max and not self._in.pending
             return data
 
         # OpenSSL returns one record at a time, and a full-size record is usually followed by more.

@@ -83,6 +83,30 @@ async def test_cancelled_timer_does_not_fire(clock: Clock, autojump_clock: MockC
     assert called == ["kept"]
 
 
+async def test_timers_can_cancel_add_and_overtake_each_other(
+    clock: Clock, autojump_clock: MockClock
+) -> None:
+    called: list[float] = []
+    start = clock.now()
+
+    def record() -> None:
+        called.append(round(clock.now() - start, 3))
+
+    def reschedule() -> None:
+        cancel()
+        clock.call_at(start + 3.0, record)
+
+    clock.call_at(start + 5.0, record)
+    await clock.sleep_until(start + 1.0)
+    clock.call_at(start + 2.0, reschedule)
+    cancel = clock.call_at(start + 2.0, record)
+    await clock.sleep_until(start + 6.0)
+    clock.call_at(start + 7.0, record)
+    await clock.sleep_until(start + 8.0)
+
+    assert called == [3.0, 5.0, 7.0]
+
+
 async def test_timer_exception_propagates_to_the_nursery_of_its_task(
     autojump_clock: MockClock,
 ) -> None:

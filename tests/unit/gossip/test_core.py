@@ -140,6 +140,17 @@ def test_accusation_is_refuted_directly_to_the_accuser() -> None:
     assert node.score == 1
 
 
+@pytest.mark.parametrize(("score", "patience"), [(0, 1.0), (2, 3.0), (7, 5.0)])
+def test_a_member_that_says_it_is_slow_gets_more_time(score: int, patience: float) -> None:
+    node = core_with("a")
+    node.receive(Ping(1, ME.boot, Incarnation(10), score, 0, 0, 0), sender("a"), 0.02)
+
+    run(node, patience)
+    assert state(node, "a").state is MemberState.ALIVE
+    run(node, patience + 1.0)
+    assert state(node, "a").state is MemberState.SUSPECT
+
+
 def test_accusation_of_an_old_incarnation_is_ignored() -> None:
     node = core_with("a")
 

@@ -25,7 +25,7 @@ from microos.errors import (
 from microos.gossip.members import MemberState
 from microos.router import Breaker, LeastLoad, Policy, Random, Retry, RoundRobin
 from microos.router._breaker import CircuitStateChanged
-from microos.router._budget import RESERVE
+from microos.router._budget import FUTILE_HEDGES, RESERVE
 from microos.router._middleware import OutgoingCall, middleware
 from microos.router._router import Router
 from microos.router._state import SUGGESTION_CANDIDATES_MAX
@@ -568,6 +568,22 @@ async def test_hedges_stay_within_the_budget_when_a_service_becomes_slow(
 
     assert 0 < len(kernel.sent) - 400 <= RESERVE + 0.1 * 400
     assert router.statistics().endpoints[0].error == 0
+
+
+async def test_a_caller_with_few_calls_does_not_double_the_load_on_a_slow_service(
+    autojump_clock: MockClock,
+) -> None:
+    kernel = FakeKernel(range(1, 6))
+    kernel.default = slow(0.01)
+    router = router_on(kernel)
+    await router._routing.call(LOOK, ("hat",))
+    kernel.default = slow(60.0)
+
+    for _ in range(10):
+        with trio.move_on_after(1.0):
+            await router._routing.call(LOOK, ("hat",))
+
+    assert len(kernel.sent) == 11 + 2 * FUTILE_HEDGES
 
 
 async def test_a_cancelled_call_cancels_its_hedges(autojump_clock: MockClock) -> None:
