@@ -20,13 +20,17 @@ from microos.errors import (
 
 E = TypeVar("E", bound="MicroosError")
 
-Origin = Literal["application", "microos", "request"]
+Origin = Literal["application", "callee", "microos", "request"]
+"""`callee` is the application at the other end of a call."""
 
 ORIGIN = "_origin"
 """The name of the attribute that holds an error's `Origin`, which `MicroosError.__new__` sets."""
 
 RAISED_AS = "_raised_as"
 """The name of the attribute that holds the built-in class as which an error was received."""
+
+RESULT_MISMATCH = "result_mismatch"
+"""The fact that a handler has returned, but its result doesn't fit a declared type."""
 
 _BY_NAME = {
     name: kind

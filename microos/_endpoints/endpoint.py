@@ -28,7 +28,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import DECODE_ERRORS, encode, type_name
-from microos._base.exceptions import mark_as_request_error
+from microos._base.exceptions import RESULT_MISMATCH, mark_as_request_error
 from microos._base.telemetry.log_record import safe_excerpt
 from microos._base.values import UNTYPED, InvalidValueError, codec_of
 from microos._base.values.writer import Format
@@ -209,11 +209,13 @@ class TypedContract:
         try:
             return self.result_codec.decode(body)
         except InvalidValueError as error:
-            raise RemoteProtocolError(
+            mismatch = RemoteProtocolError(
                 f"{self.name}: the client stub declares the return type "
                 f"{type_name(self.returns)}, but the handler returned a different type: {error}; "
                 "update the declaration to match the handler"
-            ) from error
+            )
+            mismatch.facts[RESULT_MISMATCH] = True
+            raise mismatch from error
 
 
 class Endpoint(TypedContract):
@@ -678,11 +680,13 @@ class Endpoint(TypedContract):
             if not isinstance(error.__cause__, InvalidValueError):
                 raise  # A property of the returned object raised this error.
             types.require_awaited(self.name, value)
-            raise TypeError(
+            mismatch = TypeError(
                 f"{self.name}: the handler's return value does not match its declared type "
                 f"{type_name(self.returns)}: {error.__cause__}; fix the return value or the "
                 "annotation"
-            ) from None
+            )
+            vars(mismatch)[RESULT_MISMATCH] = True  # This becomes a fact of the `RemoteError`.
+            raise mismatch from None
 
 
 def _keyword_positions(declared: tuple[types.HandlerParameter, ...]) -> dict[str, float]:

@@ -187,7 +187,9 @@ def _serialize(error: MicroosError) -> ErrorSubclass:
             with suppress(Exception):  # Not every value has a JSON form.
                 plain = MASK if was_masked else _show(_codec(kind, name), value, field)
                 shown[name] = msgspec.json.encode(plain)
-    return msgspec.structs.replace(original, fields=fields, shown=shown)
+    # If a stub has chosen among namesakes, a caller that imports our handler gets that choice too.
+    path = original.path if _is_blend(kind) else _path(kind)
+    return msgspec.structs.replace(original, fields=fields, shown=shown, path=path)
 
 
 def _is_as_received(error: MicroosError, name: str, field: bytes) -> bool:

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from microos._base.codec import DECODE_ERRORS, encode
-from microos._base.exceptions import error_from_name, public_error_name
+from microos._base.exceptions import ORIGIN, error_from_name, origin_of, public_error_name
 from microos.errors import MicroosError, _causes
 from microos.rpc.messages import (
     CAUSES_MAX,
@@ -89,7 +89,13 @@ def error_to_frame(id: int, error: MicroosError, load: LoadReport | None) -> Fai
     # The error and its causes get equal shares of the frame. A cause's share includes its message.
     room = FACTS_BYTES // (len(chain) + 1)
     causes = [_pack(cause, room - CAUSE_MESSAGE_BYTES, CAUSE_MESSAGE_BYTES) for cause in chain]
-    return FailureFrame(id, load, causes=causes, **asdict(_pack(error, room, MESSAGE_BYTES)))
+    return FailureFrame(
+        id,
+        load,
+        causes=causes,
+        is_from_application=origin_of(error) in ("application", "callee"),
+        **asdict(_pack(error, room, MESSAGE_BYTES)),
+    )
 
 
 def frame_to_error(failure: FailureFrame) -> MicroosError:
@@ -98,6 +104,8 @@ def frame_to_error(failure: FailureFrame) -> MicroosError:
     Unrecognized error classes fall back to `MicroosError`.
     """
     error = outer = _unpack(failure)
+    if failure.is_from_application:
+        vars(error)[ORIGIN] = "callee"
     for cause in map(_unpack, failure.causes):
         outer.__cause__ = cause
         outer = cause

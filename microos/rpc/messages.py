@@ -235,6 +235,8 @@ class FailureFrame(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False
     subclass: ErrorSubclass | None = None
     causes: Annotated[list[ErrorCause], Meta(max_length=CAUSES_MAX)] = []
     """The `__cause__` chain of a `RemoteError`, ending with the root cause."""
+    is_from_application: bool = False
+    """Whether the callee's own code created the error, as opposed to microos."""
 
 
 class ChunkFrame(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):

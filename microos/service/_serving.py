@@ -39,7 +39,13 @@ from microos._base import limits
 from microos._base.callbacks import do_nothing, in_context
 from microos._base.clock import Clock
 from microos._base.codec import encode
-from microos._base.exceptions import is_raised_as, mark_as_request_error, origin_of, unwrap_group
+from microos._base.exceptions import (
+    RESULT_MISMATCH,
+    is_raised_as,
+    mark_as_request_error,
+    origin_of,
+    unwrap_group,
+)
 from microos._base.security.access import LEEWAY, Authorizer, Identity, TokenRecipient
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import describe_error, log_event
@@ -955,6 +961,8 @@ class _ErrorBoundary(NamedTuple):
             "type": f"{type(cause).__module__}.{type(cause).__qualname__}",
             "id": error_id,
         }
+        if RESULT_MISMATCH in vars(cause):
+            facts[RESULT_MISMATCH] = True
         if self.remote_traceback:
             facts["traceback"] = traceback
         return RemoteError(f"{endpoint.name}: the handler raised {text}", reason="handler", **facts)

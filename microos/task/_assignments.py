@@ -46,6 +46,8 @@ class Assignment(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The names of the compensations that they have registered."""
     may_run_steps: bool = True
     """False if the remaining space is needed by the sagas that have already started."""
+    failures: int = 0
+    """How many of the function's `attempts` the task has used up."""
 
 
 class PollAssignments(msgspec.Struct, frozen=True, array_like=True):
@@ -145,6 +147,7 @@ class AssignmentFeed:
                     span=task.span,
                     attempt=task.attempts,
                     setbacks=task.failures + task.crashes,
+                    failures=task.failures,
                     expires=task.expires,
                     was_declined=bool(task.routing.declines.fingerprints),
                     is_strict=self._state_machine.workers.may_be_strict(

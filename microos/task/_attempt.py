@@ -267,7 +267,9 @@ class LocalAttempt:
         # `error` is stored for `TaskHandle.result`, and what the function raised is for the log.
         raised = _raised_by_function(error)
         cause = unwrap_group(raised)
-        if isinstance(cause, RetryLater):
+        options = self._function.endpoint.options
+        is_last = options.at_most_once or self._assignment.failures + 1 >= options.attempts
+        if isinstance(cause, RetryLater) and not is_last:
             # The function asked for this retry, so there is no exception to log.
             problem = f"RetryLater: {safe_excerpt(cause, 500)}"
             outcome = AttemptOutcome("failed", problem, _pack(error))

@@ -23,7 +23,7 @@ RETRY_DELAY_MAX = 365 * 86400.0
 class RetryLater(Exception):
     """Raise this from a task to have it tried again after a delay of your choice.
 
-    The attempt counts toward the task's `attempts`, but isn't logged as an error.
+    The attempt counts toward the task's `attempts`, but only the last one is logged as an error.
 
     Args:
         delay: How long to wait, in seconds or as a `timedelta`, up to a year.

@@ -25,6 +25,7 @@ import trio
 from microos._base import limits
 from microos._base.arguments import require_str
 from microos._base.codec import encode, type_name
+from microos._base.exceptions import RESULT_MISMATCH, is_raised_as, origin_of
 from microos._base.signatures import signature_of
 from microos._base.values import Codec, InvalidValueError, hints_of, storage_codec_of
 from microos._base.values.secrets import add_marker, without_marker
@@ -37,6 +38,7 @@ from microos._kernel.execution.portal.threads import is_thread_abandoned
 from microos.errors import (
     LeaseLostError,
     LimitError,
+    MicroosError,
     RejectedError,
     UnavailableError,
     UncertainError,
@@ -82,7 +84,7 @@ class AttemptSteps:
         self._executor_jobs: ExecutorJobs | None = None
         self._is_stale = False
         self._final_errors: list[Exception] = []
-        """Why results couldn't be stored. A retry would repeat the effect, and fail alike."""
+        """Rejections and unusable results. A retry would fail alike, and might repeat an effect."""
 
     def idempotency_key(self, step: str | None) -> str:
         if step is None:
@@ -166,8 +168,13 @@ class AttemptSteps:
     ) -> tuple[RecordStep, Any]:
         """Run a step's function, and return the request that stores its result, and that result."""
         started = self._clock.wall()
-        with self._inside(name):
-            value = await self._call(call, subject)
+        try:
+            with self._inside(name):
+                value = await self._call(call, subject)
+        except MicroosError as error:
+            if _is_final(error):
+                self._final_errors.append(error)
+            raise
         try:
             data, result = _encode_result(value, codec, subject)
         except Exception as error:
@@ -341,6 +348,13 @@ class AttemptSteps:
 
     async def _pause(self) -> None:
         await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+
+
+def _is_final(error: MicroosError) -> bool:
+    """Return whether a handler has rejected a step's call, or has returned an unusable result."""
+    if is_raised_as(error, RejectedError):
+        return origin_of(error) == "callee"
+    return RESULT_MISMATCH in error.facts
 
 
 def _as_microos_call(call: FunctionCall) -> FunctionCall:

@@ -184,6 +184,18 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
             return _value_of(new)
         return None
 
+    def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
+        """Move a value to another version, keeping its expiry, and return that version."""
+        if version is None:
+            version = self.version
+        timeout = self.ttl(key, version)
+        payload = self._read(key, version)
+        if payload is None or timeout == 0:
+            raise ValueError(f"Key '{key}' not found")
+        self.set(key, _value_of(payload), timeout, version + delta)
+        self.delete(key, version)
+        return version + delta
+
     def delete(self, key: Any, version: int | None = None) -> bool:
         """Delete a key, and return whether it existed."""
         with self._outage_policy():
@@ -237,7 +249,7 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
         with self._outage_policy():
             self._bucket.clear()
 
-    # Django's defaults for these methods work key by key, and its `aincr` isn't atomic.
+    # Django's defaults for these methods work key by key, aren't atomic, or reset the expiry.
 
     async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> Any:
         """Return the result of `get_many`, without blocking the event loop."""
@@ -252,6 +264,10 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
     async def aincr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
         """Return the result of `incr`, without blocking the event loop."""
         return await sync_to_async(self.incr)(key, delta, version)
+
+    async def aincr_version(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
+        """Return the result of `incr_version`, without blocking the event loop."""
+        return await sync_to_async(self.incr_version)(key, delta, version)
 
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         """Call `delete_many` without blocking the event loop."""

@@ -9,7 +9,7 @@ handler.
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection
+from collections.abc import Collection, Coroutine
 from typing import Any
 from weakref import WeakSet
 
@@ -21,7 +21,7 @@ from microos._base.exceptions import ORIGIN
 from microos.errors import RejectedError
 from microos.integrations._frameworks import logger
 from microos.settings import Settings
-from microos.task._current import running_attempt
+from microos.task._current import CurrentTask, running_attempt
 from microos.task._handle import TaskHandle
 from microos.task._record import FINISHED, WAITING
 from microos.task._tasks import Tasks
@@ -37,6 +37,9 @@ _main_connections: WeakSet[Any] = WeakSet()
 
 _transactions: dict[str, Any] = {}
 """The transaction of the test that enqueued each unfinished task, by the task's ID."""
+
+_successors: dict[str, list[TaskHandle[Any]]] = {}
+"""The tasks that can't start while the one that enqueued them is running, by that one's ID."""
 
 _borrower = threading.local()
 
@@ -105,14 +108,33 @@ def return_connections() -> None:
         borrowed.dec_thread_sharing()
 
 
-async def run_within_test(tasks: Tasks, served: Collection[str], handle: TaskHandle[Any]) -> None:
+def run_within_test(
+    tasks: Tasks, served: Collection[str], handle: TaskHandle[Any]
+) -> Coroutine[Any, Any, None]:
     """In a `TestCase`, wait until a task that is due has made its first attempt.
 
-    The same goes for the compensations that this attempt releases.
+    The same goes for the compensations that this attempt releases, and for its successors.
 
     Args:
         served: The names of the project's tasks. Those of other applications never start.
     """
+    attempt = running_attempt.get()  # The coroutine runs in the node's context, not the caller's.
+    return _wait_with_successors(tasks, served, handle, None if attempt is None else attempt.task)
+
+
+async def _wait_with_successors(
+    tasks: Tasks, served: Collection[str], handle: TaskHandle[Any], enqueuer: CurrentTask | None
+) -> None:
+    pending = [handle]
+    while pending:
+        handle = pending.pop(0)
+        await _wait_for_attempt(tasks, served, handle, enqueuer)
+        pending += _successors.pop(handle.id, [])
+
+
+async def _wait_for_attempt(
+    tasks: Tasks, served: Collection[str], handle: TaskHandle[Any], enqueuer: CurrentTask | None
+) -> None:
     transactions = _test_transactions()
     if not transactions or (await handle.status()).name not in served:
         return
@@ -126,6 +148,10 @@ async def run_within_test(tasks: Tasks, served: Collection[str], handle: TaskHan
         state = status.state
         if state not in ("queued", "running"):
             break
+        if state == "queued" and enqueuer is not None and enqueuer.name == status.name:
+            # It needs the enqueuer's capacity, so whoever waits for the enqueuer takes over.
+            _successors.setdefault(enqueuer.id, []).append(handle)
+            return
         if state == "queued" and trio.current_time() > give_up_at:
             reason = status.error or "no worker is free"
             logger.warning(
@@ -140,4 +166,4 @@ async def run_within_test(tasks: Tasks, served: Collection[str], handle: TaskHan
         if state not in FINISHED:  # It may be released after the test, or vanish at any moment.
             _transactions[each.id] = blocks[-1]
         elif each.state in (*WAITING, "running"):
-            await run_within_test(tasks, served, tasks.get(each.id))
+            await _wait_with_successors(tasks, served, tasks.get(each.id), enqueuer)

@@ -7,11 +7,12 @@ bytes (`kv/_caching/cache.py`).
 from __future__ import annotations
 
 import inspect
+import linecache
 import os
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from functools import cached_property, lru_cache, wraps
-from types import SimpleNamespace
+from types import CodeType, SimpleNamespace
 from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, overload
 from weakref import WeakKeyDictionary
 
@@ -160,18 +161,19 @@ def cached(
             takes over sooner. Defaults to 30.
         name: The cache name. Functions with the same cache name share their results. Defaults to
             the function's module and qualified name, such as `shop.weather`. Without an explicit
-            name, closures and bound methods share results only if they captured the same immutable
+            name, a result is only used if the function's source file has the same contents.
+            Also, closures and bound methods share results only if they captured the same immutable
             values. Lambdas, and functions that captured any other kind of value, never share
             results, although `invalidate` and `clear` still apply to all workers.
-        key: Takes the function's arguments, with defaults filled in, and returns the value that
-            identifies a result, as in `lambda session, id: id`. By default, all arguments count.
+        key: Takes any of the function's arguments by name, with defaults filled in, and returns
+            what identifies a result, as in `lambda id: id`. By default, all arguments count.
         near_cache: If true, also keep recently used results in this process's memory, and return
             them without any I/O. After `invalidate` or `clear`, other processes may then return the
             old result for up to `kv.near_cache_staleness` seconds. Defaults to False.
 
     Raises:
-        TypeError: If the return type isn't supported, or `key` isn't a plain function.
-            The decorated function also raises
+        TypeError: If the return type isn't supported, or `key` isn't a plain function whose
+            parameters are named like the function's. The decorated function also raises
             `TypeError` if an argument can't be part of a key, or if the result doesn't match the
             return type.
         ValueError: If `ttl` or `timeout` is not positive.
@@ -195,7 +197,7 @@ def cached(
             raise ValueError(f"{argument} must be positive, got {value!r}")
     require_bool("near_cache", near_cache)
     if key is not None and (not callable(key) or inspect.iscoroutinefunction(key)):
-        raise TypeError(f"key must be a plain function, such as `lambda db, id: id`, got {key!r}")
+        raise TypeError(f"key must be a plain function, such as `lambda id: id`, got {key!r}")
 
     def decorate(function: Callable[..., Any], /) -> Any:
         results = _CachedResults(function, name, key, ttl, timeout, near_cache)
@@ -221,17 +223,17 @@ def _wrap_async(function: Callable[..., Any], results: _CachedResults) -> Any:
         with results.lookup(node, key) as lookup:
             while (stored := await _in_node(node, lookup.find())) is not None:
                 try:
-                    return results.codec.decode(stored)
+                    return results.decode(stored)
                 except Exception:
                     # Another version of the application may have written this entry. The next
                     # `find` treats it as a miss.
                     continue
 
             # There is no usable result in the cache, so it is this caller's job to compute one.
-            computed = results.codec.encode(await function(*args, **kwargs), results.name)
+            computed = results.encode(await function(*args, **kwargs))
             await _in_node(node, lookup.store(computed))
             # Return a decoded copy, so that a miss gives the caller just what a hit would.
-            return results.codec.decode(computed)
+            return results.decode(computed)
 
     async def invalidate(*args: Any, **kwargs: Any) -> None:
         node = handle_of(current_node())
@@ -260,7 +262,7 @@ def _wrap_blocking(function: Callable[..., Any], results: _CachedResults) -> Any
             run_in_node = front_ends_of(node).threads.run
             while (stored := run_in_node(lookup.find())) is not None:
                 try:
-                    return results.codec.decode(stored)
+                    return results.decode(stored)
                 except Exception:
                     continue  # The next `find` treats this undecodable entry as a miss.
 
@@ -268,10 +270,10 @@ def _wrap_blocking(function: Callable[..., Any], results: _CachedResults) -> Any
             # and reports as a miss. A cancelled caller must not go on to run the function.
             if is_thread_abandoned():
                 raise interruption_error(CANCELLED)
-            computed = results.codec.encode(function(*args, **kwargs), results.name)
+            computed = results.encode(function(*args, **kwargs))
             run_in_node(lookup.store(computed))
             # Return a decoded copy, so that a miss gives the caller just what a hit would.
-            return results.codec.decode(computed)
+            return results.decode(computed)
 
     def invalidate(*args: Any, **kwargs: Any) -> None:
         node = handle_of(current_node())
@@ -335,10 +337,15 @@ class _CachedResults:
 
         self._function = inspect.unwrap(function)
         self._signature = signature_of(function)
-        self._key = key
+        self._key = None if key is None else _bind_by_name(key, self._signature, self.name)
         self._ttl = ttl
         self._timeout = timeout
         self._near_cache = near_cache
+
+        self._tag = b""
+        """Starts each stored result. In the key, it would hide other versions from `invalidate`."""
+        if not name and not self._suffix:
+            self._tag = _tag_of(self._function.__code__)
 
         # A near-cache hit is so cheap that hashing the arguments would dominate it, so memoize the
         # keys. Defaults are part of a key, so a mutable one could make a memoized key go stale.
@@ -366,6 +373,14 @@ class _CachedResults:
             __globals__=names,
         )
         return storage_codec_of(hints_of(annotated)["return"], self.name)
+
+    def encode(self, result: Any) -> bytes:
+        return self._tag + self.codec.encode(result, self.name)
+
+    def decode(self, stored: bytes) -> Any:
+        if not stored.startswith(self._tag):
+            raise ValueError(f"this result of {self.name} was computed by other code")
+        return self.codec.decode(stored[len(self._tag) :])
 
     def cache_of(self, node: _CachingNode) -> ResultCache:
         front_ends_of(node).portal.check_process()
@@ -399,7 +414,7 @@ class _CachedResults:
         bound.apply_defaults()
         try:
             if self._key is not None:
-                return self.prefix + fingerprint([self._key(*bound.args, **bound.kwargs)])
+                return self.prefix + fingerprint([self._key(bound)])
             return self.prefix + fingerprint((bound.args, sorted(bound.kwargs.items())))
         except TypeError as error:
             raise TypeError(
@@ -424,7 +439,7 @@ class _CachedResults:
             cache = self.cache_of(node)
             with suppress(Exception):  # The full lookup handles denials and undecodable results.
                 if (data := cache.find_near(key)) is not None:
-                    return self.codec.decode(data)
+                    return self.decode(data)
         return _MISS
 
     @contextmanager
@@ -443,6 +458,58 @@ class _CachedResults:
                 lookup.close()
             elif not lookup.is_settled:
                 front_ends_of(node).portal.post(lookup.close)
+
+
+def _bind_by_name(
+    key: Callable[..., object], signature: inspect.Signature, name: str
+) -> Callable[[inspect.BoundArguments], object]:
+    """Return a function that passes a call's arguments to `key`, or raise `TypeError`."""
+    try:
+        key_signature = signature_of(key)
+    except ValueError:  # Many built-in functions have no signature.
+        raise TypeError(f"{name}: key must name its parameters, as in `lambda id: id`") from None
+    offered, offers_any = _named_parameters(signature)
+    wanted, wants_all = _named_parameters(key_signature)
+    for parameter in wanted.values():
+        is_positional = parameter.kind in (parameter.POSITIONAL_ONLY, parameter.VAR_POSITIONAL)
+        is_offered = offers_any or parameter.name in offered
+        if is_positional or not is_offered:
+            raise TypeError(
+                f"{name}: key gets its arguments by name, so nothing matches its parameter "
+                f"'{parameter}'; use any of {list(offered)}, and omit the rest"
+            )
+
+    def call_key(bound: inspect.BoundArguments) -> object:
+        arguments = bound.kwargs | {each: bound.arguments[each] for each in offered}
+        if wants_all:
+            return key(**arguments)
+        return key(**{each: value for each, value in arguments.items() if each in wanted})
+
+    return call_key
+
+
+def _named_parameters(signature: inspect.Signature) -> tuple[dict[str, inspect.Parameter], bool]:
+    """Return the parameters other than `**kwargs`, and whether there is that one too."""
+    parameters = signature.parameters.values()
+    named = {each.name: each for each in parameters if each.kind is not each.VAR_KEYWORD}
+    return named, len(named) < len(parameters)
+
+
+def _tag_of(code: CodeType) -> bytes:
+    """Identify a function by its whole file, which covers the helpers and constants next to it."""
+    path = code.co_filename
+    linecache.checkcache(path)
+    source = "" if path.startswith("<") else "".join(linecache.getlines(path))
+    # Bytecode is the last resort, because it differs between Python versions.
+    return fingerprint((source or _describe_bytecode(code), code.co_firstlineno))[:8]
+
+
+def _describe_bytecode(code: CodeType) -> tuple[object, ...]:
+    constants = [
+        _describe_bytecode(each) if isinstance(each, CodeType) else repr(each)
+        for each in code.co_consts
+    ]
+    return code.co_code, code.co_names, constants
 
 
 def _is_scalar(value: Any) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import wraps
 from itertools import count
+from pathlib import Path
 from typing import Any
 
 import pydantic
@@ -61,7 +62,7 @@ async def test_a_key_function_decides_which_calls_share_a_result(
     tenants = ["a"]
     serial = count()
 
-    @microos.cached(ttl=60.0, key=lambda _, user: (tenants[-1], user), near_cache=near_cache)
+    @microos.cached(ttl=60.0, key=lambda user_id: (tenants[-1], user_id), near_cache=near_cache)
     async def load(session: object, user_id: int = 1) -> int:
         return next(serial)
 
@@ -228,3 +229,47 @@ async def test_def_handlers_that_time_out_cause_no_stampede(app: App) -> None:
         assert len(loads) <= 2
     finally:
         may_finish.set()
+
+
+async def test_a_key_function_gets_its_arguments_by_name(app: App) -> None:
+    async def load(lang: str, user_id: int) -> int:
+        return user_id
+
+    await open_current_node(app)
+    keys: list[Any] = [lambda user_id, lang: user_id, lambda user_id, **_: -user_id]
+    for key in keys:
+        cached = microos.cached(ttl=60.0, key=key)(load)
+        assert [await cached("en", 1), await cached("en", 2)] == [1, 2]
+    misfits: list[Any] = [lambda user: user, lambda *user_id: user_id, str]
+    for key in misfits:
+        with pytest.raises(TypeError, match="load: key"):
+            microos.cached(ttl=60.0, key=key)(load)
+
+
+@pytest.mark.parametrize("has_source", [True, False])
+async def test_only_the_same_code_shares_results_but_any_invalidates_them(
+    app: App, tmp_path: Path, has_source: bool
+) -> None:
+    def deploy(owner: str) -> Any:
+        source = f"def get_user(): return '{owner}' + str(next(SERIAL))"
+        path = tmp_path / f"{next(SERIAL)}.py"
+        if has_source:
+            path.write_text(source)
+        module: dict[str, Any] = {"__name__": "main", "SERIAL": SERIAL}
+        exec(compile(source, path, "exec"), module)
+        return microos.cached(ttl=60.0)(module["get_user"])
+
+    service = microos.Service("shop")
+
+    @service.rpc
+    def check() -> None:
+        shop = deploy("shop")
+        bank = deploy("bank")
+        first = shop()
+        assert deploy("shop")() == first
+        bank.invalidate()
+        assert shop() != first
+        assert bank().startswith("bank")
+
+    node = await app.open(service)
+    await node.call(check, timeout=PATIENCE)

@@ -203,6 +203,17 @@ class TestCache:
         assert cache.expire("key", 0)
         assert (cache.ttl("key"), cache.get("key")) == (0, None)
 
+    def test_a_new_version_keeps_the_expiry(self) -> None:
+        cache = MicroosCache("versions", {})
+        cache.set("forever", 1, None)
+        cache.set("hour", 2, 3600)
+
+        assert cache.incr_version("forever") == asyncio.run(cache.aincr_version("hour")) == 2
+
+        assert cache.ttl("forever", version=2) is None
+        assert 3600 - TIMEOUT <= (cache.ttl("hour", version=2) or 0) <= 3600
+        assert (cache.get("hour"), cache.get("hour", version=2)) == (None, 2)
+
     def test_a_lock_has_one_owner_until_it_is_released_or_expires(self) -> None:
         cache = MicroosCache("locks", {})
         shared = cache.lock("counter:lock", sleep=0.005)

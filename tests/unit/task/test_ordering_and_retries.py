@@ -371,3 +371,80 @@ def test_a_worker_runs_only_the_tasks_that_its_settings_name() -> None:
         await slow.result()
 
     run_cluster(scenario, 3, first=1, seeds=1, services=lambda number: [service] * (number > 0))
+
+
+def test_retry_later_is_an_ordinary_failure_on_the_last_attempt() -> None:
+    service = Service("mailer")
+
+    @service.task(attempts=2)
+    async def throttled() -> None:
+        raise RetryLater(1.0) from ConnectionError("refused")
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        handle = await cluster[0].tasks.enqueue(throttled)
+
+        with pytest.raises(RemoteError):
+            await handle.result()
+        assert "ConnectionError: refused" in (await handle.details()).traceback
+
+    run_cluster(scenario, 1, services=lambda _: [service])
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_a_step_is_not_retried_after_a_rejection_or_an_unusable_result(nodes: int) -> None:
+    shop = Service("shop")
+    bank = Service("bank")
+
+    @bank.rpc
+    async def charge(fate: str) -> int:
+        if fate == "rejected":
+            raise RejectedError("no funds")
+        if fate == "bug":
+            raise TypeError("a bug")
+        result: Any = "one" if fate == "wrong handler" else 1
+        return result  # type: ignore[no-any-return]
+
+    @shop.task(attempts=2)
+    async def checkout(fate: str) -> None:
+        stub = microos.remote("bank.typo" if fate == "unknown" else "bank.charge", returns=str)
+        await microos.current_task().step("charge", stub, None if fate == "invalid" else fate)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        final = ("rejected", "wrong handler", "wrong stub")
+        for fate in (*final, "bug", "unknown", "invalid"):
+            handle = await cluster[0].tasks.enqueue(checkout, fate)
+
+            with pytest.raises(RemoteError):
+                await handle.result()
+            assert (await handle.status()).attempts == (1 if fate in final else 2), fate
+
+    run_cluster(scenario, nodes, services=lambda number: [shop, bank][number::nodes])
+
+
+def test_a_result_raises_the_class_that_the_stub_of_a_step_has_chosen() -> None:
+    class ProvidersError(RejectedError, name="OutOfStamps"): ...
+
+    class ChosenError(RejectedError, name="OutOfStamps"): ...
+
+    service = Service("mailer")
+
+    @service.rpc
+    async def stamp() -> None:
+        raise ProvidersError
+
+    @service.task
+    async def post() -> None:
+        stub = microos.remote("mailer.stamp", returns=None, raises=[ChosenError])
+        await microos.current_task().step("stamp", stub)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        handle = await cluster[0].tasks.enqueue(post)
+
+        with pytest.raises(ChosenError) as raised:
+            await handle.result()
+        assert type(raised.value) is ChosenError
+
+    run_cluster(scenario, 1, services=lambda _: [service])

@@ -121,6 +121,13 @@ def add_groups(names: list[str], more: list[str]) -> None:
     Group.objects.create(name=" ".join(sorted({*names, *more})))
 
 
+@orders.task(global_concurrency=1)
+def add_pages(count: int) -> None:
+    if count > 1:
+        node.tasks.enqueue(add_pages, count - 1)
+    Group.objects.create(name=f"page {count}")
+
+
 # The tasks of `django.tasks`.
 
 

@@ -35,6 +35,11 @@ class InTransactionTest(TestCase):
         result.refresh()
         self.assertEqual(result.return_value, 2)
 
+    def test_a_task_that_enqueues_itself_does_not_wait_for_its_own_capacity(self):
+        node.tasks.enqueue(tasks.add_pages, 3)
+
+        self.assertEqual(groups(), ["page 1", "page 2", "page 3"])
+
     def test_compensations_have_run_when_enqueue_returns(self):
         for saga in (tasks.book, tasks.book_async):
             result = saga.enqueue()
