@@ -238,7 +238,15 @@ def build_features(
     # Health, which comes last because it reads most of the other features.
     inventory = Inventory(kernel, catalog)
     health_reports = HealthReports(
-        kernel, discovery, registry, inventory, checks, routing, kv, event_parts.log
+        kernel,
+        discovery,
+        registry,
+        inventory,
+        checks,
+        routing,
+        kv,
+        event_parts.log,
+        declared_values,
     )
     sources = HealthSources(
         kernel=kernel,

@@ -8,6 +8,7 @@ from typing import Any
 from microos._base.security.audit import AuditRecord
 from microos._base.values import UNTYPED
 from microos._kernel.kernel import Kernel
+from microos.config._messages import ConfigCommand
 from microos.config._paths import parse_path
 from microos.config._resolver import ConfigResolver
 from microos.config._value import ConfigErrorDetail, DeclaredValues
@@ -68,13 +69,32 @@ class ConfigEdits:
         command = await self._cluster.build_command(
             path, data, namespace, if_version, reason="", secret=secret, deadline=deadline
         )
+        return await self._check(path, command, timeout)
+
+    async def check_delete(
+        self, path: str, *, namespace: str, if_version: int | None, timeout: float
+    ) -> tuple[tuple[ConfigErrorDetail, ...], tuple[str, ...]]:
+        """Like `check_write`, but for `Config.delete`."""
+        self._cluster.require_write(namespace, parse_path(path)[0])
+        deadline = self._clock.now() + timeout
+        command = await self._cluster.build_command(
+            path, None, namespace, if_version, reason="", secret=False, deadline=deadline
+        )
+        current = self._state_machine.get(namespace, command.name)
+        if current is None or self._state_machine.preview(command) == current.document:
+            return (), ()  # There is nothing to delete.
+        return await self._check(path, command, timeout)
+
+    async def _check(
+        self, path: str, command: ConfigCommand, timeout: float
+    ) -> tuple[tuple[ConfigErrorDetail, ...], tuple[str, ...]]:
+        namespace = command.namespace
         # Read both before the next checkpoint, so that they differ only by this write.
         current = self._state_machine.get(namespace, command.name)
-        proposed = self._state_machine.preview(command)
-        assert proposed is not None  # Only a delete results in no document.
+        proposed = self._state_machine.preview(command) or b""  # A deleted document is empty.
 
         # Half of the time is left for validating the current document as well.
-        errors, unresponsive = await self._values.check(
+        errors, unresponsive = await self._values.validate(
             namespace, command.name, proposed, timeout / 2
         )
         if not errors:
@@ -84,7 +104,7 @@ class ConfigEdits:
             baseline = encode_value(path, {})  # A new document is compared with an empty one.
         else:
             baseline = current.document
-        old_errors, _ = await self._values.check(namespace, command.name, baseline, timeout / 2)
+        old_errors, _ = await self._values.validate(namespace, command.name, baseline, timeout / 2)
 
         # The write is to blame for new errors, and for old ones in the field that it sets.
         caused = [error for error in errors if error not in old_errors or _overlaps(error, path)]

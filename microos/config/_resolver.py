@@ -156,7 +156,7 @@ class ConfigResolver:
     ) -> list[bytes] | None:
         """Like `documents_of`, but substitute `document` for the cluster's document at `key`.
 
-        Return None if that document doesn't apply to this node.
+        An empty `document` stands for a deleted one. Return None if it doesn't apply to this node.
         """
         base, _, _ = key[1].partition("@")
         keys = [(namespace, base + suffix) for namespace in namespaces for suffix in self._suffixes]
@@ -165,7 +165,8 @@ class ConfigResolver:
         documents = []
         for each in keys:
             if each == key:
-                documents.append(document)
+                if document:
+                    documents.append(document)
             elif item := self._state_machine.get(*each):
                 documents.append(item.document)
         if DEFAULT not in namespaces:

@@ -52,7 +52,7 @@ from microos.config._secrets import (
 )
 from microos.config._state_machine import decode_plain
 from microos.config._typed import convert_to_declared
-from microos.errors import RejectedError
+from microos.errors import MicroosError, RejectedError
 from microos.gossip.members import GossipMember
 
 T = TypeVar("T")
@@ -172,6 +172,8 @@ class ConfigValue(Handle, Generic[T]):
         """The last valid value in encoded form, or None if no valid value has been read yet."""
         self._last_error = ""
         """The validation error last reported for the current value, to avoid logging it twice."""
+        self._last_invalid: bytes | None = None
+        """The encoded value that the last read rejected, or None if that read succeeded."""
 
     @property
     def current(self) -> T:
@@ -196,7 +198,10 @@ class ConfigValue(Handle, Generic[T]):
             value = self._typed(plain)
         except RejectedError as error:
             is_deleted = plain is None  # A deleted value must not live on as the fallback.
-            if is_deleted or self._last_valid is None:
+            if is_deleted:
+                raise
+            self._last_invalid = encode_in_order(plain)
+            if self._last_valid is None:
                 raise
             self._warn_once(str(error.__cause__))
             return self._typed(msgspec.msgpack.decode(self._last_valid))
@@ -204,7 +209,21 @@ class ConfigValue(Handle, Generic[T]):
         # Keep the value encoded, so that the caller can't mutate the fallback.
         self._last_valid = encode_in_order(plain)
         self._last_error = ""
+        self._last_invalid = None
         return value
+
+    def _is_still_invalid(self) -> bool:
+        """Return whether the value that the last read rejected is still set.
+
+        Validating it again would run the application's code, which may be blocked.
+        """
+        if self._last_invalid is None:
+            return False
+        try:
+            with on_behalf_of(None):  # Whoever asks for our health needs no access to the value.
+                return encode_in_order(self._plain()) == self._last_invalid
+        except MicroosError:  # This process may no longer read or decrypt it.
+            return False
 
     def _warn_once(self, reason: str) -> None:
         """Log why the value is ignored, unless an earlier read has just logged the same reason."""
@@ -378,11 +397,20 @@ class DeclaredValues:
             self._declared.append(value)
         return value
 
+    def invalid_paths(self) -> tuple[str, ...]:
+        """Return the paths whose current value this process has read and rejected."""
+        handles = tuple(self._declared)  # A copy, because other threads may add handles.
+        return tuple(sorted({each._path for each in handles if each._is_still_invalid()}))
+
     async def check(self, namespace: str, name: str, data: bytes, timeout: float) -> _Verdict:
         """Ask every node to validate an encoded document. See `Config.check`."""
-        kernel = self._kernel
         reject_namespace_prefix(name)
         self._resolver.cluster.require_secrets_intact(name, data, namespace, is_secret=False)
+        return await self.validate(namespace, name, data, timeout)
+
+    async def validate(self, namespace: str, name: str, data: bytes, timeout: float) -> _Verdict:
+        """Like `check`, but only against the declared types. Empty `data` proposes a delete."""
+        kernel = self._kernel
         if not kernel.local.is_untrusted:
             return await self._ask_all((namespace, name, data, timeout))
         timeout = min(timeout, CHECK_TIMEOUT_MAX)
@@ -396,7 +424,8 @@ class DeclaredValues:
             namespace, name, data, _ = proposal
             for each in over_default(namespace):
                 self._kernel.access.require("config.read", document_resource(each, name))
-            decode_plain(data)
+            if data:
+                decode_plain(data)
 
         timeout = Annotated[float, msgspec.Meta(ge=0, le=CHECK_TIMEOUT_MAX)]
         return MemberQuery(

@@ -14,6 +14,7 @@ from microos._base.types import is_loopback_host, is_untrusted, region_of
 from microos.event._log.local import DISK_RESERVE, DISK_RESERVE_FRACTION
 from microos.monitor._findings import UNKNOWN_TIME, Finding, Level, format_names
 from microos.monitor._snapshot import ClusterSnapshot, NodeSnapshot
+from microos.monitor._task_rules import QUOTA_CRITICAL
 from microos.raft.sessions import CLUSTER_VERSION
 from microos.ring.ring import SLOTS
 
@@ -355,7 +356,7 @@ def _check_durable_quota(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     if quota > 0 and used > MEMORY_THRESHOLD * quota:
         yield Finding(
             "durable_quota",
-            "warning",
+            "critical" if used > QUOTA_CRITICAL * quota else "warning",
             kind="cluster",
             subject="",
             problem=(
@@ -524,7 +525,28 @@ def _disk_remedy(node: NodeSnapshot) -> str:
     free, needed = _disk_usage(node)
     if node.advert.writable or free <= needed:
         return f"free disk space on {node.name}"
-    return f"repair the disk on {node.name}; the node then resumes by itself"
+    return (
+        f"repair the disk on {node.name}, or free inodes if `df -i` shows none; "
+        "the node then resumes by itself"
+    )
+
+
+def _check_config(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    nodes = [node for node in snapshot.nodes if node.symptoms.invalid_config]
+    if nodes:
+        paths = {path for node in nodes for path in node.symptoms.invalid_config}
+        yield Finding(
+            "invalid_config",
+            "warning",
+            kind="cluster",
+            subject="",
+            problem=(
+                f"the config at {format_names(sorted(paths))} is invalid on "
+                f"{format_names(node.name for node in nodes)}; a process keeps its last valid "
+                "value only until it restarts"
+            ),
+            advice="correct the value; `microos config sources PATH` shows where it comes from",
+        )
 
 
 def _check_logged_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:
@@ -788,6 +810,7 @@ RISK_RULES = (
     _check_clocks,
     _check_versions,
     _check_open_files,
+    _check_config,
     _check_logged_events,
     _check_unknown,
 )

@@ -337,7 +337,10 @@ def _diagnose_rejections(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 "`microos cluster token`; otherwise, stop it"
             )
         if reason == "wrong_version":
-            advice = "stop that process, and start it with the same release as the cluster"
+            advice = (
+                "run the same release everywhere; to change it, stop all members and clients "
+                "first, as the upgrade runbook describes"
+            )
         since = snapshot.time - max(each.age for each in rejections)
         yield Finding(
             "rejected_join",

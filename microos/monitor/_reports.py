@@ -20,6 +20,7 @@ from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import HEALTH, Health
 from microos._kernel.net.diagnostics import LinkUp
+from microos.config._value import DeclaredValues
 from microos.discovery._discovery import Discovery
 from microos.discovery._registration import Registration
 from microos.discovery._registry import Registry
@@ -174,6 +175,7 @@ class HealthReports:
         routing: Routing,
         kv: Kv,
         events: EventLog | None,
+        config_values: DeclaredValues,
     ) -> None:
         self._kernel = kernel
         self._discovery = discovery
@@ -183,6 +185,7 @@ class HealthReports:
         self._routing = routing
         self._kv = kv
         self._events = events
+        self._config_values = config_values
         self._reachability = ReachabilityTester(kernel, routing)
 
         # Each query both serves its endpoint and asks it of the other nodes. `attribute` limits an
@@ -401,7 +404,9 @@ class HealthReports:
         return encode(await self._resource_usage())
 
     async def _handle_symptoms(self, call: IncomingCall) -> bytes:
-        symptoms = collect_symptoms(self._kernel, self._routing, self._kv, self._events)
+        symptoms = collect_symptoms(
+            self._kernel, self._routing, self._kv, self._events, self._config_values
+        )
         # Asking a slow disk for its free space would make the whole node look unresponsive.
         is_slow = max(symptoms.sync_latency, symptoms.sync_pending) > DISK_WAIT
         usage = await self._resource_usage(reads_disk=not is_slow, includes_handlers=False)

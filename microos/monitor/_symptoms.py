@@ -14,6 +14,7 @@ import msgspec
 from microos._base import limits
 from microos._base.codec import Decoder
 from microos._kernel.kernel import Kernel
+from microos.config._value import DeclaredValues
 from microos.errors import NoQuorumError, RemoteProtocolError
 from microos.event._log.local import EventLog
 from microos.kv._kv import Kv
@@ -82,12 +83,16 @@ class Symptoms(msgspec.Struct, frozen=True):
     """The number of chunks of retained events that this node has found on no node."""
     chunk_read_error: str = ""
     """Why this node can't read its own copy of one of them, or empty."""
+    invalid_config: Annotated[tuple[str, ...], _Bounded] = ()
+    """The config paths whose values don't have the type that the application declares."""
 
 
 _decode: Decoder[Symptoms] = Decoder(Symptoms)
 
 
-def collect_symptoms(kernel: Kernel, routing: Routing, kv: Kv, events: EventLog | None) -> Symptoms:
+def collect_symptoms(
+    kernel: Kernel, routing: Routing, kv: Kv, events: EventLog | None, config_values: DeclaredValues
+) -> Symptoms:
     """Return this node's symptoms, without any I/O."""
     clock = kernel.runtime.clock
     lines = recent.read(LogQuery("warning", limit=limits.LOG_RECENT_MAX), kernel.name)
@@ -114,6 +119,7 @@ def collect_symptoms(kernel: Kernel, routing: Routing, kv: Kv, events: EventLog 
         ejections=tuple(routing.ejections()[:ITEMS_MAX]),
         unavailable_chunks=0 if events is None else len(events.unavailable()),
         chunk_read_error="" if events is None else events.read_error,
+        invalid_config=config_values.invalid_paths()[:ITEMS_MAX],
     )
 
 

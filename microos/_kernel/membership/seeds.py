@@ -205,7 +205,10 @@ class SeedResolver:
             case "refused":
                 return "connection refused"
             case "reset" if self._settings.secret or uses_tokens(self._settings):
-                return "the peer is not configured with a cluster secret, or is not a microos node"
+                return (
+                    "the peer is not configured with a cluster secret, runs an incompatible "
+                    "release (see the upgrade runbook), or is not a microos node"
+                )
             case "reset":
                 return "the peer closed the connection"
             case "timeout":

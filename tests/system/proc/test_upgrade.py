@@ -121,7 +121,8 @@ def test_the_readme_application_keeps_its_data_and_can_go_back(web: Host, old: P
     rejection = web.run("microos-node --data-dir data --bind 127.0.0.1:0 2>&1", status=1)
     assert "format version" in rejection
     web.unit = f"{server} --port {web.port}"
-    web.follow("rm -r data; mv data.old data", "systemctl start")
+    [go_back] = runbook_steps("upgrade.md", "Going back")
+    web.follow(*go_back, "systemctl start")
     web.wait_for("Uvicorn running", 3)
     assert web.request("POST", "/orders", {"item": "book", "count": 8}) == {"left": 90}
 
@@ -158,8 +159,8 @@ def test_three_daemons_keep_their_data(daemons: list[Host], web: Host, old: Path
     forgotten.process.wait(PATIENCE)
     forgotten.follow(*start)
     forgotten.wait_for("node.ready", 2)
-    forgotten.follow(*wait)
 
     web.unit += " upgraded_app:mailer"
     web.follow("pip install", "systemctl start")
+    forgotten.follow(*wait)
     assert web.run_client("check") == ROOT.resolve() / "microos"

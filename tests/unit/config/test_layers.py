@@ -307,6 +307,32 @@ async def test_a_change_names_what_a_running_application_rejects() -> None:
     assert "errors" not in right
 
 
+@pytest.mark.parametrize("path", ["orders", "orders.limit"])
+async def test_deleting_a_required_value_must_be_forced(path: str) -> None:
+    async with microos.open(settings=Settings.local()) as node:
+        await node.config.set("orders.limit", 5)
+        limit = node.config.value("orders.limit", int)
+
+        with pytest.raises(RejectedError, match=r"orders\.limit: is missing.*--force"):
+            await invoke(node, "config.delete", path=path)
+        assert limit.current == 5
+
+        assert "errors" in await invoke(node, "config.delete", path=path, force=True)
+        assert "errors" not in await invoke(node, "config.delete", path=path)
+
+
+async def test_a_value_can_be_deleted_if_a_lower_layer_provides_it() -> None:
+    settings = Settings.local(secret=bytes(range(32)).hex(), config={"namespace": "staging"})
+    async with microos.open(settings=settings) as node:
+        await node.config.set("pin", 1, namespace="default")
+        await node.config.set("pin", 2, secret=True)
+        pin = node.config.value("pin", int)
+
+        await invoke(node, "config.delete", path="pin", namespace="staging")
+
+        assert pin.current == 1
+
+
 def test_environment_variables_set_document_values() -> None:
     environment = {
         "MICROOS_CONFIG__FILES": "a.toml,b.toml",

@@ -202,7 +202,11 @@ def test_the_placement_of_voters_is_checked() -> None:
     ("free", "advice"),
     [
         (0.0, "free disk space on b"),
-        (9 * GIB, "repair the disk on b; the node then resumes by itself"),
+        (
+            9 * GIB,
+            "repair the disk on b, or free inodes if `df -i` shows none; "
+            "the node then resumes by itself",
+        ),
     ],
 )
 def test_a_voter_that_cannot_write_is_not_told_to_start(free: float, advice: str) -> None:
@@ -350,6 +354,44 @@ def test_doctor_reports_a_loss_of_application_data_in_memory(
             assert "durable=True" in finding.advice
 
     run_cluster(scenario, size)
+
+
+@pytest.mark.parametrize(("size", "level"), [(950, "warning"), (995, "critical")])
+def test_an_exhausted_durable_quota_is_critical(size: int, level: str) -> None:
+    [found] = diagnose(replace(HEALTHY, durable=DurableUsage(size=size, quota=1000)))
+
+    assert (found.check, found.level) == ("durable_quota", level)
+
+
+def test_a_process_with_another_release_leads_to_the_upgrade_runbook() -> None:
+    symptoms = Symptoms(rejected=(("10.0.0.9", "wrong_version", 1.0),))
+
+    assert "upgrade runbook" in only_finding(changed("a", symptoms=symptoms)).advice
+
+
+def test_an_ignored_config_value_is_reported_until_it_is_corrected() -> None:
+    async def problems(cluster: Cluster) -> list[str]:
+        found = await cluster[0].monitor.findings(test_network=True)
+        return [each.problem for each in found if each.check == "invalid_config"]
+
+    async def scenario(cluster: Cluster) -> None:
+        await ready(cluster)
+        config = cluster[1].config
+        limit = config.value("orders.limit", int)
+        for value in (5, "many"):
+            await config.set("orders.limit", value)
+            assert limit.current == 5
+
+        await config.set("orders.note", "unrelated")
+        await cluster.sleep(120.0)
+        [problem] = await problems(cluster)
+        assert "orders.limit is invalid on n1" in problem
+
+        await config.set("orders.limit", 6)  # The application doesn't read it again.
+        await cluster.sleep(10.0)
+        assert not await problems(cluster)
+
+    run_cluster(scenario, 2)
 
 
 def test_the_guide_lists_every_check() -> None:

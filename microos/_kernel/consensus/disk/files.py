@@ -45,6 +45,7 @@ from microos._kernel.storage.files import (
     wrap_os_errors,
     write_small,
 )
+from microos._kernel.storage.log_end import remove_leftover_log_end
 from microos._kernel.storage.snapshot import (
     RELEASE_MEMORY_ABOVE,
     decode_snapshot,
@@ -127,6 +128,7 @@ class NodeFiles:
                 reason="foreign",
             )
         if identity.format != FORMAT:
+            await remove_leftover_log_end(runtime.disk, identity)
             # The earlier release would misread what we are about to write, so keep it out.
             await save_identity(runtime.disk, identity)
         return cls(runtime, identity)

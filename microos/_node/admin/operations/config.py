@@ -221,6 +221,17 @@ def _show_written(written: Any, arguments: Arguments) -> Output:
             f"warning: this node's {layer} layer overrides the value; see `microos config sources "
             f"{path}`"
         )
+    yield from _validation_warnings(
+        written, "reject this value and will continue to use the last valid one"
+    )
+
+
+def _show_deleted(written: Any, arguments: Arguments) -> Output:
+    yield f"{written['path']} deleted{_in_namespace(arguments)}"
+    yield from _validation_warnings(written, "need this value, and their reads may now fail")
+
+
+def _validation_warnings(written: Any, consequence: str) -> Output:
     if missing := written.get("missing"):
         yield StderrNotice(
             f"warning: no response from {', '.join(missing)}, so the value wasn't validated on "
@@ -228,9 +239,26 @@ def _show_written(written: Any, arguments: Arguments) -> Output:
         )
     for error in written.get("errors", ()):
         yield StderrNotice(
-            "warning: running services reject this value and will continue to use the last valid "
-            f"one ({error['path']}: {error['message']})"
+            f"warning: running services {consequence} ({error['path']}: {error['message']})"
         )
+
+
+def _check_timeout(caller: AdminCaller) -> float:
+    from microos.config._config import CHECK_TIMEOUT
+
+    # Validation may take two rounds, for the new document and for the current one. It gets at most
+    # half of the time, so that an unresponsive node leaves some for the write.
+    return min(2 * CHECK_TIMEOUT, caller.timeout / 2)
+
+
+def _rejection(
+    errors: tuple[microos.config.ConfigErrorDetail, ...], objection: str, remedy: str
+) -> RejectedError:
+    problems = "; ".join(f"{each.path}: {each.message}" for each in errors)
+    return RejectedError(
+        f"running services {objection} ({problems}); nothing was changed; {remedy}",
+        details=[{"path": each.path, "message": each.message} for each in errors],
+    )
 
 
 @operation(
@@ -285,7 +313,6 @@ async def set_value(
         echo "$PASSWORD" | microos config set db.password - --text --secret
     """
     from microos._node.admin.json_edits import apply_edits
-    from microos.config._config import CHECK_TIMEOUT
 
     deadline = caller.clock.now() + caller.timeout
     if caller.sends_json and not secret:
@@ -295,24 +322,17 @@ async def set_value(
         if if_version is None:
             if_version = edited.required_version
 
-    # Validation may take two rounds, for the new document and for the current one. It gets at most
-    # half of the time, so that an unresponsive node leaves some for the write.
-    check_timeout = min(2 * CHECK_TIMEOUT, caller.timeout / 2)
     errors, missing = await features_of(node).config_edits.check_write(
         path,
         value,
         namespace=namespace,
         if_version=if_version,
         secret=secret,
-        timeout=check_timeout,
+        timeout=_check_timeout(caller),
     )
     if errors and not force:
-        problems = "; ".join(f"{each.path}: {each.message}" for each in errors)
-        raise RejectedError(
-            f"running services would reject this value ({problems}); nothing was changed; correct "
-            "the value, or pass --force to store it anyway",
-            details=[{"path": each.path, "message": each.message} for each in errors],
-        )
+        remedy = "correct the value, or pass --force to store it anyway"
+        raise _rejection(errors, "would reject this value", remedy)
 
     if dry_run:
         written = _describe_dry_run(node, path, namespace)
@@ -361,7 +381,7 @@ def _overriding_layer(node: Node, path: str, namespace: str) -> str:
     scope_for=admin_if_built_in("microos:config:write"),
     http="DELETE /config/{path}",
     confirm="config {path} will be deleted from the namespace {namespace} on all nodes",
-    show=lambda written, given: [f"{written['path']} deleted{_in_namespace(given)}"],
+    show=_show_deleted,
 )
 async def delete(
     node: Node,
@@ -370,21 +390,32 @@ async def delete(
     namespace: Namespace = DEFAULT,
     if_version: Version | None = None,
     reason: Reason = "",
-    timeout: float,
+    force: bool = False,
+    caller: AdminCaller,
 ) -> ConfigWritten:
     """Delete a config document or field.
 
-    Deleting a PATH that doesn't exist isn't an error.
+    Deleting a PATH that doesn't exist isn't an error. A value that a running service requires isn't
+    deleted unless you pass --force.
 
     Args:
         namespace: The document's namespace, such as staging.
         if_version: Delete only if the document is at this version; 0 means that it must not exist.
         reason: A description of the change, which is recorded in the history.
+        force: Delete the value even if running services require it. Their reads may then fail.
     """
+    deadline = caller.clock.now() + caller.timeout
+    errors, missing = await features_of(node).config_edits.check_delete(
+        path, namespace=namespace, if_version=if_version, timeout=_check_timeout(caller)
+    )
+    if errors and not force:
+        raise _rejection(errors, "need this value", "pass --force to delete it anyway")
+
+    timeout = max(0.0, deadline - caller.clock.now())
     version = await node.config.delete(
         path, namespace=namespace, if_version=if_version, reason=reason, timeout=timeout
     )
-    return ConfigWritten(path, version)
+    return ConfigWritten(path, version, errors=errors, missing=missing)
 
 
 @operation(

@@ -37,6 +37,7 @@ NEWCOMER = f"10.0.0.2:{PORT}"
         (None, {"seeds": (NEWCOMER,), "bootstrap": "join"}, f"the only seed ({NEWCOMER}) is this"),
         (None, {"cluster": "shop"}, f"{SEED}: the peer's cluster label does not match 'shop'"),
         (None, {"secret": KEY}, f"{SEED}: the peer is not configured with a cluster secret"),
+        (None, {"secret": KEY}, "runs an incompatible release (see the upgrade runbook)"),
         (KEY, {"secret": None}, f"{SEED}: the peer requires the cluster secret; set MICROO"),
         (
             KEY,

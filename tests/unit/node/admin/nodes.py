@@ -127,6 +127,11 @@ class FakeConfig:
         is_invalid = path == "limit" and isinstance(value, str)
         return (ConfigErrorDetail(path, "expected a number"),) if is_invalid else (), ()
 
+    async def check_delete(
+        self, path: str, *, namespace: str, if_version: int | None, timeout: float
+    ) -> tuple[tuple[ConfigErrorDetail, ...], tuple[str, ...]]:
+        return (), ()
+
     def paths(self, *, namespace: str) -> tuple[str, ...]:
         return tuple(sorted(self.states))
 
