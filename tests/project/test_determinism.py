@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[2] / "microos"
 
 # Maps a file or directory to its exempt definitions ("*" for all) and the reason.
 EXEMPT = {
-    "_base/clock.py": ("SystemClock", "the real clock; everything else takes a Clock"),
+    "_base/clock.py": ("SystemClock _TimerTask", "the real clock; everything else takes a Clock"),
     "_base/reading.py": ("_unused_buffers", "scratch space for reading real sockets"),
     "_kernel/net/system.py": ("*", "real sockets"),
     "_kernel/net/shared_loopback.py": ("*", "real sockets"),

@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -33,6 +34,9 @@ WORKER_REQUESTS = 200
 """A worker of a restartable server is recycled after one to two times this many requests."""
 
 RECOVERY_TIMEOUT = 120.0
+
+POLL_INTERVAL = 1.0
+"""Seconds between checks for a recovery. Each costs an agent several TLS handshakes."""
 
 SHORTENED = {
     "raft.snapshot_after_bytes": 512 * 1024,
@@ -219,6 +223,7 @@ class Shop:
         """Return the leader's server once all members are ready voters that agree on it."""
 
         def agreed() -> Server | None:
+            time.sleep(POLL_INTERVAL)
             statuses = {server: server.status() for server in self.all}
             if not all(s["ready"] and len(s["voters"]) == len(statuses) for s in statuses.values()):
                 return None
@@ -234,6 +239,7 @@ class Shop:
         workers = sum(server.worker_count for server in self.all)
 
         def is_healthy() -> bool:
+            time.sleep(POLL_INTERVAL)
             ring = self.steady.ring()
             instances = {each["service"]: each["instances"] for each in self.steady.ask("services")}
             is_replicated = len(ring["members"]) == len(self.all) and not ring["under_replicated"]
