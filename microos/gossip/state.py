@@ -435,8 +435,10 @@ class GossipState:
 
     @property
     def limit(self) -> int:
-        """How many times this node transmits each update."""
-        return retransmit_limit(self.table.size, self.settings.retransmit_factor)
+        """How many times this node transmits each update. Leaves get theirs over links."""
+        return retransmit_limit(
+            self.table.size - len(self.table.leaves), self.settings.retransmit_factor
+        )
 
     def pick(self, count: int, usable: Callable[[MemberEntry], bool]) -> list[MemberEntry]:
         """Return up to `count` random live peers that satisfy `usable`.

@@ -44,6 +44,12 @@ def rejected(error: str, reason: str, message: str) -> bytes:
     return encode(CommandRejected(error, reason, message))
 
 
+class RoutineEntry(msgspec.Struct, frozen=True):
+    """An event that marks an entry as bookkeeping, which clients may receive a second late."""
+
+    index: int
+
+
 class DeferrableEvent:
     """A mixin for events that other nodes may apply a little later, as part of a batch."""
 

@@ -15,7 +15,6 @@ PRESETS: dict[str, dict[str, Any]] = {
             "suspicion_factor": 3.0,
             "refused_wait": 0.1,
             "eager_delay": 0.001,
-            "gossip_interval": 0.05,
             "exchange_timeout": 1.0,
             "reconnect_interval": 2.0,
             "leave_timeout": 0.5,

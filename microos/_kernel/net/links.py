@@ -87,6 +87,9 @@ It would otherwise spend that time on handshakes that it then abandons, and shut
 DIAL_TIMEOUT = 1.0
 """Seconds for a dial triggered by `send`. Like `HANDSHAKE_TIMEOUT`, it grows for distant nodes."""
 
+STARVED_DIAL_FACTOR = 3.0
+"""How much longer such a dial may take while this node is short of CPU time."""
+
 MUTUAL_REJECTIONS = ("self", "other_cluster")
 """Rejection reasons for which the acceptor still responds with its own `Hello`.
 
@@ -170,7 +173,7 @@ class LinkManager:
         """Called once the frames of a read have been delivered, to process them as a batch."""
         self.counters: Counter[str] = Counter()
         self.is_starved = False
-        """Whether this process is starved of CPU time. The kernel keeps this up to date."""
+        """Whether this process is short of CPU time. The kernel keeps this up to date."""
         self.reports = RejectionReporter(self.clock, self.counters, self.on_diagnostic)
         self.watchdogs = Watchdogs(self, DIAL_TIMEOUT * self.timeouts.latency_factor)
         self.data = DataConnections(self.watchdogs)
@@ -651,7 +654,8 @@ class LinkManager:
         if self.dial_leaf is not None:
             result = await self.dial_leaf(address, peer.node_id)
         if result is None:
-            result = await self.dial(address, peer.node_id, self.watchdogs.dial_timeout)
+            patience = STARVED_DIAL_FACTOR if self.is_starved else 1.0
+            result = await self.dial(address, peer.node_id, patience * self.watchdogs.dial_timeout)
         peer.is_dialing = False
         if peer.link is not None:
             return  # Even if our dial failed, the peer may have dialed us in the meantime.

@@ -66,7 +66,7 @@ from microos.event._topic import (
     wildcard_segments,
 )
 from microos.raft.entry import CommandStamp
-from microos.raft.state_machine import AdmissionChange, TypedStateMachine
+from microos.raft.state_machine import AdmissionChange, RoutineEntry, TypedStateMachine
 
 NUMBER = 4
 
@@ -230,6 +230,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 return GroupCommandApplied()
             case CommitOffsets():
                 self._commit_offsets((session, command.consumer), command, events)
+                if not (events or command.failures or command.dead_letters):
+                    events.append(RoutineEntry(stamp.index))
                 return GroupCommandApplied()
             case ReportFailures():
                 self.failures[command.group].report(command)

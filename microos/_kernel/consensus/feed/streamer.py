@@ -15,6 +15,9 @@ them back for `BATCH_INTERVAL` seconds. Any other entry ends the delay, and so d
 read barrier from the stream's follower. An untrusted client also receives the handovers of
 contended locks in batches, unless it is waiting for a lock itself.
 
+A `RoutineEntry`, such as a consumer's progress, waits for up to `FEED_WAIT` seconds unless the
+follower asks for it. Otherwise, each event would wake every process in the cluster.
+
 Compaction spares the entries that an open stream has yet to send, up to `raft.catch_up_bytes`, so
 a follower on a slow link needs only one snapshot.
 
@@ -25,6 +28,7 @@ leases, so a member must have a majority's confirmation before it says so.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from functools import partial
@@ -86,7 +90,7 @@ from microos.raft.entry import (
 )
 from microos.raft.lineage import first_replaced, tenure_at
 from microos.raft.log import entry_size
-from microos.raft.state_machine import TypedStateMachine
+from microos.raft.state_machine import RoutineEntry, TypedStateMachine
 
 FEED_WAIT = 1.0
 """Seconds to delay members-only entries, so that they can be batched with client-visible ones."""
@@ -106,6 +110,9 @@ BATCH_INTERVAL = 0.1
 
 RESEND_AFTER = 0.05
 """Seconds before the stream repeats piggybacked entries, in case their call was cancelled."""
+
+ROUTINE_MAX = 64
+"""How many routine entries are remembered until the next scan. Any others count as urgent."""
 
 LEADER_STREAMS = 8
 """The leader invites busy clients only while it has fewer streams than this, because each stream
@@ -135,12 +142,14 @@ class _StreamProgress(msgspec.Struct):
 
 
 class _LogScan(msgspec.Struct):
-    """How far `StateStreamer._last_client_entry` has read a group's log."""
+    """How far `StateStreamer._scan_log` has read a group's log."""
 
     group: MemberGroup | None = None
     scanned: Index = Index(0)
     due: Index = Index(0)
-    """The last index that must be sent to clients without delay."""
+    """The last index that a client must have applied to be up to date."""
+    urgent: Index = Index(0)
+    """The last of those that must be sent even to clients that haven't asked for it."""
     delayed_bytes: int = 0
     """The total size of the scanned entries after `due`."""
 
@@ -173,6 +182,8 @@ class StateStreamer:
         self._progress: dict[NodeId, _StreamProgress] = {}
         """The progress of each follower's newest stream."""
         self._scan = _LogScan()
+        self._routine: deque[int] = deque(maxlen=ROUTINE_MAX)
+        parts.telemetry.subscribe(RoutineEntry, lambda event: self._routine.append(event.index))
         self._latest_snapshot: ref[_SharedSnapshot] | None = None
         """This is a weak reference, so that the snapshot only lives while a stream sends it."""
 
@@ -319,7 +330,7 @@ class StateStreamer:
         freshness = group.freshness
         if freshness.is_stale or self._clock.now() >= freshness.confirmed_at + CONFIRMATION_AGE:
             await group.barrier(deadline)
-        return encode(self._last_client_entry(group))
+        return encode(self._scan_log(group).urgent)
 
     async def _is_replaced(self, call: IncomingCall) -> bytes:
         group = await self._log.wait_member(call.deadline)
@@ -526,12 +537,13 @@ class StateStreamer:
         wait_until = group.consensus.wait_until
 
         def has_news_after(index: Index) -> bool:
-            return self._last_client_entry(group) > index or group.leader != leader
+            return self._scan_log(group).urgent > index or group.leader != leader
 
         await wait_until(lambda: group.state_machines.applied != position or group.leader != leader)
-        # Members-only entries wait for one that concerns clients.
-        with self._clock.timeout_at(self._clock.now() + FEED_WAIT):
-            await wait_until(lambda: has_news_after(position))
+        # Members-only and routine entries wait for an urgent one, or for `_flush`.
+        if stream.wanted <= position:
+            with self._clock.timeout_at(self._clock.now() + FEED_WAIT) as stream.batch_delay:
+                await wait_until(lambda: has_news_after(position))
         # Give the follower's next command time to acknowledge the entries in a response.
         if stream.piggybacked > position:
             with self._clock.timeout_at(self._clock.now() + RESEND_AFTER):
@@ -600,7 +612,10 @@ class StateStreamer:
         yield FeedSnapshotChunk(cluster, epoch, index, last, is_last=True, mark=mark)
 
     def _last_client_entry(self, group: MemberGroup) -> Index:
-        """Return the index of the last applied entry that must be sent to clients without delay."""
+        """Return the index that a client must have applied to be up to date."""
+        return self._scan_log(group).due
+
+    def _scan_log(self, group: MemberGroup) -> _LogScan:
         log = group.consensus.raft.log
         applied = group.state_machines.applied
         # This runs for every stream after every commit, so it continues from the previous call.
@@ -608,15 +623,19 @@ class StateStreamer:
         if scan.group is not group or scan.scanned + 1 < log.first_index:
             # Earlier entries are no longer in memory, so assume that they concern clients.
             compacted = Index(log.first_index - 1)
-            scan = self._scan = _LogScan(group, scanned=compacted, due=compacted)
+            scan = self._scan = _LogScan(group, scanned=compacted, due=compacted, urgent=compacted)
         if scan.scanned < applied:
             for entry in log.slice(Index(scan.scanned + 1), applied):
                 scan.delayed_bytes += entry_size(entry)
-                if self._concerns_clients(entry) or scan.delayed_bytes >= FEED_WAIT_BYTES:
+                is_overdue = scan.delayed_bytes >= FEED_WAIT_BYTES
+                if is_overdue or self._concerns_clients(entry):
                     scan.due = entry.index
-                    scan.delayed_bytes = 0
+                    if is_overdue or entry.index not in self._routine:
+                        scan.urgent = entry.index
+                        scan.delayed_bytes = 0
             scan.scanned = applied
-        return scan.due
+            self._routine.clear()
+        return scan
 
     def _concerns_clients(self, entry: RaftEntry) -> bool:
         # The first element of an encoded `LogCommand` is the state machine number.

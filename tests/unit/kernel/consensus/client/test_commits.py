@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -57,6 +58,33 @@ def test_a_busy_client_moves_to_the_leader_without_interruption(
         assert log.followed == cluster[cluster.leader() if leader == "has room" else source].id
 
     run_cluster(scenario, 4, seed=seed, first=3)
+
+
+def test_a_consumers_progress_does_not_wake_every_client(monkeypatch: pytest.MonkeyPatch) -> None:
+    service = microos.Service("mail")
+
+    @service.on("order.placed", group="mail", durable=True)
+    async def confirm(order: int) -> None: ...
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        idle, _ = await following(cluster, 3)
+        await cluster[1].publish("order.placed", 0, durable=True)
+        await cluster.sleep(5.0)
+        group = idle._kernel.log.group
+        assert isinstance(group, observer.ClientGroup)
+        receive = Mock(wraps=group._apply_entries)
+        monkeypatch.setattr(group, "_apply_entries", receive)
+
+        for order in range(20):
+            await cluster[1].publish("order.placed", order, durable=True)
+            await cluster.sleep(0.2)
+
+        assert receive.call_count <= 6
+        await idle._kernel.log.barrier(timeout=0.05)
+        assert [each.lag for each in await idle.events.groups()] == [0]
+
+    run_cluster(scenario, 4, first=3, services=lambda number: [service] * (number == 0))
 
 
 def test_sequential_commands_bypass_the_stream(monkeypatch: pytest.MonkeyPatch) -> None:
