@@ -200,7 +200,7 @@ class ServiceCatalog:
         self._update_services(listed_members)
         old_announced = self._announced
         self._announced = self._admit_listings()
-        names = {*old_announced, *self._announced}
+        names = [*old_announced, *self._announced]
         changed = {name for name in names if old_announced.get(name) != self._announced.get(name)}
         self._replace_snapshot(changed)
         self._report_changes(old_snapshot, old_services, members)

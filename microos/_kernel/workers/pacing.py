@@ -12,7 +12,7 @@ from microos._base.clock import next_second
 from microos._kernel.kernel import Kernel
 from microos._kernel.net.diagnostics import LinkLost
 from microos._kernel.workers.registry import Registrations
-from microos.gossip.members import MemberState
+from microos.gossip.members import GossipMember, MemberState
 
 SETTLE_TIME = 2.0
 """Seconds of frequent reads after news, because gossip may be ahead of the registrations."""
@@ -32,7 +32,7 @@ class ReadPacer:
         self._news = trio.Event()
         self._siblings: set[str] | None = None
         """The node IDs in the last read, or None if any node's news may matter."""
-        self._members = {each.node_id: each for each in kernel.members.all()}
+        self._members: dict[str, GossipMember] = {}
         kernel.members.on_change(self._on_members_changed)
         kernel.telemetry.subscribe(LinkLost, lambda lost: self._on_news_of(lost.node_id))
 

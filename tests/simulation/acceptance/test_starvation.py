@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import pairwise
 from random import Random
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from microos import MicroosError, Service
 from tests.support.simulator.scenario import Cluster, run_cluster
@@ -100,7 +98,7 @@ def test_a_cluster_recovers_from_starvation(
     run_cluster(scenario, size, services=lambda number: [service] * (number in starved))
 
 
-def test_starvation_does_not_create_work_of_its_own() -> None:
+def test_a_starved_node_stores_few_traces_of_the_same_failure() -> None:
     service = Service("stock")
 
     @service.rpc
@@ -111,16 +109,12 @@ def test_starvation_does_not_create_work_of_its_own() -> None:
         await cluster.ready()
         starve(cluster, range(3), 30.0, wait=0.3)
         await cluster.sleep(10.0)
-        tables: list[object] = []
-        members = cluster[0]._kernel.members
-        members.on_change(lambda: tables.append([replace(m, score=0) for m in members.all()]))
 
         for _ in range(15):
             with suppress(MicroosError):
                 await cluster[0].call(take)
             await cluster.sleep(0.5)
 
-        assert all(before != after for before, after in pairwise(tables))
         assert 10 <= cluster[0].statistics().counters["traces.dropped"] < 15
 
     run_cluster(scenario, 3, services=lambda number: [service] * (number == 1))

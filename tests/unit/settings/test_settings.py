@@ -225,7 +225,7 @@ def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
         ({"gossip": {"probe_timeout_max": 0.5}}, "gossip.probe_timeout_max: expected below"),
         (
             {"gossip": {"probe_timeout_max": 0.005}},
-            "gossip.probe_timeout_max: expected at least 0.01 s",
+            "gossip.probe_timeout_max: expected at least 0.1 s",
         ),
         ({"gossip": GossipSettings(eager_delay=1.0)}, "gossip.eager_delay: expected at most"),
         (
