@@ -119,7 +119,7 @@ class StarvationDetector:
 
         self._supply = supply
         self._health.set_cpu(supply)
-        self._links.is_starved = self.is_short
+        self._links.is_cpu_short = self.is_short
         if supply == "starved":
             log_event(
                 self._runtime.observe,

@@ -86,10 +86,10 @@ class HedgedRequest:
         # This uses up an attempt and some of the budget, so it comes after every other check.
         encoded = self._request.encoded
         endpoint = encoded.endpoint
-        has_reserved_retry = self._retry_state.hedge(
-            now, endpoint.service.budget, is_speculative=not self.newest.is_orphaned
-        )
-        if not has_reserved_retry:
+        # Halfway to the deadline, a hedge is the only way around an instance that hangs.
+        is_early = now < (self.newest.since + self._call.deadline) / 2
+        is_speculative = is_early and not self.newest.is_orphaned
+        if not self._retry_state.hedge(now, endpoint.service.budget, is_speculative=is_speculative):
             return
 
         endpoint.retries += 1

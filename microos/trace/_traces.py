@@ -496,7 +496,7 @@ class Traces(Handle):
                 self._outbox.send()
                 now = self._clock.now()
                 due = [id for id, at in self._due.items() if at <= now]
-                if self._kernel.starvation.is_short:
+                if self._kernel.starvation.is_short and len(due) < limits.TRACES_WAITING // 2:
                     del due[1:]  # The rest can wait, unlike the requests that this node serves.
                 for begin in range(0, len(due), BATCH_SIZE):
                     await self._store(due[begin : begin + BATCH_SIZE])
@@ -533,6 +533,8 @@ class Traces(Handle):
             received = self._received.setdefault(id, [])
             room = max(0, limits.TRACE_SPANS_MAX - len(received))
             received.extend(spans[:room])
+        else:
+            self._kernel.runtime.counters["traces.lost"] += 1
 
     async def _backfill_index(self) -> None:
         """Rebuild the in-memory search index after a restart by querying the other nodes."""

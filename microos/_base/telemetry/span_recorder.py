@@ -547,8 +547,8 @@ class SpanRecorder:
         self.dropped = 0
         """The number of traces that were dropped because of the rate limit or a full queue."""
         self.is_cpu_short = False
-        """Whether to retain only unfamiliar traces. Storing one costs more than most requests, and
-        without enough CPU time, every request is slow.
+        """Whether to drop slow and failed traces of a familiar kind. Storing one costs more than
+        most requests, and without enough CPU time, every request is slow.
         """
         self._bucket = _RetentionBucket(rate, now())
 

@@ -77,7 +77,7 @@ class MemberDirectory:
         return self.gossip.members
 
     def on_change(self, callback: Callable[[], None]) -> None:
-        """Call `callback` whenever the member list changes."""
+        """Call `callback` whenever anything but a health score changes in the member list."""
         self._callbacks.append(callback)
 
     def with_log(self) -> list[NodeId]:

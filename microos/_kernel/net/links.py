@@ -172,7 +172,7 @@ class LinkManager:
         self.after_frames: Callable[[], None] = do_nothing
         """Called once the frames of a read have been delivered, to process them as a batch."""
         self.counters: Counter[str] = Counter()
-        self.is_starved = False
+        self.is_cpu_short = False
         """Whether this process is short of CPU time. The kernel keeps this up to date."""
         self.reports = RejectionReporter(self.clock, self.counters, self.on_diagnostic)
         self.watchdogs = Watchdogs(self, DIAL_TIMEOUT * self.timeouts.latency_factor)
@@ -460,7 +460,7 @@ class LinkManager:
     async def _serve_accepted(self, connection: HandshakeConnection) -> None:
         """Perform the handshake, then serve the connection as whatever it has turned out to be."""
         timeout = HANDSHAKE_TIMEOUT * self.timeouts.latency_factor
-        if self.is_starved:
+        if self.is_cpu_short:
             timeout = max(timeout, STARVED_HANDSHAKE_TIMEOUT)
         with self.clock.timeout_at(self.clock.now() + timeout) as scope:
             after_handshake = await self._accept_handshake(connection)
@@ -654,7 +654,7 @@ class LinkManager:
         if self.dial_leaf is not None:
             result = await self.dial_leaf(address, peer.node_id)
         if result is None:
-            patience = STARVED_DIAL_FACTOR if self.is_starved else 1.0
+            patience = STARVED_DIAL_FACTOR if self.is_cpu_short else 1.0
             result = await self.dial(address, peer.node_id, patience * self.watchdogs.dial_timeout)
         peer.is_dialing = False
         if peer.link is not None:

@@ -329,7 +329,9 @@ class ConnectionWatchdog:
         self._clock = watchdogs.links.clock
         self._replay = connection.replay
         self._idle_after = idle_after
-        self._is_local = connection.stream.peer.host == self._links.me().address.host
+        # A proxy on this host makes a distant peer's socket look local, but not its address.
+        own_host = self._links.me().address.host
+        self._is_local = connection.stream.peer.host == connection.address.host == own_host
 
         # Keepalives.
         self._keepalive_offset: int | None = None

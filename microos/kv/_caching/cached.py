@@ -505,11 +505,15 @@ def _tag_of(code: CodeType) -> bytes:
 
 
 def _describe_bytecode(code: CodeType) -> tuple[object, ...]:
-    constants = [
-        _describe_bytecode(each) if isinstance(each, CodeType) else repr(each)
-        for each in code.co_consts
-    ]
-    return code.co_code, code.co_names, constants
+    return code.co_code, code.co_names, [_describe_constant(each) for each in code.co_consts]
+
+
+def _describe_constant(value: object) -> object:
+    if isinstance(value, CodeType):
+        return _describe_bytecode(value)
+    if isinstance(value, frozenset):
+        return sorted(map(repr, value))  # Its order differs between processes.
+    return repr(value)
 
 
 def _is_scalar(value: Any) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import pytest
 import trio
@@ -584,6 +585,12 @@ async def test_a_caller_with_few_calls_does_not_double_the_load_on_a_slow_servic
             await router._routing.call(LOOK, ("hat",))
 
     assert len(kernel.sent) == 11 + 2 * FUTILE_HEDGES
+
+    # A call still gets around an instance that hangs.
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(partial(router._routing.call, LOOK, ("hat",), timeout=0.6))
+        await trio.sleep(0.01)
+        kernel.default = slow(0.01)
 
 
 async def test_a_cancelled_call_cancels_its_hedges(autojump_clock: MockClock) -> None:

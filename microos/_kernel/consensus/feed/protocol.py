@@ -30,7 +30,7 @@ IS_REPLACED = "microos.replaced"
 """The endpoint that returns whether a `FeedRequest`'s position belongs to a replaced history."""
 
 FRESHNESS = "microos.freshness"
-"""Like `BARRIER`, but a quorum confirmation is cached for `CONFIRMATION_AGE` seconds."""
+"""Like `BARRIER`, but ignores routine entries, and reuses a confirmation for `CONFIRMATION_AGE`."""
 
 CONFIRMATION_AGE = 1.0
 """Seconds between the read barriers with which a member confirms its own state. It reuses them to

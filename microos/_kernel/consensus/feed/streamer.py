@@ -93,7 +93,7 @@ from microos.raft.log import entry_size
 from microos.raft.state_machine import RoutineEntry, TypedStateMachine
 
 FEED_WAIT = 1.0
-"""Seconds to delay members-only entries, so that they can be batched with client-visible ones."""
+"""Seconds to delay members-only and routine entries, so that they can be batched with others."""
 
 FEED_WAIT_BYTES = limits.MIB
 """Delayed entries are flushed when their total size reaches this many bytes.
@@ -151,7 +151,7 @@ class _LogScan(msgspec.Struct):
     urgent: Index = Index(0)
     """The last of those that must be sent even to clients that haven't asked for it."""
     delayed_bytes: int = 0
-    """The total size of the scanned entries after `due`."""
+    """The total size of the scanned entries after `urgent`."""
 
 
 class _SharedSnapshot:
