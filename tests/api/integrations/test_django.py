@@ -133,13 +133,25 @@ cache_parameters = st.fixed_dictionaries(
 
 
 class ReferenceCache(locmem.LocMemCache):  # type: ignore[misc]
-    """Django's locmem backend, without two quirks that its other backends don't have."""
+    """Django's locmem backend, without three quirks that django-redis doesn't have."""
 
     def delete(self, key: Any, version: int | None = None) -> Any:
         return self.has_key(key, version) and super().delete(key, version)  # It may have expired.
 
     async def aincr(self, *arguments: Any, **options: Any) -> Any:
         return self.incr(*arguments, **options)  # Django 5 resets the timeout.
+
+    def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
+        version = self.version if version is None else version
+        if not self.has_key(key, version):
+            raise ValueError(f"Key '{key}' not found")
+        timeout = self._expire_info[self.make_key(key, version)]  # The clock has stopped at 0.
+        self.set(key, self.get(key, version=version), timeout, version + delta)
+        self.delete(key, version)
+        return version + delta
+
+    async def aincr_version(self, *arguments: Any, **options: Any) -> Any:
+        return self.incr_version(*arguments, **options)
 
 
 @pytest.mark.usefixtures("node")
