@@ -35,11 +35,6 @@ from microos.ring.ring import ReplicaOwner
 WINDOW_MAX = 8 * limits.MIB
 """The maximum number of bytes requested from one owner at a time."""
 
-REQUEST_COST = 4 * limits.KIB
-"""The fewest bytes that a request counts for. Requests for small slots hardly use the link, but
-they do use the owner's CPU, so they must back off too when its responses get slow.
-"""
-
 DECAY = 0.9
 """The factor by which each response lowers the expected size of the following ones."""
 
@@ -138,7 +133,7 @@ class TransferPacer:
         size = _payload_size(response)
         self._update_estimates(response, size)
         self._window.measure(sent_at, now)
-        self._window.acknowledge(max(size, REQUEST_COST), bytes_in_flight_before)
+        self._window.acknowledge(size, bytes_in_flight_before)
         self._send_next()
 
     def _fail_waiting(self, now: float) -> None:
@@ -160,7 +155,7 @@ class TransferPacer:
     def _send_next(self) -> None:
         while self._waiting and self._bytes_in_flight < self._window.size:
             transfer, entries = self._waiting.popleft()
-            expected_size = max(self._expected_size(entries), REQUEST_COST)
+            expected_size = self._expected_size(entries)
             self._bytes_in_flight += expected_size
             self._sent[transfer] = transfer.anti_entropy.context.now, expected_size
             transfer.send()

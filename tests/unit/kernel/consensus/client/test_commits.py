@@ -69,7 +69,7 @@ def test_a_consumers_progress_does_not_wake_every_client(monkeypatch: pytest.Mon
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         idle, _ = await following(cluster, 3)
-        await cluster[1].publish("order.placed", 0, durable=True)
+        await cluster[1].events.topic("order.placed", int).publish(0)
         await cluster.sleep(5.0)
         group = idle._kernel.log.group
         assert isinstance(group, observer.ClientGroup)
@@ -77,7 +77,7 @@ def test_a_consumers_progress_does_not_wake_every_client(monkeypatch: pytest.Mon
         monkeypatch.setattr(group, "_apply_entries", receive)
 
         for order in range(20):
-            await cluster[1].publish("order.placed", order, durable=True)
+            await cluster[1].events.topic("order.placed", int).publish(order)
             await cluster.sleep(0.2)
 
         assert receive.call_count <= 6
