@@ -76,6 +76,8 @@ class AssignmentFeed:
     def __init__(self, store: TaskStore) -> None:
         self._store = store
         self._state_machine = store.state_machine
+        self._session: int | None = None
+        """The session of this node's latest poll."""
         self._polls = MemberQuery(
             store.kernel,
             "microos.task.assignments",
@@ -89,6 +91,11 @@ class AssignmentFeed:
 
     async def poll(self, request: PollAssignments) -> WorkerNews:
         """Wait for news, for as long as it takes to find a member that has a leader."""
+        if request.session != self._session:
+            # The outage that ended the last session failed our polls too. The member that has just
+            # registered us works, whereas the others may still be cut off.
+            self._session = request.session
+            self._polls.forget_failures()
         return await self._polls.query(request, inf)
 
     def _polling_worker(self, request: PollAssignments) -> WorkerRecord | None:

@@ -25,6 +25,9 @@ class MemberChooser:
     def report_failure(self, member: NodeId) -> None:
         self._failed_at[member] = self._clock.now()
 
+    def forget_failures(self) -> None:
+        self._failed_at.clear()
+
     def is_avoided(self, member: NodeId) -> bool:
         return self._failed_at.get(member, -inf) > self._clock.now() - self._avoid_for
 

@@ -156,6 +156,9 @@ class MemberAsker:
                     timeout_count += 1
                 await self._clock.sleep_until(retry_at)
 
+    def forget_failures(self) -> None:
+        self._chooser.forget_failures()
+
     def _may_retry(self, error: MicroosError) -> bool:
         if isinstance(error, UncertainError) and not self._is_idempotent:
             return False  # The member may have carried the request out, and so would the next.

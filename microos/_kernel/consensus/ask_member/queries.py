@@ -125,6 +125,10 @@ class MemberQuery(Generic[Q, R]):
         preferred = () if prefer is None else (prefer,)
         return await self._asker.ask(partial(self._attempt, request), deadline, prefer=preferred)
 
+    def forget_failures(self) -> None:
+        """Stop avoiding the members that have failed, because the fault may not be theirs."""
+        self._asker.forget_failures()
+
     async def _attempt(self, request: Q, member: NodeId, until: float) -> R:
         if member == self._kernel.node_id:
             return await self._confirm_and_respond(request, until)
