@@ -45,9 +45,6 @@ ALPN = "microos/1"
 NO_CHECK_TIME = 0x200000
 """X509_V_FLAG_NO_CHECK_TIME, which the standard library doesn't export."""
 
-RECORD_SIZE = 16384
-"""Maximum bytes of plaintext in a TLS record (RFC 8446, §5.1)."""
-
 
 class _SslContexts(NamedTuple):
     """The SSL contexts for the two sides of a connection."""
@@ -160,6 +157,9 @@ class OpenSslSession:
         self._ssl = context.wrap_bio(self._in, self._out, server_side=server)
         self._is_drained = False
         """Whether all input has been read. Learning that from OpenSSL costs an exception."""
+        self._has_ended = False
+        """Whether the peer's close_notify alert has been read."""
+        self._read_failure = ""
         self.peer = ""
         """The peer's verified node ID (`CONTROL` for the CLI), set once the handshake completes."""
         self.service = ""
@@ -199,34 +199,29 @@ class OpenSslSession:
         Raises:
             RemoteProtocolError: If the data was tampered with or the peer rejected our certificate.
         """
-        if self._is_drained:
-            return None
-        try:
-            data = read_some(self._read_record, size_max)
-        except ssl.SSLWantReadError:
-            return None
-        except (ssl.SSLError, ValueError) as error:
-            raise RemoteProtocolError(f"TLS read failed: {error}") from error
-        if len(data) < RECORD_SIZE:
-            self._is_drained = 0 < len(data) < size_max and not self._in.pending
-            return data
-
-        # OpenSSL returns one record at a time, and a full-size record is usually followed by more.
-        # Collect as many as fit, so that the caller handles bulk data in fewer, larger pieces.
-        records = [data]
-        room = size_max - len(data)
-        while room >= RECORD_SIZE:
+        # OpenSSL returns one record at a time, and each of the peer's writes is a record. If we did
+        # too, a busy node would take one message per event loop iteration, and fall ever further
+        # behind.
+        records = []
+        room = size_max
+        while room and not (self._is_drained or self._has_ended or self._read_failure):
             try:
-                record = read_some(self._read_record, RECORD_SIZE)
-            except (ssl.SSLError, ValueError):
-                # Usually, the input has run out. Either way, return what we have, and leave it to
-                # the next call to hit the same error.
+                record = read_some(self._read_record, room)
+            except ssl.SSLWantReadError:
+                break
+            except (ssl.SSLError, ValueError) as error:
+                self._read_failure = f"TLS read failed: {error}"
                 break
             records.append(record)
-            if len(record) < RECORD_SIZE:  # A short record ends the sender's write.
-                break
-            room -= RECORD_SIZE
-        return b"".join(records)
+            room -= len(record)
+            self._has_ended = not record
+            self._is_drained = room > 0 and not self._in.pending
+
+        if records:  # If a failure or the end follows them, the next call reports it.
+            return b"".join(records)
+        if self._read_failure:
+            raise RemoteProtocolError(self._read_failure)
+        return b"" if self._has_ended else None
 
     def _read_record(self, buffer: memoryview) -> int:
         # Given a buffer, `read` returns the number of bytes, which its type stub doesn't say.

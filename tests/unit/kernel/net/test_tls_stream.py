@@ -92,6 +92,14 @@ async def connected() -> tuple[TlsStream, TlsStream]:
     return a, b
 
 
+def connected_sessions() -> tuple[OpenSslSession, OpenSslSession]:
+    a, b = tls("n1").dial(), tls("n2").accept()
+    while not (a.do_handshake() & b.do_handshake()):
+        b.feed(a.data_to_send())
+        a.feed(b.data_to_send())
+    return a, b
+
+
 def reason_of(result: TlsStream | BaseException) -> str:
     assert isinstance(result, DecryptionError), result
     return result.reason
@@ -401,6 +409,42 @@ def test_data_arrives_in_both_directions_concurrently(
     trio.run(main, clock=MockClock(autojump_threshold=0))
 
 
+@given(
+    sizes=st.lists(st.integers(1, 40) | st.integers(16_000, 40_000), min_size=1, max_size=8),
+    size_max=st.sampled_from([30, 16_384, 65_536]),
+    ending=st.sampled_from(["nothing", "half a record", "close", "forgery"]),
+)
+def test_a_read_takes_all_records_that_fit_and_leaves_the_ending_to_the_next(
+    sizes: list[int], size_max: int, ending: str
+) -> None:
+    """A busy node reads each link once per loop iteration, so less would build up a backlog."""
+    a, b = connected_sessions()
+    messages = [bytes([number]) * size for number, size in enumerate(sizes)]
+    for message in messages:
+        a.write(message)
+    if ending == "close":
+        a.end()
+    elif ending != "nothing":
+        a.write(b"last")
+    wire = a.data_to_send()
+    endings = {"half a record": b"", "forgery": bytes([wire[-1] ^ 1])}
+
+    b.feed(wire[:-1] + endings.get(ending, wire[-1:]))
+
+    sent = b"".join(messages)
+    for start in range(0, len(sent), size_max):
+        assert b.read(size_max) == sent[start : start + size_max]
+    for _ in range(2):
+        if ending == "forgery":
+            with pytest.raises(RemoteProtocolError, match="TLS read failed"):
+                b.read(size_max)
+        else:
+            assert b.read(size_max) == (b"" if ending == "close" else None)
+    if ending == "half a record":
+        b.feed(wire[-1:])
+        assert b.read(size_max) == b"last"
+
+
 async def test_close_is_received_after_all_data(autojump_clock: MockClock) -> None:
     a, b = await connected()
 
@@ -479,10 +523,7 @@ def test_invalid_handshake_raises_only_tls_error(data: bytes, server: bool) -> N
 @given(st.binary(min_size=1, max_size=300), st.integers(0, 40))
 @settings(max_examples=60)
 def test_tampered_records_raise_only_remote_protocol_error(data: bytes, place: int) -> None:
-    a, b = tls("n1").dial(), tls("n2").accept()
-    while not (a.do_handshake() & b.do_handshake()):
-        b.feed(a.data_to_send())
-        a.feed(b.data_to_send())
+    a, b = connected_sessions()
     a.write(b"valid data")
     record = bytearray(a.data_to_send())
     changed = record[:place] + data + record[place + len(data) :]
