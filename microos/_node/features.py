@@ -44,6 +44,7 @@ from microos.metrics._history import History
 from microos.metrics._metrics import Metrics
 from microos.metrics._reporter import MetricReporter
 from microos.monitor._checks import CheckRunner
+from microos.monitor._crashes import MemberCrashes
 from microos.monitor._evaluator import HealthEvaluator
 from microos.monitor._health_endpoints import HealthEndpoints
 from microos.monitor._inventory import Inventory
@@ -260,6 +261,7 @@ def build_features(
         inventory=inventory,
         kv=kv,
         lease_ages=lease_ages,
+        member_crashes=MemberCrashes(kernel),
         reports=health_reports,
         sync=sync,
         task_inspector=task_inspector,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 from statistics import median_low
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 from urllib.parse import quote
 
 from microos._base.types import region_of
@@ -99,33 +99,48 @@ def _check_health(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 
 def _check_crashes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
-    """Report the services whose processes keep dying."""
+    """Report the services whose processes keep dying, and likewise the daemons and agents."""
     instance_counts = {
         each.service: each.passing + each.warning + each.critical for each in snapshot.services
     }
     for service, times in sorted(snapshot.crashes.items()):
         # One failed host may take many instances with it, which doesn't make a crash loop.
-        if len(times) < CRASHES_MIN or len(times) <= instance_counts.get(service, 0):
-            continue
-
-        latest_crash = times[0]
-        first_crash = times[-1]
-        if snapshot.time - latest_crash < CRASH_QUIET_PERIOD:
-            yield Finding(
-                "crash_loop",
-                "warning",
-                kind="service",
-                subject=service,
-                problem=(
-                    f"{service} has crashed {len(times)} times in the last "
-                    f"{RECENT_WINDOW / 60:.0f} minutes"
-                ),
-                advice=(
-                    "investigate why its processes are dying; "
-                    f"`microos services {service} --history` lists the recent restarts"
-                ),
-                since=first_crash,
+        if len(times) > instance_counts.get(service, 0):
+            advice = (
+                "investigate why its processes are dying; "
+                f"`microos services {service} --history` lists the recent restarts"
             )
+            yield from _crash_loop(snapshot, "service", service, times, advice)
+
+    serving = {each.name for instances in snapshot.instances.values() for each in instances}
+    for name, times in sorted(snapshot.member_crashes.items()):
+        if name not in serving:
+            advice = "look in its log and its supervisor's, as for an out-of-memory kill"
+            yield from _crash_loop(snapshot, "node", name, times, advice)
+
+
+def _crash_loop(
+    snapshot: ClusterSnapshot,
+    kind: Literal["service", "node"],
+    subject: str,
+    times: list[float],
+    advice: str,
+) -> Iterator[Finding]:
+    latest_crash = times[0]
+    first_crash = times[-1]
+    if len(times) >= CRASHES_MIN and snapshot.time - latest_crash < CRASH_QUIET_PERIOD:
+        yield Finding(
+            "crash_loop",
+            "warning",
+            kind=kind,
+            subject=subject,
+            problem=(
+                f"{subject} has crashed {len(times)} times in the last "
+                f"{RECENT_WINDOW / 60:.0f} minutes"
+            ),
+            advice=advice,
+            since=first_crash,
+        )
 
 
 def _check_error_rates(snapshot: ClusterSnapshot) -> Iterator[Finding]:

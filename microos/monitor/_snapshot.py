@@ -40,6 +40,7 @@ from microos.kv._kv import Kv
 from microos.kv._memory.losses import DataLoss
 from microos.metrics._history import History
 from microos.monitor._checks import CheckResult
+from microos.monitor._crashes import MemberCrashes
 from microos.monitor._inventory import Inventory, Outage, ReplacedHistory
 from microos.monitor._reachability import ReachabilityReport
 from microos.monitor._recent_calls import RecentCalls, recent_calls
@@ -81,6 +82,7 @@ class HealthSources(msgspec.Struct, frozen=True, kw_only=True):
     inventory: Inventory
     kv: Kv
     lease_ages: LeaseAges
+    member_crashes: MemberCrashes
     reports: HealthReports
     sync: Sync
     task_inspector: TaskInspector
@@ -146,6 +148,8 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """Whether the cluster requires a join token to admit new machines."""
     crashes: dict[str, list[float]] = {}
     """When each service's instances died within `RECENT_WINDOW`, newest first."""
+    member_crashes: dict[str, list[float]] = {}
+    """The same for each member, by name."""
     calls: RecentCalls = RecentCalls()
     earlier_groups: tuple[float, tuple[GroupInfo, ...]] = 0.0, ()
     """The Unix time and the result of an earlier reading of `groups`, which shows their trend."""
@@ -365,6 +369,7 @@ class _SnapshotReader:
             has_secret=kernel.settings.secret is not None,
             cluster_label=kernel.settings.cluster,
             crashes=self._recent_crashes(),
+            member_crashes=node.member_crashes.since(self._started_at - RECENT_WINDOW),
             changing=frozenset(each.name for each in members if _is_changing(each, self._clock)),
             loss=self._recent_loss(),
             replaced_history=node.inventory.state_machine.replaced,

@@ -39,7 +39,10 @@ _transactions: dict[str, Any] = {}
 """The transaction of the test that enqueued each unfinished task, by the task's ID."""
 
 _successors: dict[str, list[TaskHandle[Any]]] = {}
-"""The tasks that can't start while the one that enqueued them is running, by that one's ID."""
+"""The tasks that can't start while one that led to them is running, by that one's ID."""
+
+_enqueuers: dict[str, CurrentTask | None] = {}
+"""The task that is waiting for each task's attempt, or None if that is the test."""
 
 _borrower = threading.local()
 
@@ -128,8 +131,20 @@ async def _wait_with_successors(
     pending = [handle]
     while pending:
         handle = pending.pop(0)
-        await _wait_for_attempt(tasks, served, handle, enqueuer)
+        _enqueuers[handle.id] = enqueuer
+        try:
+            await _wait_for_attempt(tasks, served, handle, enqueuer)
+        finally:
+            _enqueuers.pop(handle.id, None)
         pending += _successors.pop(handle.id, [])
+
+
+def _waiting_namesake(name: str, enqueuer: CurrentTask | None) -> CurrentTask | None:
+    """Return a task with this name among `enqueuer` and those that are waiting for it."""
+    unvisited = dict(_enqueuers)  # Tasks that reuse an ID can form a cycle.
+    while enqueuer is not None and enqueuer.name != name:
+        enqueuer = unvisited.pop(enqueuer.id, None)
+    return enqueuer
 
 
 async def _wait_for_attempt(
@@ -148,9 +163,9 @@ async def _wait_for_attempt(
         state = status.state
         if state not in ("queued", "running"):
             break
-        if state == "queued" and enqueuer is not None and enqueuer.name == status.name:
-            # It needs the enqueuer's capacity, so whoever waits for the enqueuer takes over.
-            _successors.setdefault(enqueuer.id, []).append(handle)
+        if state == "queued" and (namesake := _waiting_namesake(status.name, enqueuer)):
+            # It needs that task's capacity, so whoever waits for that one takes over.
+            _successors.setdefault(namesake.id, []).append(handle)
             return
         if state == "queued" and trio.current_time() > give_up_at:
             reason = status.error or "no worker is free"

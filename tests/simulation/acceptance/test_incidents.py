@@ -131,6 +131,32 @@ def test_deployments_raise_no_alarm_but_crashes_do() -> None:
     shop.run(scenario)
 
 
+def test_a_daemon_that_keeps_crashing_is_reported_although_it_is_up() -> None:
+    shop = Shop()
+
+    async def looping() -> list[str]:
+        findings = await shop.cluster[0].monitor.findings()
+        return [each.subject for each in findings if each.check == "crash_loop"]
+
+    async def scenario(cluster: Cluster) -> None:
+        # Without downtime, it is back before anyone has declared it dead.
+        for is_crash, downtime in [(False, 0), (True, 0), (True, 3), (True, 0), (True, 3)]:
+            assert await looping() == []
+            if is_crash:
+                cluster.crash(2)
+            else:
+                await cluster.stop(2)
+            await cluster.sleep(downtime)
+            cluster.restart(2)
+            await cluster.sleep(4.0)
+
+        assert await looping() == ["n2"]
+        await cluster.sleep(60.0)
+        assert await looping() == []
+
+    shop.run(scenario)
+
+
 def test_a_node_that_has_just_started_reports_nothing_critical() -> None:
     async def scenario(cluster: Cluster) -> None:
         while cluster.machines[0].node is None:

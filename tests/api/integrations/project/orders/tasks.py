@@ -128,6 +128,18 @@ def add_pages(count: int) -> None:
     Group.objects.create(name=f"page {count}")
 
 
+@orders.task(global_concurrency=1)
+def fetch_page(number: int) -> None:
+    node.tasks.enqueue(parse_page, number)
+
+
+@orders.task(global_concurrency=1)
+def parse_page(number: int) -> None:
+    if number > 1:
+        node.tasks.enqueue(fetch_page, number - 1)
+    Group.objects.create(name=f"page {number}")
+
+
 # The tasks of `django.tasks`.
 
 

@@ -40,6 +40,11 @@ class InTransactionTest(TestCase):
 
         self.assertEqual(groups(), ["page 1", "page 2", "page 3"])
 
+    def test_tasks_that_enqueue_each_other_do_not_wait_for_their_own_capacity(self):
+        node.tasks.enqueue(tasks.fetch_page, 3)
+
+        self.assertEqual(groups(), ["page 1", "page 2", "page 3"])
+
     def test_compensations_have_run_when_enqueue_returns(self):
         for saga in (tasks.book, tasks.book_async):
             result = saga.enqueue()
