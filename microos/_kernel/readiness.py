@@ -87,6 +87,7 @@ class NodeReadiness:
     def fail(self, reason: str) -> None:
         """Report that only a restart can help this node."""
         self.failure = self.failure or reason
+        self._members.health.record_failure()
         self.failed.set()
 
     def fault(self) -> str:

@@ -30,7 +30,8 @@ class MemberCrashes:
         members = {each.node_id: each for each in self._kernel.members.all() if not each.is_client}
         for node_id, new in members.items():
             old = self._members.get(node_id, new)
-            if old.boot != new.boot and not _has_stopped_cleanly(old):
+            has_restarted = old.boot not in (0, new.boot)  # 0 stands for an unknown process.
+            if has_restarted and not _has_stopped_cleanly(old):
                 self._crashes.appendleft((node_id, self._kernel.runtime.clock.wall()))
         self._members = members
 

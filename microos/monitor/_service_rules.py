@@ -103,6 +103,7 @@ def _check_crashes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     instance_counts = {
         each.service: each.passing + each.warning + each.critical for each in snapshot.services
     }
+    reported_nodes: set[str] = set()
     for service, times in sorted(snapshot.crashes.items()):
         # One failed host may take many instances with it, which doesn't make a crash loop.
         if len(times) > instance_counts.get(service, 0):
@@ -110,12 +111,13 @@ def _check_crashes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 "investigate why its processes are dying; "
                 f"`microos services {service} --history` lists the recent restarts"
             )
-            yield from _crash_loop(snapshot, "service", service, times, advice)
+            for finding in _crash_loop(snapshot, "service", service, times, advice):
+                reported_nodes.update(each.name for each in snapshot.instances.get(service, ()))
+                yield finding
 
-    serving = {each.name for instances in snapshot.instances.values() for each in instances}
     for name, times in sorted(snapshot.member_crashes.items()):
-        if name not in serving:
-            advice = "look in its log and its supervisor's, as for an out-of-memory kill"
+        if name not in reported_nodes:
+            advice = "check its log and its supervisor's, for example for an out-of-memory kill"
             yield from _crash_loop(snapshot, "node", name, times, advice)
 
 

@@ -16,6 +16,8 @@ Engineering" (2016), ch. 21 (10%).
 
 from __future__ import annotations
 
+from math import inf
+
 INTERVALS = 10
 INTERVAL_WIDTH = 1.0
 """The width of each interval, in seconds."""
@@ -25,6 +27,9 @@ RESERVE = 10
 
 FUTILE_HEDGES = 2
 """After this many hedged calls in a row have gained nothing, all instances are taken to be slow."""
+
+FUTILE_LATE_HEDGES = 4
+"""The same halfway to the deadline, when a hedge is the only way around an instance that hangs."""
 
 
 class RetryBudget:
@@ -46,16 +51,16 @@ class RetryBudget:
             self._advance(now)
         self._calls[self._interval % INTERVALS] += 1
 
-    def take(self, now: float, share: float, *, is_speculative: bool = False) -> bool:
+    def take(self, now: float, share: float, *, futile_max: float = inf) -> bool:
         """Withdraw one retry from the budget. Return False if the budget is exhausted.
 
         Args:
             share: The number of retries allowed per call, between 0 and 1.
-            is_speculative: Whether this is a hedge for a request that is merely slow.
+            futile_max: The number of futile hedged calls from which the reserve is withheld.
         """
         self._advance(now)
         # Among many callers with few calls each, the reserves would double a slow service's load.
-        reserve = 0 if is_speculative and self._is_hedging_futile(now) else RESERVE
+        reserve = 0 if self._recent_futile_hedges(now) >= futile_max else RESERVE
         if self.used + 1 > reserve + share * sum(self._calls):
             return False
         self._used[self._interval % INTERVALS] += 1
@@ -66,9 +71,9 @@ class RetryBudget:
         self._futile_hedges = 0 if has_helped else self._futile_hedges + 1
         self._hedged_at = now
 
-    def _is_hedging_futile(self, now: float) -> bool:
+    def _recent_futile_hedges(self, now: float) -> int:
         is_recent = now < self._hedged_at + INTERVALS * INTERVAL_WIDTH
-        return is_recent and self._futile_hedges >= FUTILE_HEDGES
+        return self._futile_hedges if is_recent else 0
 
     @property
     def used(self) -> int:

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from math import inf
 
 import msgspec
 
@@ -27,6 +28,7 @@ from microos._base.telemetry.span import CANCELLED
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.outgoing import Outcome, OutcomeWaiter
 from microos.errors import MicroosError
+from microos.router._budget import FUTILE_HEDGES, FUTILE_LATE_HEDGES
 from microos.router._encoded_call import EncodedCall
 from microos.router._pick import Candidate
 from microos.router._retry import never_started
@@ -86,10 +88,8 @@ class HedgedRequest:
         # This uses up an attempt and some of the budget, so it comes after every other check.
         encoded = self._request.encoded
         endpoint = encoded.endpoint
-        # Halfway to the deadline, a hedge is the only way around an instance that hangs.
-        is_early = now < (self.newest.since + self._call.deadline) / 2
-        is_speculative = is_early and not self.newest.is_orphaned
-        if not self._retry_state.hedge(now, endpoint.service.budget, is_speculative=is_speculative):
+        budget = endpoint.service.budget
+        if not self._retry_state.hedge(now, budget, futile_max=self._futile_max(now)):
             return
 
         endpoint.retries += 1
@@ -102,6 +102,13 @@ class HedgedRequest:
         sent = _SentHedge(self._call.attempt, cancel=do_nothing)
         self._in_flight[hedge] = sent
         sent.cancel = encoded.post(self._calls, hedge, partial(self._ended, hedge))
+
+    def _futile_max(self, now: float) -> float:
+        """Return after how many futile hedged calls this hedge would only add to an overload."""
+        if self.newest.is_orphaned:
+            return inf
+        is_early = now < (self.newest.since + self._call.deadline) / 2
+        return FUTILE_HEDGES if is_early else FUTILE_LATE_HEDGES
 
     def _choose_instance(self, now: float) -> Candidate | None:
         """Return an untried instance that is worth a hedge, or None if there is none."""

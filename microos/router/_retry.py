@@ -92,11 +92,11 @@ class RetryState:
         """Whether the call may be attempted again even if a handler has already started."""
         return self.idempotent and 1 + self.retries < self._retry.attempts
 
-    def hedge(self, now: float, budget: RetryBudget, *, is_speculative: bool) -> bool:
+    def hedge(self, now: float, budget: RetryBudget, *, futile_max: float) -> bool:
         """Reserve a retry for hedging an overdue request. Return False if none is available."""
         if not self.has_spare_attempt:
             return False
-        if not budget.take(now, self._retry.budget, is_speculative=is_speculative):
+        if not budget.take(now, self._retry.budget, futile_max=futile_max):
             return False
         self.retries += 1
         return True

@@ -144,7 +144,11 @@ class HealthAnnouncer:
         failures. This method is thread-safe.
         """
         if isinstance(error, Exception):
-            self._has_failed = True
+            self.record_failure()
+
+    def record_failure(self) -> None:
+        """Make the coming shutdown count as a crash, however graceful it is."""
+        self._has_failed = True
 
     def _announce(self, **changes: object) -> None:
         self._advert = msgspec.structs.replace(self._advert, **changes)

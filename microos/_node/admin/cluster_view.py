@@ -7,6 +7,7 @@ result. Aggregation takes time proportional to the cluster size, so it runs in a
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Literal
 from weakref import WeakKeyDictionary
@@ -137,10 +138,19 @@ class _TrafficCache:
             reports = await view.node.history.read(view.period)
             summary = await to_thread.run_sync(TrafficSummary, reports, view.period)
             self._summaries[view.period] = fetched_at, summary
+            caller.clock.call_at(fetched_at + MAX_AGE, partial(self._expire, fetched_at))
             # Keep the previous report of a member that didn't respond, but forget former members.
             latest = self.last_reports | reports.nodes
             self.last_reports = {name: latest[name] for name in view.states if name in latest}
             return summary
+
+    def _expire(self, fetched_at: float) -> None:
+        """Free the summaries up to this age. Each takes megabytes, and may be the last for days."""
+        self._summaries = {
+            period: (at, summary)
+            for period, (at, summary) in self._summaries.items()
+            if at > fetched_at
+        }
 
 
 _caches: WeakKeyDictionary[Node, _TrafficCache] = WeakKeyDictionary()

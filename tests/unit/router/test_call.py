@@ -26,7 +26,7 @@ from microos.errors import (
 from microos.gossip.members import MemberState
 from microos.router import Breaker, LeastLoad, Policy, Random, Retry, RoundRobin
 from microos.router._breaker import CircuitStateChanged
-from microos.router._budget import FUTILE_HEDGES, RESERVE
+from microos.router._budget import FUTILE_HEDGES, FUTILE_LATE_HEDGES, RESERVE
 from microos.router._middleware import OutgoingCall, middleware
 from microos.router._router import Router
 from microos.router._state import SUGGESTION_CANDIDATES_MAX
@@ -591,6 +591,26 @@ async def test_a_caller_with_few_calls_does_not_double_the_load_on_a_slow_servic
         nursery.start_soon(partial(router._routing.call, LOOK, ("hat",), timeout=0.6))
         await trio.sleep(0.01)
         kernel.default = slow(0.01)
+
+
+async def test_calls_that_all_take_most_of_their_time_stop_being_hedged(
+    autojump_clock: MockClock,
+) -> None:
+    kernel = FakeKernel(range(1, 6))
+    kernel.default = slow(0.01)
+    router = router_on(kernel)
+    await router._routing.call(LOOK, ("hat",))
+    kernel.default = slow(60.0)
+    attempts = []
+
+    for _ in range(8):
+        before = len(kernel.sent)
+        with trio.move_on_after(0.7):
+            await router._routing.call(LOOK, ("hat",), timeout=1.0)
+        attempts.append(len(kernel.sent) - before)
+
+    assert min(attempts[:FUTILE_LATE_HEDGES]) > 1
+    assert max(attempts[FUTILE_LATE_HEDGES:]) == 1
 
 
 async def test_a_cancelled_call_cancels_its_hedges(autojump_clock: MockClock) -> None:

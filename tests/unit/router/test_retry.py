@@ -289,4 +289,4 @@ def test_only_an_idempotent_call_may_run_on_a_second_instance(idempotent: bool) 
     state = RetryState(Retry(), idempotent=idempotent, deadline=10.0)
 
     assert state.has_spare_attempt is idempotent
-    assert state.hedge(0.0, RetryBudget(), is_speculative=True) is idempotent
+    assert state.hedge(0.0, RetryBudget(), futile_max=2) is idempotent

@@ -7,11 +7,15 @@ from typing import Any
 
 import pytest
 import trio
+from trio.testing import MockClock, wait_all_tasks_blocked
 
+from microos._base.clock import SystemClock
 from microos._node.admin import cluster_view
 
 
-async def test_concurrent_requests_query_the_nodes_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_requests_query_the_nodes_once(
+    monkeypatch: pytest.MonkeyPatch, mock_clock: MockClock
+) -> None:
     queries = []
 
     async def read(period: int) -> Any:
@@ -22,7 +26,7 @@ async def test_concurrent_requests_query_the_nodes_once(monkeypatch: pytest.Monk
     monkeypatch.setattr(cluster_view, "TrafficSummary", lambda reports, period: reports)
     node = SimpleNamespace(history=SimpleNamespace(read=read))
     view: Any = SimpleNamespace(node=node, period=300, states={})
-    caller: Any = SimpleNamespace(clock=SimpleNamespace(now=lambda: 0.0))
+    caller: Any = SimpleNamespace(clock=SystemClock())
     cache = cluster_view._TrafficCache()
 
     async with trio.open_nursery() as nursery:
@@ -30,6 +34,8 @@ async def test_concurrent_requests_query_the_nodes_once(monkeypatch: pytest.Monk
             nursery.start_soon(cache.get, view, caller)
     assert queries == [300]
 
-    caller.clock.now = lambda: 2 * cluster_view.MAX_AGE
+    mock_clock.jump(2 * cluster_view.MAX_AGE)
+    await wait_all_tasks_blocked()
+    assert not cache._summaries, "an outdated summary is freed without another request"
     await cache.get(view, caller)
     assert queries == [300, 300]
