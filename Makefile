@@ -181,6 +181,8 @@ chart: $(READY) $(VENV)/group-bench
 	$(BIN)/python benchmarks/hosting_vs_peers.py --save
 	$(BIN)/python benchmarks/client_vs_peers.py --save
 	$(BIN)/python benchmarks/tasks_vs_peers.py --save task.noop task.noop.sequential task.def
+	$(BIN)/python benchmarks/import_and_idle.py --save
+	$(BIN)/python benchmarks/_chart.py
 
 # A benchmark that misses its goal or has regressed fails, which mustn't keep the others from running.
 bench: $(READY) $(VENV)/group-bench

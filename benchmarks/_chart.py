@@ -34,18 +34,18 @@ TABLE_HEADER = "| Operation | Peer | microos |\n|---|---|---|\n"
 TABLE_ROWS = {
     # The operation, its claim, and whether the peer is plain Redis rather than the closest one.
     "On one machine": (
-        ("Read a key", "bucket.get.threads", True),
+        ("Read an in-memory key", "bucket.get.threads", True),
         ("Serve a request that reads a key", "site.get", True),
-        ("Serve a page with a counter and five reads", "site.page", True),
+        ("Render a 5 ms page with a counter and five reads, 4 concurrently", "site.page", True),
         ("Serve a request that writes a key", "site.put", True),
-        ("Place the order above", "web.orders.1", True),
+        ("Place the order above, which only microos syncs to disk", "web.orders.1", True),
     ),
     "With three members, as on three machines": (
         ("Call a service", "rpc.1.asyncio", False),
         ("Read from the in-process cache", "kv.near.1.asyncio", True),
         ("Write durably, 64 concurrently", "durable.put.64", False),
         ("Run async tasks, 64 concurrently", "task.noop", False),
-        ("Run `def` tasks, 64 concurrently", "task.def", False),
+        ("Run `def` tasks, one process per core", "task.def", False),
         ("Read a key", "kv.get.1.asyncio", True),
         ("Write a key", "kv.put.1.asyncio", True),
         ("Increment a counter", "kv.incr.1.asyncio", True),
@@ -148,7 +148,8 @@ SLOWER = "#b85c1a"
 
 RESULT_LINE = re.compile(r"^(\S+) +(\d+)/s +(\d+)/s .* ms +([\w-]+)\S*$", re.MULTILINE)
 IDLE_MEMORY = re.compile(r"idle\.mb_per_node +([\d.]+) MB")
-BUSY_MEMORY = re.compile(r"Memory in MiB, steady \w+ \d+ +[\d.]+ +([\d.]+)")
+WORKER_MEMORY = re.compile(r"Memory in MiB, steady worker \d+ +[\d.]+ +([\d.]+)")
+AGENT_MEMORY = re.compile(r"Memory in MiB, steady agent \d+ +[\d.]+ +([\d.]+)")
 TABLE = re.compile(re.escape(TABLE_HEADER) + r"(\|.*\n)*")
 QUOTE = re.compile(r"\d+\.\d+(?=<!-- (?P<claim>[\w.]+)(?P<plain>, plain)? -->)")
 
@@ -204,10 +205,12 @@ def update_table(page: str, claims: dict[str, list[Bar]]) -> str:
             table += f"| {operation} | {peer} | {verdict(bar.ratio)} |\n"
 
     idle_mib = _largest(IDLE_MEMORY, "import_and_idle.txt") * 1e6 / 2**20
-    busy_mib = _largest(BUSY_MEMORY, "soak.txt")
+    worker_mib = _largest(WORKER_MEMORY, "soak.txt")
+    agent_mib = _largest(AGENT_MEMORY, "soak.txt")
     table += "| **Memory** | | |\n"
     table += f"| An idle node | | {idle_mib:.0f} MiB |\n"
-    table += f"| A busy web worker | | {busy_mib:.0f} MiB |\n"
+    table += f"| A busy web worker | | {worker_mib:.0f} MiB |\n"
+    table += f"| Its machine's agent | | {agent_mib:.0f} MiB |\n"
     return TABLE.sub(table, page)
 
 

@@ -88,8 +88,8 @@ class InstanceChange(msgspec.Struct, frozen=True):
     initial: bool = False
     """Whether the instance already existed when the subscription started."""
     crashed: bool = False
-    """Whether the instance was removed because its process died, or because an exception escaped
-    from its `open` block. Only `history` reports this.
+    """Whether the instance was removed because its process died, its node failed, or an exception
+    escaped from its `open` block. Only `history` reports this.
     """
 
 

@@ -99,11 +99,10 @@ def _check_health(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 
 def _check_crashes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
-    """Report the services whose processes keep dying, and likewise the daemons and agents."""
+    """Report the services whose processes keep dying, and likewise the members."""
     instance_counts = {
         each.service: each.passing + each.warning + each.critical for each in snapshot.services
     }
-    reported_nodes: set[str] = set()
     for service, times in sorted(snapshot.crashes.items()):
         # One failed host may take many instances with it, which doesn't make a crash loop.
         if len(times) > instance_counts.get(service, 0):
@@ -111,14 +110,11 @@ def _check_crashes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 "investigate why its processes are dying; "
                 f"`microos services {service} --history` lists the recent restarts"
             )
-            for finding in _crash_loop(snapshot, "service", service, times, advice):
-                reported_nodes.update(each.name for each in snapshot.instances.get(service, ()))
-                yield finding
+            yield from _crash_loop(snapshot, "service", service, times, advice)
 
     for name, times in sorted(snapshot.member_crashes.items()):
-        if name not in reported_nodes:
-            advice = "check its log and its supervisor's, for example for an out-of-memory kill"
-            yield from _crash_loop(snapshot, "node", name, times, advice)
+        advice = "check its log and its supervisor's, for example for an out-of-memory kill"
+        yield from _crash_loop(snapshot, "node", name, times, advice)
 
 
 def _crash_loop(

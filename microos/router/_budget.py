@@ -68,7 +68,7 @@ class RetryBudget:
 
     def record_hedged_call(self, now: float, *, has_helped: bool) -> None:
         """Record whether a hedge has responded before the original request."""
-        self._futile_hedges = 0 if has_helped else self._futile_hedges + 1
+        self._futile_hedges = 0 if has_helped else self._recent_futile_hedges(now) + 1
         self._hedged_at = now
 
     def _recent_futile_hedges(self, now: float) -> int:

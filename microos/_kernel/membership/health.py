@@ -60,7 +60,7 @@ class HealthAdvert(msgspec.Struct, frozen=True, array_like=True):
     has_events: bool = False
     """Whether a client has reported that it joined, so that its departure is an event too."""
     has_failed: bool = False
-    """Whether the node is stopping because an exception escaped from its `open` block."""
+    """Whether the node is stopping because it has failed, or its `open` block has raised."""
     cpu: CpuSupply = ""
 
     def for_service(self, service: str) -> Health:

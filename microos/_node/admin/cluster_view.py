@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Literal
 from weakref import WeakKeyDictionary
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from microos._node.internals import features_of
 from microos.errors import MicroosError
@@ -141,7 +142,11 @@ class _TrafficCache:
             caller.clock.call_at(fetched_at + MAX_AGE, partial(self._expire, fetched_at))
             # Keep the previous report of a member that didn't respond, but forget former members.
             latest = self.last_reports | reports.nodes
-            self.last_reports = {name: latest[name] for name in view.states if name in latest}
+            self.last_reports = {
+                name: replace(report, points=[], latest=b"", archive=None)
+                for name, report in latest.items()
+                if name in view.states
+            }
             return summary
 
     def _expire(self, fetched_at: float) -> None:
@@ -162,7 +167,7 @@ class ClusterView:
     traffic: TrafficSummary
     findings: list[Finding]
     last_reports: Mapping[str, NodeTraffic]
-    """The last report from each member, including those that are now unresponsive."""
+    """The last report from each member, even an unresponsive one, without its call history."""
 
     def __init__(self, node: Node, period: int = 900) -> None:
         self.node = node

@@ -210,7 +210,15 @@ def test_an_observer_whose_disk_fails_while_creating_its_log_stops_with_a_reason
         why = await cluster[number].wait_failed()
         assert "disk" in why
 
-    run_cluster(scenario, 5, seed=57, settings=SETTINGS)
+        # It shuts down gracefully, but the others count that as a crash.
+        await cluster.stop(number)
+        await cluster.sleep(5.0)
+        history = cluster.nodes[0].discovery.history("shop")
+        crashed = [each.before.name for each in history if each.before and each.crashed]
+        assert f"n{number}" in crashed
+
+    shop = microos.Service("shop")
+    run_cluster(scenario, 5, seed=57, settings=SETTINGS, services=lambda number: [shop])
 
 
 def test_an_observer_keeps_its_locks_while_it_gets_a_log_on_a_slow_disk() -> None:

@@ -613,6 +613,24 @@ async def test_calls_that_all_take_most_of_their_time_stop_being_hedged(
     assert max(attempts[FUTILE_LATE_HEDGES:]) == 1
 
 
+async def test_futile_hedges_that_lie_far_apart_do_not_add_up(autojump_clock: MockClock) -> None:
+    kernel = FakeKernel(range(1, 6))
+    kernel.default = slow(0.01)
+    router = router_on(kernel)
+    await router._routing.call(LOOK, ("hat",))
+    kernel.default = slow(60.0)
+    for _ in range(FUTILE_LATE_HEDGES):
+        await trio.sleep(3600.0)
+        with trio.move_on_after(0.7):
+            await router._routing.call(LOOK, ("hat",), timeout=1.0)
+
+    # Only a hedge can save this call, whose first instance hangs.
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(partial(router._routing.call, LOOK, ("hat",), timeout=1.0))
+        await trio.sleep(0.001)
+        kernel.default = slow(0.01)
+
+
 async def test_a_cancelled_call_cancels_its_hedges(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 4))
     kernel.default = hangs
