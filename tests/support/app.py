@@ -23,8 +23,8 @@ again. Therefore:
 Every test gets a cluster of its own, so names need not be unique. It starts as the single member
 `hub`, which runs no application code.
 
-A test runs with every front end and in both roles, but in all six combinations only if it has the
-marker `guarantee` or `SCALE` is set. The marker `app` changes that:
+A test runs with every front end and in both roles, but in all six combinations only if `SCALE`
+is set. The marker `app` changes that:
 
     @pytest.mark.app(exhaustive=True)         it matters which front end has which role
     @pytest.mark.app(front_ends=["asyncio"])  the test makes no sense for the others

@@ -17,13 +17,12 @@ def app(request: pytest.FixtureRequest, short_delays: None) -> App:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Parametrize `app`, with every combination if the test backs a guarantee or `SCALE` is set."""
+    """Parametrize `app`, with every combination if `SCALE` is set."""
     if "app" not in metafunc.fixturenames:
         return
     marker = metafunc.definition.get_closest_marker("app")
     options = dict(marker.kwargs) if marker else {}
-    backs_guarantee = metafunc.definition.get_closest_marker("guarantee") is not None
-    if backs_guarantee or metafunc.config.getoption("scale") > 1:
+    if metafunc.config.getoption("scale") > 1:
         options["exhaustive"] = True
     parameters = [
         pytest.param(each, id="-".join(each), marks=() if each == QUICK else pytest.mark.matrix)

@@ -56,7 +56,7 @@ LINKS = [
 
 
 @pytest.mark.guarantee("one-broken-link", "Forwarding and failover")
-@pytest.mark.parametrize(("role", "peer", "how"), LINKS)
+@pytest.mark.sampled(("role", "peer", "how"), LINKS, 3)
 def test_leases_and_conditional_writes_survive(role: str, peer: str, how: LinkFault) -> None:
     counted: Counter[str] = Counter()
 

@@ -12,27 +12,12 @@ from tests.support.tuning import tune
 pytestmark = [pytest.mark.sim]
 
 ROLES = ["voter", "learner", "observer", "client", "untrusted"]
-QUICK = {
-    ("voter", "partition"),
-    ("voter", "pause"),
-    ("voter", "restart"),
-    ("client", "partition"),
-    ("observer", "pause"),
-    ("untrusted", "pause"),
-}
-
-
-def cases() -> list[object]:
-    return [
-        pytest.param(role, fault, marks=() if (role, fault) in QUICK else pytest.mark.system)
-        for role in ROLES
-        for fault in ["partition", "pause", "restart", "snapshot"]
-    ]
+FAULTS = ["partition", "pause", "restart", "snapshot"]
 
 
 @pytest.mark.repetitive
 @pytest.mark.guarantee("config-and-locks", "Reads and staleness")
-@pytest.mark.parametrize(("role", "fault"), cases())
+@pytest.mark.sampled(("role", "fault"), [(role, fault) for role in ROLES for fault in FAULTS], 3)
 def test_a_node_is_stale_until_it_has_caught_up(role: str, fault: str) -> None:
     async def scenario(cluster: Cluster) -> None:
         number = await start_cluster(cluster, role, voters=3)

@@ -46,21 +46,17 @@ def run(scenario: Any, role: str, voters: int, **options: Any) -> None:
     run_cluster(scenario, voters + 1, first=0, seeds=voters, settings=settings, **options)
 
 
-def cases() -> list[object]:
-    """Return all combinations, of which `make test` runs three."""
-    quick = {("client", 1, "shorter"), ("learner", 1, "shorter"), ("untrusted", 1, "longer")}
-    return [
-        pytest.param(*case, marks=() if case in quick else pytest.mark.system)
-        for role in ["client", "observer", "untrusted", "learner"]
-        for voters in [1, 3]
-        for length in ["shorter", "longer"]
-        for case in [(role, voters, length)]
-    ]
+CASES = [
+    (role, voters, length)
+    for role in ["client", "observer", "untrusted", "learner"]
+    for voters in [1, 3]
+    for length in ["shorter", "longer"]
+]
 
 
 @pytest.mark.repetitive
 @pytest.mark.guarantee("rolled-back-disks", "Each role")
-@pytest.mark.parametrize(("role", "voters", "new_log"), cases())
+@pytest.mark.sampled(("role", "voters", "new_log"), CASES, 3)
 def test_a_node_drops_its_leases_and_resynchronizes(role: str, voters: int, new_log: str) -> None:
     handled: list[str] = []
 

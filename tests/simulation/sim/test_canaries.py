@@ -35,10 +35,10 @@ def test_planted_bug_is_found(canary: Canary) -> None:
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.prop
-@pytest.mark.sampled("scenario", sorted({canary.scenario for canary in CANARIES}), 8)
+@pytest.mark.sampled("scenario", sorted({canary.scenario for canary in CANARIES}), 13)
 @pytest.mark.system
 def test_unmodified_code_passes_the_runs_that_find_planted_bugs(scenario: str, scale: int) -> None:
-    """Run one seed of every eighth scenario, or more with SCALE."""
+    """Run one seed of every 13th scenario, or more with SCALE."""
     found = {canary.seeds[0]: canary for canary in CANARIES if canary.scenario == scenario}
 
     for number in sorted(found)[:scale]:

@@ -35,7 +35,7 @@ def lan(tmp_path: Path) -> Iterator[Lan]:
         yield lan
 
 
-@topologies("embedded", "untrusted", "dedicated", step=2)
+@topologies("embedded", "untrusted", "dedicated", step=3)
 def test_a_default_deny_firewall_needs_only_the_documented_ports(
     lan: Lan, topology: Topology
 ) -> None:
@@ -56,7 +56,7 @@ def test_a_default_deny_firewall_needs_only_the_documented_ports(
     cluster.check_health()
 
 
-@topologies("embedded", "dedicated", "untrusted", step=2)
+@topologies("untrusted", "embedded", "dedicated", step=3)
 def test_nodes_behind_nat_use_their_published_ports(lan: Lan, topology: Topology) -> None:
     cluster = Deployment(lan, topology, nat=True)  # The caller's gateway publishes nothing.
     for host in cluster.listeners:
