@@ -16,6 +16,7 @@ from packaging.utils import canonicalize_name
 
 import microos
 from microos._base.extras import REQUIREMENTS
+from tests.project.distributions import smoke
 from tests.support.servers.programs import program
 
 ROOT = Path(__file__).parents[2]
@@ -115,3 +116,10 @@ def test_the_github_workflows_pass_actionlint() -> None:
 
     assert workflows
     assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_the_smoke_test_of_the_distributions_covers_every_extra() -> None:
+    drivers = {*smoke.DATABASES, *smoke.ENGINES}
+
+    for extra in PROJECT["project"]["optional-dependencies"].keys() - drivers:
+        assert hasattr(smoke, f"check_{extra.replace('-', '_')}"), "add a check to smoke.py"

@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import datetime
 from http.server import BaseHTTPRequestHandler, HTTPServer
-from importlib import metadata
+from importlib import import_module, metadata
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Thread
@@ -37,6 +37,22 @@ from microos.testing import eventually, free_port, processes
 SCRIPTS = Path(sys.executable).parent
 TIMEOUT = 120.0
 SETTINGS = microos.Settings.local(secret=generate_secret(), rpc={"timeout": TIMEOUT})
+
+PROVIDER = """
+import microos, pydantic
+
+service = microos.Service("stock")
+
+
+class Order(pydantic.BaseModel):
+    item: str
+    count: pydantic.PositiveInt = 1
+
+
+@service.rpc
+def take(order: Order) -> int:
+    return 100 - order.count
+"""
 
 shop = microos.Service("shop")
 async_shop = microos.Service("async-shop")
@@ -146,6 +162,23 @@ def check_cli(node: Node) -> None:
         (daemon,) = cluster.all
         assert daemon.address in cli("members", "--node", daemon.address).stdout
         assert json.loads(cli("status", "--json", "--node", daemon.address).stdout)["ready"]
+
+
+def check_codegen(node: Node) -> None:
+    """A client that is generated from a contract can call its service."""
+    Path("provider.py").write_text(PROVIDER)
+    for command in (
+        "schema provider:service --output contract.json",
+        "generate contract.json --output stock_client.py",
+    ):
+        done = cli(*command.split())
+        assert done.returncode == 0, done.stderr
+
+    with patch.object(sys, "path", [os.getcwd(), *sys.path]):
+        provider = import_module("provider")
+        client = import_module("stock_client")
+    with ready_node(provider.service) as serving:
+        assert serving.call(client.take, client.Order(item="book", count=2)) == 98
 
 
 def check_cron(node: Node) -> None:

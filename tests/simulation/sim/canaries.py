@@ -224,7 +224,7 @@ CANARIES = (
         replacement="            if False:\n",
         scenario="nodes",
         violates=("liveness sync.abandoned",),
-        seeds=first(15, 40),
+        seeds=first(17, 40),
     ),
     Canary(
         name="owner-outlives-its-lease",
