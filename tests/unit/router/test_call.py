@@ -587,10 +587,11 @@ async def test_a_caller_with_few_calls_does_not_double_the_load_on_a_slow_servic
     assert len(kernel.sent) == 11 + 2 * FUTILE_HEDGES
 
     # A call still gets around an instance that hangs.
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(partial(router._routing.call, LOOK, ("hat",), timeout=0.6))
-        await trio.sleep(0.01)
-        kernel.default = slow(0.01)
+    with trio.fail_after(0.6):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(router._routing.call, LOOK, ("hat",), timeout=0.6))
+            await trio.sleep(0.01)
+            kernel.default = slow(0.01)
 
 
 async def test_calls_that_all_take_most_of_their_time_stop_being_hedged(
@@ -625,10 +626,11 @@ async def test_futile_hedges_that_lie_far_apart_do_not_add_up(autojump_clock: Mo
             await router._routing.call(LOOK, ("hat",), timeout=1.0)
 
     # Only a hedge can save this call, whose first instance hangs.
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(partial(router._routing.call, LOOK, ("hat",), timeout=1.0))
-        await trio.sleep(0.001)
-        kernel.default = slow(0.01)
+    with trio.fail_after(1.0):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(router._routing.call, LOOK, ("hat",), timeout=1.0))
+            await trio.sleep(0.01)
+            kernel.default = slow(0.01)
 
 
 async def test_a_cancelled_call_cancels_its_hedges(autojump_clock: MockClock) -> None:
