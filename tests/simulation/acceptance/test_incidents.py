@@ -157,6 +157,22 @@ def test_a_daemon_that_keeps_crashing_is_reported_although_it_is_up() -> None:
     shop.run(scenario)
 
 
+def test_a_member_that_keeps_crashing_is_reported_together_with_its_service() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        for _ in range(4):
+            cluster.crash(2)
+            await cluster.sleep(3.0)
+            cluster.restart(2)
+            await cluster.sleep(3.0)
+
+        findings = await cluster[0].monitor.findings()
+        assert {each.subject for each in findings if each.check == "crash_loop"} == {"shop", "n2"}
+
+    shop = microos.Service("shop")
+    run_cluster(scenario, 3, services=lambda number: [shop] if number == 2 else [])
+
+
 def test_a_node_that_has_just_started_reports_nothing_critical() -> None:
     async def scenario(cluster: Cluster) -> None:
         while cluster.machines[0].node is None:
