@@ -276,7 +276,7 @@ SERVERS = {
 
 @pytest.mark.guarantee("several-workers", "The agent")
 @pytest.mark.system
-@pytest.mark.sampled("name", list(SERVERS), 2)
+@pytest.mark.parametrize("name", SERVERS)
 def test_no_book_is_sold_twice_while_workers_come_and_go(machine: Machine, name: str) -> None:
     app, command = SERVERS[name]
     stock = iter(range(99, 0, -1))
