@@ -3,8 +3,10 @@
 #   make help                         prints this list, as does a bare `make`
 #   make demo [KEEP=1]                runs a cluster and a shop on loopback while nodes fail and join
 #   make install                      installs everything that the tests, the linters and the site need
-#   make test [SCALE=n TESTS=paths]   the quick tests, which need only Python; SCALE runs more seeds
-#   make test-all [SCALE=n]           fetches the servers and runs the remaining tests
+#   make test [TESTS=paths]           the quick tests, which need only Python
+#   make test-real                    the gate's few tests against real web servers, daemons, databases and a browser
+#   make test-all [PART=name]         all but the quick tests, or one of the parts in tests/README.md; fetches the servers
+#   make test test-all SEED=n SCALE=2    as in the nightly run: another seed, and more cases
 #   make coverage                     the tests that need only Python, with branch coverage reported in build/coverage/html
 #   make lint                         checks formatting, lint (Python, JavaScript, CSS), prose, types and layers
 #   make fix                          formats the code and applies the linters' fixes
@@ -23,7 +25,7 @@
 
 # macOS ships GNU make 3.81, bash 3.2 and BSD tools, so don't use newer features or GNU options here.
 
-.PHONY: help install demo test test-all coverage lint fix dist upgrade-pins sim chaos soak fuzz bench chart scale docs site
+.PHONY: help install demo test test-real test-all coverage lint fix dist upgrade-pins sim chaos soak fuzz bench chart scale docs site
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 
@@ -105,16 +107,22 @@ REST := $(HEAVY) or slow or proc
 # The tests that never look at the real clock, so that they can wait for the CPU.
 VIRTUAL := sim and not (proc or srv or browser or alone)
 PYTEST := $(BIN)/python -m pytest -n $(JOBS) --dist loadgroup --durations=20 -rsfE \
-	$(if $(SCALE),--scale $(SCALE))
+	$(if $(SEED),--seed $(SEED)) $(if $(SCALE),--scale $(SCALE))
 
 test: $(READY)
 	$(PYTEST) -m "not ($(REST))" $(TESTS)
 	@echo "Skipped: slow tests, repetitions, most tests that start processes, those that need servers, a browser or root, and front ends other than an asyncio client. Run them with 'make test-all'."
 
+test-real: export REQUIRE_SERVERS := 1
+test-real: $(READY) $(VENV)/group-test-all
+	tests/support/servers/fetch redis-server postgresql chromium-headless-shell uwsgi
+	$(PYTEST) -m gate
+
 # Tests in real time spend much of it waiting, so the simulations run meanwhile, at the lowest
 # priority. The Java servers run separately, because starting them would starve the other tests of
 # CPU. The demo and the incident tests run one at a time, because each of them needs both cores.
 test-all: export REQUIRE_SERVERS := 1
+test-all: PYTEST += $(if $(PART),--part $(PART))
 test-all: $(READY) $(VENV)/group-test-all
 	@mkdir -p build; status=0; \
 	nice -n 19 $(PYTEST) -m "($(REST)) and $(VIRTUAL)" -n 2 -o faulthandler_timeout=7200 \

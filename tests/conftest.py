@@ -1,16 +1,18 @@
-"""Shared test configuration: reproducible examples, seeds, and shared database servers."""
+"""Shared test configuration: reproducible examples, seeds, parts, and shared database servers."""
 
 from __future__ import annotations
 
 import gc
 import logging
 import os
+import shlex
 import signal
 import sys
 import tempfile
 from collections.abc import Iterator
 from functools import cache
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -24,6 +26,8 @@ from microos._base.platform import raise_descriptor_limit
 from microos._kernel.execution.current_node import lazy_nodes, nodes
 from microos.log import _output as output
 from tests.support.log_events import forget_recent_lines
+from tests.support.parts import PARTS, part_of
+from tests.support.seeds import DEFAULT_SEED, use_seed
 from tests.support.servers.caches import CACHES, cache_url
 from tests.support.servers.databases import DATABASES, Server, running
 from tests.support.servers.kafka import KafkaServer, running_kafka
@@ -44,7 +48,7 @@ pytest.register_assert_rewrite(
     "tests.unit.kv.conformance",
 )
 
-# Only `make test-all` installs Playwright, without which the browser tests cannot be imported.
+# `make test` doesn't install Playwright, without which the browser tests cannot be imported.
 collect_ignore = (
     [] if find_spec("playwright") else ["system/console", "system/incidents/test_incidents.py"]
 )
@@ -61,6 +65,7 @@ def pytest_configure(config: pytest.Config) -> None:
     # Shells start background jobs with SIGINT ignored, which child processes would inherit.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     raise_descriptor_limit()
+    use_seed(config.getoption("seed"))  # Decorators read it while their modules are imported.
     if sys.platform == "darwin":  # Its default leaves too little room for the paths of sockets.
         os.environ["TMPDIR"] = tempfile.tempdir = os.path.realpath("/tmp")
     folder = tempfile.TemporaryDirectory(prefix="microos-run-", ignore_cleanup_errors=True)
@@ -97,19 +102,68 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--scale", type=int, default=1, help="run N times as many seeds")
-    parser.addoption("--first-seed", type=int, default=0, help="count seeds up from this one")
+    parser.addoption("--seed", type=int, default=DEFAULT_SEED, help="the seed of all simulations")
+    parser.addoption("--seeds", type=int, default=1, help="run every test with N seeds or more")
+    parser.addoption("--part", choices=PARTS, help="collect only this part of `make test-all`")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Leave out the modules of other parts. None leaves the decision to pytest."""
+    part = config.getoption("part")
+    if part and collection_path.is_file() and part_of(collection_path) != part:
+        return True
+    return None
+
+
+def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
+    """Let `make test-all` ask a part for a kind of test that it doesn't have, such as `java`."""
+    if session.config.getoption("part") and exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
+        session.exitstatus = pytest.ExitCode.OK
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Print the command that replays each failed test."""
+    reports = terminalreporter.getreports("failed") + terminalreporter.getreports("error")
+    if reports:
+        terminalreporter.section("to replay the failures")
+    for test in dict.fromkeys(report.nodeid for report in reports):
+        terminalreporter.line(replay_command(test, terminalreporter.config))
+
+
+def replay_command(test: str, config: pytest.Config) -> str:
+    """Return the shell command that runs one test with the options of this run."""
+    if test.rfind("@") > test.rfind("]"):
+        test = test.rpartition("@")[0]  # xdist has appended the name of the test's group.
+    command = [os.path.relpath(sys.executable), "-m", "pytest", config.cwd_relative_nodeid(test)]
+    command += ["--seed", str(config.getoption("seed"))]
+    # These decide which of a test's cases exist.
+    for name in ("seeds", "scale"):
+        if config.getoption(name) != 1:
+            command += [f"--{name}", str(config.getoption(name))]
+    return shlex.join(command)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Parametrize `seeds(n)` tests by seed, and `sampled` tests with a sample of their values."""
-    for mark in metafunc.definition.iter_markers("seeds"):
-        first = metafunc.config.getoption("first_seed")
-        count = mark.args[0] * metafunc.config.getoption("scale")
-        metafunc.parametrize("seed", range(first, first + count))
+    options = metafunc.config.option
+    mark = metafunc.definition.get_closest_marker("seeds")
+    count = max(options.seeds, mark.args[0] * options.scale if mark else 1)
+    if mark or count > 1:
+        metafunc.parametrize("seed", range(options.seed, options.seed + count), indirect=True)
     for mark in metafunc.definition.iter_markers("sampled"):
         name, values, step = mark.args
         step = max(1, step // metafunc.config.getoption("scale"))
         metafunc.parametrize(name, values[::step], ids=lambda value: getattr(value, "name", value))
+
+
+@pytest.fixture(autouse=True)
+def seed(request: pytest.FixtureRequest) -> Iterator[int]:
+    """The seed of the test's simulations: that of the run, or one of several with `seeds(n)`."""
+    of_the_run: int = request.config.getoption("seed")
+    own = getattr(request, "param", of_the_run)
+    use_seed(own)
+    yield own
+    use_seed(of_the_run)
 
 
 @pytest.fixture(autouse=True)
@@ -210,7 +264,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     """Leave all but the first case of a repetitive test to `make test-all`, unless SCALE is set."""
     if not isinstance(item, pytest.Function) or item.config.getoption("scale") > 1:
         return
-    first_seed = item.config.getoption("first_seed")
+    first_seed = item.config.getoption("seed")
     is_later_seed = item.get_closest_marker("seeds") and item.callspec.params["seed"] != first_seed
     is_later_case = item.get_closest_marker("repetitive") and any(item.callspec.indices.values())
     if is_later_seed or is_later_case:

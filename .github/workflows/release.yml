@@ -12,8 +12,11 @@ jobs:
   ci:
     uses: ./.github/workflows/ci.yml
 
+  nightly:
+    uses: ./.github/workflows/nightly.yml
+
   publish:
-    needs: ci
+    needs: [ci, nightly]
     runs-on: ubuntu-latest
     timeout-minutes: 10
     environment: pypi # Give this environment required reviewers.

@@ -397,10 +397,6 @@ class RpcConnection:
         if lane is not None:
             self._send_failure(error_to_frame(id, error, load), lane)
 
-    @property
-    def has_held_calls(self) -> bool:
-        return bool(self._held)
-
     def fail_unstarted(self, error: MicroosError) -> None:
         """Fail the held and partially received calls, which the driver hasn't heard of."""
         for id in [*self._held, *self._partial_calls.bodies]:

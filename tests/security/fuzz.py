@@ -33,7 +33,7 @@ def main() -> int:
     end = time.monotonic() + 60.0 * options.minutes
     while True:
         seed = random.randrange(1 << 40) if options.seed is None else options.seed
-        done = subprocess.run([*command, f"--first-seed={seed}"], cwd=ROOT, check=False)
+        done = subprocess.run([*command, f"--seed={seed}"], cwd=ROOT, check=False)
         if done.returncode != 0:
             print(f"the round failed; reproduce it with: {parser.prog} --seed {seed}")
             return 1

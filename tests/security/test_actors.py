@@ -40,7 +40,7 @@ def test_subscribers_ignore_messages_that_their_sender_may_not_publish() -> None
             assert (await anext(messages)).value == "true"
             assert orders.statistics().counters["messages.forbidden"] == 1
 
-    run(scenario, 4)
+    run(scenario)
 
 
 def test_a_command_runs_with_the_permissions_of_its_account() -> None:
@@ -61,7 +61,7 @@ def test_a_command_runs_with_the_permissions_of_its_account() -> None:
         (change,) = billing.config.audit(author="ann")
         assert (change.actor, change.node) == ("ann", billing.name)
 
-    run(scenario, 7)
+    run(scenario)
 
 
 def test_a_command_does_not_inherit_the_permissions_of_the_service_that_runs_it() -> None:
@@ -111,7 +111,7 @@ def test_a_command_does_not_inherit_the_permissions_of_the_service_that_runs_it(
         # The handler acts as its own service, even if the command runs on the same node.
         assert await call("billing.read") == b"null"
 
-    run_cluster(scenario, 2, seed=9, settings=SETTINGS, services=services)
+    run_cluster(scenario, 2, settings=SETTINGS, services=services)
 
 
 def test_retention_cannot_delete_the_events_of_a_denied_topic() -> None:
@@ -126,4 +126,4 @@ def test_retention_cannot_delete_the_events_of_a_denied_topic() -> None:
             await rejected(orders.events.retention(quotas={"salary.paid": 1}))
             await rejected(orders.events.retention(seconds=1))
 
-    run(scenario, 21)
+    run(scenario)

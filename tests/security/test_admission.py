@@ -53,7 +53,7 @@ def test_a_join_token_cannot_be_guessed_redirected_or_retried_with_another_key()
         assert await request_admission(cluster, double) == ""
         assert await request_admission(cluster, double) == "identity"
 
-    run_cluster(scenario, 2, seed=1, first=0, settings=SETTINGS)
+    run_cluster(scenario, 2, first=0, settings=SETTINGS)
 
 
 def test_invalid_keys_from_a_faulty_member_do_not_stop_the_requesting_machine() -> None:
@@ -75,7 +75,7 @@ def test_invalid_keys_from_a_faulty_member_do_not_stop_the_requesting_machine() 
         cluster.heal()
         await cluster.ready()
 
-    run_cluster(scenario, 3, seed=14, first=0, settings=SETTINGS.replace(raft={"voters": 1}))
+    run_cluster(scenario, 3, first=0, settings=SETTINGS.replace(raft={"voters": 1}))
 
 
 def test_revoking_a_machine_revokes_its_join_tokens() -> None:
@@ -101,7 +101,7 @@ def test_revoking_a_machine_revokes_its_join_tokens() -> None:
         assert members is not None
         assert members.registry.tokens == {}
 
-    run_cluster(scenario, 4, seed=2, first=0, settings=SETTINGS)
+    run_cluster(scenario, 4, first=0, settings=SETTINGS)
 
 
 def test_a_replayed_join_admits_no_machine(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -133,7 +133,7 @@ def test_a_replayed_join_admits_no_machine(monkeypatch: pytest.MonkeyPatch) -> N
         (left,) = members.registry.tokens.values()
         assert (left.uses, len(members.keys.members)) == (1, 2)
 
-    run_cluster(scenario, 1, seed=10, first=0, settings=SETTINGS)
+    run_cluster(scenario, 1, first=0, settings=SETTINGS)
     assert recorded
 
 
@@ -151,7 +151,7 @@ def test_an_unregistered_key_gets_no_hello_and_cannot_pose_as_a_duplicate() -> N
         await cluster.sleep(1.0)
         assert states(cluster, 0) == {"n0": "ALIVE", "n1": "ALIVE"}
 
-    run_cluster(scenario, 2, seed=11, first=0, settings=SETTINGS)
+    run_cluster(scenario, 2, first=0, settings=SETTINGS)
 
 
 @pytest.mark.guarantee("calls", "Peer authentication")
@@ -226,4 +226,4 @@ def test_no_member_can_impersonate_another() -> None:
             ("cluster.announce/bank", "n3"),
         }
 
-    run_cluster(scenario, 4, seed=4, first=0, settings=SETTINGS)
+    run_cluster(scenario, 4, first=0, settings=SETTINGS)

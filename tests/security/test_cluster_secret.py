@@ -73,7 +73,7 @@ def test_keys_can_be_rotated_in_a_running_cluster() -> None:
             "MemberSuspected"
         ) == 0
 
-    run_cluster(scenario, 5, seed=12, first=3, settings=encrypted(A))
+    run_cluster(scenario, 5, first=3, settings=encrypted(A))
 
 
 @pytest.mark.proc

@@ -39,7 +39,7 @@ def test_key_rotation_under_load_fails_no_call() -> None:
             stop.set()
 
     settings = Settings.local(secret=b64encode(A).decode())
-    cluster = run_cluster(scenario, 5, seed=6, settings=settings, services=work)
+    cluster = run_cluster(scenario, 5, settings=settings, services=work)
 
     assert calls.errors == []
     assert len(calls.took) > 450

@@ -44,7 +44,7 @@ def test_replayed_and_unauthenticated_packets_are_dropped_and_counted() -> None:
         reported = [n for n in cluster.notes if n.node == 0 and isinstance(n.what, ForeignTraffic)]
         assert len(reported) == 1
 
-    run_cluster(scenario, 3, seed=10, settings=encrypted())
+    run_cluster(scenario, 3, settings=encrypted())
 
 
 @pytest.mark.sim
@@ -81,7 +81,7 @@ def test_restarted_node_ignores_replayed_datagrams() -> None:
         assert len(accepted) > 10
         assert replayed == []
 
-    run_cluster(scenario, 3, seed=13, settings=encrypted())
+    run_cluster(scenario, 3, settings=encrypted())
 
 
 @pytest.mark.sim
@@ -108,4 +108,4 @@ def test_replayed_connection_is_not_authenticated() -> None:
         assert counters["links.unauthenticated"] == 1
         assert {m.name for m in cluster[dialled].members()} == {"n0", "n1", "n2"}
 
-    run_cluster(scenario, 3, seed=11, settings=encrypted())
+    run_cluster(scenario, 3, settings=encrypted())

@@ -265,4 +265,4 @@ def test_child_processes_have_no_more_rights_than_their_member_and_end_with_it(e
         await cluster.wait_until(lambda: not is_linked(first, cluster[3]), 1.0)
         assert is_linked(first, cluster[2])
 
-    run_cluster(scenario, 4, seed=0, settings=SETTINGS, first=0)
+    run_cluster(scenario, 4, settings=SETTINGS, first=0)

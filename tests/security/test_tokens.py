@@ -57,7 +57,7 @@ def test_tokens_with_unknown_keys_cost_few_messages(monkeypatch: pytest.MonkeyPa
             assert not await is_valid(node, forged)
             await cluster.sleep(0.01)
 
-    run_cluster(scenario, 1, seed=7, settings=SETTINGS)
+    run_cluster(scenario, 1, settings=SETTINGS)
 
     assert len(looks) == 1
 
@@ -83,7 +83,7 @@ def test_unknown_codes_and_refresh_tokens_cost_few_messages(
         assert await reasons(*[exchange, refresh] * 20) == ["invalid_grant"] * 40
         assert auth._state_machine.revision == revision
 
-    run_cluster(scenario, 1, seed=8, settings=SETTINGS)
+    run_cluster(scenario, 1, settings=SETTINGS)
 
     assert len(looks) == 1
 
@@ -125,7 +125,7 @@ def test_invalid_tokens_are_audited_without_flooding_the_log(
         }
         assert any(each.details.endswith("it has expired (and 48 more)") for each in records)
 
-    run_cluster(scenario, 1, seed=7, settings=SETTINGS)
+    run_cluster(scenario, 1, settings=SETTINGS)
 
 
 def encodings(secret: bytes) -> set[bytes]:
@@ -205,7 +205,7 @@ def test_no_secret_is_stored_sent_or_logged_in_plaintext(monkeypatch: pytest.Mon
         places["packets"] = b"\n".join(sent)
 
     settings = tune(SETTINGS, raft={"snapshot_after_entries": 10})
-    run_cluster(scenario, 3, seed=5, settings=settings, services=services)
+    run_cluster(scenario, 3, settings=settings, services=services)
 
     hidden = set().union(*(encodings(text.encode()) for text in secrets), *map(encodings, keys))
     assert [name for name, data in places.items() if any(text in data for text in hidden)] == []

@@ -20,16 +20,16 @@ KEYRING = Keyring((b"k" * 32,), "shop")
 class Issuer:
     """A cluster with an account and a signing key."""
 
-    def __init__(self, seed: int = 0) -> None:
+    def __init__(self, key_number: int = 0) -> None:
         self.state_machine = AuthStateMachine()
         self.account = StoredAccount("ann", scopes=("read",), version=1)
         self.state_machine.accounts["ann"] = self.account
-        self.key = self.add_key(seed)
+        self.key = self.add_key(key_number)
         self.now = float(NOW)
         self.tokens = TokenCodec(self.state_machine, lambda: ISSUER, ["orders"], lambda: self.now)
 
-    def add_key(self, seed: int) -> SigningKey:
-        key = new_key(Random(seed).randbytes, KEYRING, NOW)
+    def add_key(self, number: int) -> SigningKey:
+        key = new_key(Random(number).randbytes, KEYRING, NOW)
         self.state_machine.keys[key.id] = key
         return key
 

@@ -30,7 +30,6 @@ class Site:
         self,
         hosts: list[int],
         settings: Settings,
-        seed: int = 0,
         *,
         has_data_dir: bool = True,
         has_server: bool = True,
@@ -40,7 +39,7 @@ class Site:
         self.agents = {host: len(hosts) + index for index, host in enumerate(distinct)}
         """The number of the machine that runs each host's agent."""
         settings = settings.replace(agent=has_server)
-        self.cluster = Cluster(len(hosts) + len(distinct), settings=settings, first=0, seed=seed)
+        self.cluster = Cluster(len(hosts) + len(distinct), settings=settings, first=0)
         machines = self.cluster.machines
         self.directories = {
             host: SharedDirectory(

@@ -782,10 +782,6 @@ class CallDriver:
                     scope.cancel()
             self._pump(peer)
 
-    def has_held_calls(self) -> bool:
-        """Return whether any call is waiting for its caller's clock."""
-        return any(peer.connection.has_held_calls for peer in self._peers.values())
-
     def reject_unstarted(self) -> None:
         """Reject the calls that would need more frames from a link that is about to close."""
         for peer in list(self._peers.values()):

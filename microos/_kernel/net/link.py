@@ -121,6 +121,8 @@ class PeerLink:
         self._discards_input = False
         """Whether we have closed the link, and no longer deliver what the peer sends."""
         self._aborted = False
+        self._acknowledged = trio.Event()
+        """Set by the next acknowledgment, or when the reader exits. `round_trip` replaces it."""
 
         # The writer.
         self._writing = trio.CancelScope()
@@ -262,6 +264,7 @@ class PeerLink:
         match decode_link_message(body):
             case (LinkKeepalive(received) | LinkAck(received)) as message:
                 self.replay.acknowledge(received)
+                self._acknowledged.set()
                 self.watchdog.is_waiting()  # This cancels its timer.
                 if isinstance(message, LinkKeepalive):
                     self._send_ack()
@@ -372,6 +375,17 @@ class PeerLink:
 
     # Closing.
 
+    async def round_trip(self) -> None:
+        """Wait until the peer has read all that we have written, or until the link has ended.
+
+        Whatever the peer wrote before its acknowledgment has been delivered by then.
+        """
+        keepalive_offset = self.replay.sent
+        self.send_keepalive()
+        while self.replay.acknowledged <= keepalive_offset and not self.ended:
+            self._acknowledged = trio.Event()
+            await self._acknowledged.wait()
+
     def retire(self) -> None:
         """Stop draining the outbox, but keep reading for `LINGER` seconds."""
         self.outbox = None
@@ -402,6 +416,7 @@ class PeerLink:
         """Stop the watchdog and the writer task once the reader has exited."""
         self.ended = True
         self.finished.set()
+        self._acknowledged.set()
         self.watchdog.stop()
         self.replay.close()
         self._awake.set()

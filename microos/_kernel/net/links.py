@@ -340,15 +340,19 @@ class LinkManager:
             peer.reset_backoff()
 
     async def stop_accepting(self, timeout: float) -> None:
-        """Refuse new links, and wait for those whose dialers may already have sent frames.
+        """Refuse new links, and wait for the frames that peers have already sent.
 
-        A dialer sends its first frames as soon as it has our `Hello`. If we closed its connection
-        without reading them, it couldn't tell whether its calls had run.
+        If we closed a connection without reading them, the peer couldn't tell whether its calls had
+        run. That includes a dialer, which sends its first frames as soon as it has our `Hello`.
+        An HTTP/2 server waits for a round trip in the same way (RFC 9113, section 6.8).
         """
         self._leaving = True
         with self.clock.timeout_at(self.clock.now() + timeout):
             for requested in list(self._greeted.values()):
                 await requested.wait()
+            async with trio.open_nursery() as nursery:
+                for link in self._live:
+                    nursery.start_soon(link.round_trip)
 
     async def bye(self, timeout: float) -> None:
         """Flush all links, send `Bye(leave)`, and wait for the peers to close them.
@@ -580,8 +584,7 @@ class LinkManager:
             await connection.stream.send_all(wire.pack_preface(self.label) + link_frame(self.me()))
             request = await connection.message()
         finally:
-            # `stop_accepting` returns at our next checkpoint. A new link has delivered the frames
-            # that came with its request by then.
+            # `stop_accepting` goes on at our next checkpoint, by when the new link is in `_live`.
             self._greeted.pop(connection).set()
         if isinstance(request, Bye):
             return None  # The dialer was only testing the address.

@@ -620,7 +620,8 @@ class ConnectionWatchdog:
             return "wait"  # The connection is merely slow.
 
         # The stream can't be resumed if one end has already discarded bytes that the other lacks.
-        has_gap = request.start > self._replay.received or self._replay.start > request.received
+        peer_received = self._peer_received(request)
+        has_gap = request.start > self._replay.received or self._replay.start > peer_received
         if has_gap:
             return None
 
@@ -636,9 +637,20 @@ class ConnectionWatchdog:
         stalls = set()
         if self._replay.received < request.sent and not self._is_receiving():
             stalls.add(("in", self._replay.received))
-        if request.received < self._replay.sent and not request.is_receiving:
-            stalls.add(("out", request.received))
+        peer_received = self._peer_received(request)
+        is_peer_receiving = request.is_receiving or peer_received > request.received
+        if peer_received < self._replay.sent and not is_peer_receiving:
+            stalls.add(("out", peer_received))
         return stalls
+
+    def _peer_received(self, request: ResumeRequest) -> int:
+        """Return how many of our bytes the dialer is known to have.
+
+        If we were only paused, the old connection carries on while the request is on its way. An
+        acknowledgment can then overtake the request, and makes us discard bytes that the request
+        still reports as missing. They aren't lost, so the connection must not be given up.
+        """
+        return max(request.received, self._replay.acknowledged)
 
     async def _await_commit(
         self, new: HandshakeConnection, response: bytes, request: ResumeRequest

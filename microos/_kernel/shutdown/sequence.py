@@ -209,14 +209,12 @@ class ShutdownSequence:
             timeout = min(timeout, UNREACHABLE_CLOSE_TIMEOUT)
 
         # A call that has no response when its link closes is uncertain, even if it never started.
-        await self._transport.links.stop_accepting(timeout)
-        # A new link's first calls may arrive in several reads. They are held until the caller has
-        # sent its clock, which comes after the last of them.
-        held_until = self._clock.now() + timeout
-        while self._transport.calls.has_held_calls() and self._clock.now() < held_until:
-            await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
+        # So receive the calls that are still on their way, and reject them. A peer that hangs must
+        # leave us enough time to send the other peers their responses.
+        deadline = self._clock.now() + timeout
+        await self._transport.links.stop_accepting(timeout / 2)
         self._transport.calls.reject_unstarted()
-        await self._transport.links.bye(timeout)
+        await self._transport.links.bye(deadline - self._clock.now())
 
     async def _hand_over_vote(self, *, is_permanent: bool) -> None:
         """Wait until the Raft group no longer needs this node, or report a failed handover."""

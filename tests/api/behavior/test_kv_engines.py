@@ -15,7 +15,7 @@ class Cart(BaseModel):
     items: list[str]
 
 
-@pytest.mark.parametrize("is_trusted", [True, False])
+@pytest.mark.parametrize("is_trusted", [pytest.param(True, marks=pytest.mark.gate), False])
 async def test_application_code_runs_on_redis(app: App, redis_url: str, is_trusted: bool) -> None:
     kv = {"backend": private(redis_url), "backends": {"local-*": "cluster"}}
     app.seeds = []

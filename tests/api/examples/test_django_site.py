@@ -49,6 +49,7 @@ def wait_for_news(socket: ClientConnection, text: str) -> None:
     pytest.fail(f"the socket never received {text!r}")
 
 
+@pytest.mark.gate
 def test_the_site_needs_only_its_workers(site: Site) -> None:
     assert "\nOK\n" in site.run("python manage.py test")
     site.run("python manage.py migrate")

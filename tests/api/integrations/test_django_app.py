@@ -202,6 +202,7 @@ def test_a_process_that_a_view_forks_serves_nothing(site: Site) -> None:
         assert client.get("/fork").json() == 1
 
 
+@pytest.mark.gate
 def test_django_tasks_run_in_child_processes(site: Site) -> None:
     site.variables["OPTIONS"] = '{"TASK": {"PROCESSES": 1}}'
     site.start("gunicorn mysite.wsgi")

@@ -56,7 +56,7 @@ def test_machines_join_with_one_token_each() -> None:
             assert await rejection_reason(cluster, 3, token) == "token_used"
         assert await rejection_reason(cluster, 3, expired) == "token_expired"
 
-    run_cluster(scenario, 4, seed=1, first=0, settings=SETTINGS)
+    run_cluster(scenario, 4, first=0, settings=SETTINGS)
 
 
 def test_a_join_token_that_could_admit_no_machine_is_rejected() -> None:
@@ -71,7 +71,7 @@ def test_a_join_token_that_could_admit_no_machine_is_rejected() -> None:
         with pytest.raises(ValueError, match="names must not be empty"):
             await create(services=[""])
 
-    run_cluster(scenario, 1, seed=17, first=0, settings=SETTINGS)
+    run_cluster(scenario, 1, first=0, settings=SETTINGS)
 
 
 def test_a_revoked_leader_is_permanently_locked_out_of_every_node() -> None:
@@ -107,7 +107,7 @@ def test_a_revoked_leader_is_permanently_locked_out_of_every_node() -> None:
         await cluster[others[0]].config.set("limits", 2)
         assert name not in cluster[others[0]].statistics().voters
 
-    run_cluster(scenario, 4, seed=2, first=0, settings=SETTINGS)
+    run_cluster(scenario, 4, first=0, settings=SETTINGS)
 
 
 def test_concurrent_requests_cannot_revoke_a_majority() -> None:
@@ -130,7 +130,7 @@ def test_concurrent_requests_cannot_revoke_a_majority() -> None:
         assert "without a quorum" in rejected[0]
         await cluster[1].config.set("limits", 1, timeout=10.0)
 
-    run_cluster(scenario, 3, seed=1, first=0, settings=SETTINGS)
+    run_cluster(scenario, 3, first=0, settings=SETTINGS)
 
 
 def test_a_machine_gets_a_rotated_key_before_it_has_replicated_the_log() -> None:
@@ -147,7 +147,7 @@ def test_a_machine_gets_a_rotated_key_before_it_has_replicated_the_log() -> None
         cluster.heal()
         await cluster.ready()
 
-    run_cluster(scenario, 2, seed=7, first=0, settings=SETTINGS)
+    run_cluster(scenario, 2, first=0, settings=SETTINGS)
 
 
 def test_a_learner_partitioned_from_the_leader_gets_the_new_key() -> None:
@@ -165,7 +165,7 @@ def test_a_learner_partitioned_from_the_leader_gets_the_new_key() -> None:
         )
 
     settings = SETTINGS.replace(raft={"voters": 1})
-    run_cluster(scenario, 3, seed=12, first=0, settings=settings)
+    run_cluster(scenario, 3, first=0, settings=settings)
 
 
 def test_an_unknown_machine_with_an_expired_token_cannot_flood_the_log() -> None:
@@ -180,7 +180,7 @@ def test_an_unknown_machine_with_an_expired_token_cannot_flood_the_log() -> None
 
         assert cluster[0].statistics().raft_applied_index <= before + 1
 
-    run_cluster(scenario, 2, seed=1, first=0, settings=SETTINGS)
+    run_cluster(scenario, 2, first=0, settings=SETTINGS)
 
 
 def test_a_machine_rejoins_after_the_members_and_the_key_have_changed() -> None:
@@ -212,7 +212,7 @@ def test_a_machine_rejoins_after_the_members_and_the_key_have_changed() -> None:
         await cluster.ready()
         await cluster[2].config.set("limits", 1)
 
-    run_cluster(scenario, 4, seed=3, first=0, settings=SETTINGS, within=10 * 24 * 3600.0)
+    run_cluster(scenario, 4, first=0, settings=SETTINGS, within=10 * 24 * 3600.0)
 
 
 def test_no_call_fails_during_key_rotation_joins_and_revocations() -> None:
@@ -231,7 +231,7 @@ def test_no_call_fails_during_key_rotation_joins_and_revocations() -> None:
             await cluster.sleep(2.0)
             stop.set()
 
-    run_cluster(scenario, 4, seed=5, first=0, settings=SETTINGS, services=work)
+    run_cluster(scenario, 4, first=0, settings=SETTINGS, services=work)
 
     assert calls.errors == []
     assert len(calls.took) > 200
@@ -279,7 +279,7 @@ def test_a_backup_moves_a_cluster_to_join_tokens_and_back() -> None:
         await cluster[4].restore(saved)
         assert cluster[4].config.get("password") == "hidden"
 
-    run_cluster(scenario, 5, seed=6, first=0, settings=SETTINGS)
+    run_cluster(scenario, 5, first=0, settings=SETTINGS)
 
 
 def test_revoking_a_machine_releases_its_locks_immediately() -> None:
@@ -319,7 +319,7 @@ def test_revoking_a_machine_releases_its_locks_immediately() -> None:
                 assert {each["node"] for each in ring["members"]} == {cluster[n].id for n in others}
             nursery.cancel_scope.cancel()
 
-    run_cluster(scenario, 4, seed=9, first=0, settings=SETTINGS)
+    run_cluster(scenario, 4, first=0, settings=SETTINGS)
 
 
 def test_a_machine_with_a_second_id_is_revoked_by_name() -> None:
@@ -340,4 +340,4 @@ def test_a_machine_with_a_second_id_is_revoked_by_name() -> None:
         machines = cluster[0].auth.cluster.machines()
         assert [m.is_revoked for m in machines if m.name == "n2"] == [True, True]
 
-    run_cluster(scenario, 3, seed=1, first=0, settings=SETTINGS)
+    run_cluster(scenario, 3, first=0, settings=SETTINGS)

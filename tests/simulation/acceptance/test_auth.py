@@ -105,7 +105,7 @@ def test_every_node_issues_and_verifies_tokens_even_after_the_leader_crashes() -
         )
         assert cluster.now - crashed <= 3 * cluster.bounds.E
 
-    run_cluster(scenario, 3, seed=1, settings=SETTINGS, services=services)
+    run_cluster(scenario, 3, settings=SETTINGS, services=services)
 
 
 def test_credentials_invalidated_on_one_node_are_rejected_by_all() -> None:
@@ -228,7 +228,7 @@ def test_credentials_invalidated_on_one_node_are_rejected_by_all() -> None:
             assert cluster.now - started <= soon
             await cluster.sleep(cluster.bounds.tick)
 
-    run_cluster(scenario, 3, seed=2, settings=SETTINGS, services=services)
+    run_cluster(scenario, 3, settings=SETTINGS, services=services)
 
 
 def test_a_lagging_node_catches_up_before_it_rejects_an_unknown_account() -> None:
@@ -249,7 +249,7 @@ def test_a_lagging_node_catches_up_before_it_rejects_an_unknown_account() -> Non
         await becomes_invalid(cluster, cluster.nodes, token.access_token, 1.0)
         assert len(auth.keys()["keys"]) == 1
 
-    run_cluster(scenario, 3, seed=7, settings=SETTINGS)
+    run_cluster(scenario, 3, settings=SETTINGS)
 
 
 def test_refreshing_does_not_extend_a_login_beyond_its_ttl() -> None:
@@ -267,7 +267,7 @@ def test_refreshing_does_not_extend_a_login_beyond_its_ttl() -> None:
         with pytest.raises(UnauthorizedError, match="maximum age"):
             await auth.logins.refresh("web", login.refresh_token)
 
-    run_cluster(scenario, 1, seed=7, settings=SETTINGS.replace(auth={"login_ttl": 60.0}))
+    run_cluster(scenario, 1, settings=SETTINGS.replace(auth={"login_ttl": 60.0}))
 
 
 def test_a_service_learns_why_it_has_no_token() -> None:
@@ -277,7 +277,7 @@ def test_a_service_learns_why_it_has_no_token() -> None:
             await cluster[0].auth.token(timeout=6.0)
 
     settings = SETTINGS.replace(auth={"client_id": "billing", "client_secret": "wrong"})
-    run_cluster(scenario, 1, seed=7, settings=settings)
+    run_cluster(scenario, 1, settings=settings)
 
 
 @middleware("call")
@@ -347,7 +347,6 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service() -> None:
     run_cluster(
         scenario,
         3,
-        seed=3,
         settings=SETTINGS,
         within=120.0,
         services=services,
@@ -376,7 +375,7 @@ def test_a_user_cannot_borrow_the_permissions_of_a_service() -> None:
             assert isinstance(raised.value.__cause__, UnauthorizedError)
             assert raised.value.__cause__.reason == "unauthenticated"
 
-    run_cluster(scenario, 3, seed=9, first=2, seeds=2, settings=SETTINGS, services=services)
+    run_cluster(scenario, 3, first=2, seeds=2, settings=SETTINGS, services=services)
 
 
 def test_forged_tokens_do_not_stall_a_partitioned_node() -> None:
@@ -394,7 +393,7 @@ def test_forged_tokens_do_not_stall_a_partitioned_node() -> None:
             assert not await is_valid(c, ".".join([forged, *rest]))
         assert cluster.now - started < 2.0
 
-    run_cluster(scenario, 3, seed=11, settings=SETTINGS)
+    run_cluster(scenario, 3, settings=SETTINGS)
 
 
 def test_a_password_change_revokes_logins_that_have_just_started() -> None:
@@ -424,4 +423,4 @@ def test_a_password_change_revokes_logins_that_have_just_started() -> None:
         await cluster.sleep(0.5)
         cluster.heal()
 
-    run_cluster(scenario, 3, seed=7, settings=SETTINGS)
+    run_cluster(scenario, 3, settings=SETTINGS)

@@ -89,7 +89,7 @@ class Shop:
             await cluster.sleep(2.0)
             await scenario(cluster)
 
-        run_cluster(prepared, 5, seed=1, services=self, **options)
+        run_cluster(prepared, 5, services=self, **options)
 
 
 def respond(request: httpx.Request) -> httpx.Response:

@@ -91,7 +91,7 @@ def test_leases_and_conditional_writes_survive(role: str, peer: str, how: LinkFa
         assert await other.kv.bucket("hits", int).get_many(KEYS) == dict.fromkeys(KEYS, 20)
 
     size = {"client": 4, "observer": 5, "follower": 3}[role]
-    run_cluster(scenario, size, first=max(3, size - 1), seed=7, settings=SETTINGS)
+    run_cluster(scenario, size, first=max(3, size - 1), settings=SETTINGS)
 
 
 @pytest.mark.guarantee("one-broken-link", "Forwarding and failover")

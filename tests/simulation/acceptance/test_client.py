@@ -50,7 +50,7 @@ def test_a_client_uses_every_feature_but_owns_no_replicas_and_never_votes() -> N
             assert client.id not in {owner["node"] for owner in ring["members"] + ring["former"]}
         assert client.statistics().role == "client"
 
-    run_cluster(scenario, 4, seed=31, first=3, services=work)
+    run_cluster(scenario, 4, first=3, services=work)
 
 
 @pytest.mark.guarantee("config-and-locks", "Reads and staleness")
@@ -63,7 +63,7 @@ def test_a_latest_config_read_on_a_client_sees_all_acknowledged_changes() -> Non
             await cluster[cluster.leader()].config.set("count", count)
             assert (await client.config.read_latest("count")).value == count
 
-    run_cluster(scenario, 4, seed=32, first=3)
+    run_cluster(scenario, 4, first=3)
 
 
 def test_a_client_follows_another_member_after_a_crash_and_misses_no_change() -> None:
@@ -89,7 +89,7 @@ def test_a_client_follows_another_member_after_a_crash_and_misses_no_change() ->
         assert seen[-1] == 3
         assert seen == sorted(seen)
 
-    run_cluster(scenario, 4, seed=32, first=3)
+    run_cluster(scenario, 4, first=3)
 
 
 def test_a_client_reads_the_latest_value_while_a_leader_is_elected() -> None:
@@ -100,7 +100,7 @@ def test_a_client_reads_the_latest_value_while_a_leader_is_elected() -> None:
         cluster.crash(cluster.leader())
         assert (await client.config.read_latest("count", timeout=30.0)).value == 1
 
-    run_cluster(scenario, 4, seed=36, first=3)
+    run_cluster(scenario, 4, first=3)
 
 
 def test_a_client_never_returns_to_an_older_state() -> None:
@@ -117,7 +117,7 @@ def test_a_client_never_returns_to_an_older_state() -> None:
             await cluster.sleep(0.5)
             assert client.config.get("count") == 1
 
-    run_cluster(scenario, 4, seed=5, first=3)
+    run_cluster(scenario, 4, first=3)
 
 
 @pytest.mark.seeds(1)
@@ -168,7 +168,7 @@ def test_a_client_with_seeds_of_two_clusters_belongs_to_one_and_mixes_none() -> 
                 known = {member.node_id for member in cluster[number].members()}
                 assert ids <= known <= ids | {cluster[4].id}
 
-    run_cluster(scenario, 5, seed=41, first=0)
+    run_cluster(scenario, 5, first=0)
 
 
 def test_a_client_follows_its_seed_into_a_new_cluster() -> None:
@@ -189,7 +189,7 @@ def test_a_client_follows_its_seed_into_a_new_cluster() -> None:
         async with client.sync.lock("ledger", wait=10.0):
             pass
 
-    run_cluster(scenario, 2, seed=42, seeds=1, first=1)
+    run_cluster(scenario, 2, seeds=1, first=1)
 
 
 def test_the_first_call_of_a_client_finds_a_service_with_a_long_schema() -> None:
@@ -208,9 +208,7 @@ def test_the_first_call_of_a_client_finds_a_service_with_a_long_schema() -> None
         client = await start_client(cluster, 1)
         assert await client.call(microos.remote("shop.price", returns=int), order()) == 995
 
-    run_cluster(
-        scenario, 2, seed=43, seeds=1, first=1, services=lambda n: (shop,) if n == 0 else ()
-    )
+    run_cluster(scenario, 2, seeds=1, first=1, services=lambda n: (shop,) if n == 0 else ())
 
 
 def test_a_client_behind_the_compacted_log_resumes_from_a_snapshot() -> None:
@@ -226,7 +224,7 @@ def test_a_client_behind_the_compacted_log_resumes_from_a_snapshot() -> None:
         cluster.heal()
         await cluster.wait_until(lambda: client.config.get("count") == 49, 30.0)
 
-    run_cluster(scenario, 4, seed=37, first=3, settings=settings)
+    run_cluster(scenario, 4, first=3, settings=settings)
 
 
 def test_clients_follow_members_and_no_other_clients() -> None:
@@ -237,7 +235,7 @@ def test_clients_follow_members_and_no_other_clients() -> None:
 
         assert [cluster.followed(number) for number in range(1, 6)] == [0] * 5
 
-    run_cluster(scenario, 6, seed=38, seeds=1, first=1)
+    run_cluster(scenario, 6, seeds=1, first=1)
 
 
 def test_a_client_never_bootstraps_and_reports_what_it_is_waiting_for() -> None:
@@ -248,7 +246,7 @@ def test_a_client_never_bootstraps_and_reports_what_it_is_waiting_for() -> None:
         with pytest.raises(microos.NoQuorumError, match="connection timed out; waiting to join"):
             await cluster[0].wait_ready(30.0)
 
-    run_cluster(scenario, 3, seed=33, first=0)
+    run_cluster(scenario, 3, first=0)
 
 
 def test_a_stopped_node_counts_as_left_and_a_crashed_one_as_dead() -> None:
@@ -278,7 +276,7 @@ def test_a_stopped_node_counts_as_left_and_a_crashed_one_as_dead() -> None:
             assert {stopped.id, crashed.id} <= listed
             assert not {client.id, dead_client.id} & listed
 
-    run_cluster(scenario, 6, seed=34, first=4)
+    run_cluster(scenario, 6, first=4)
 
 
 # Each package works on its own.
@@ -342,4 +340,4 @@ def test_a_node_starts_only_the_components_that_are_used() -> None:
         assert {name.partition(".")[0] for name in added} == {"microos"}
         assert all("StoreDriver" in name or "Alarm" in name for name in added)
 
-    run_cluster(scenario, 2, seed=35, seeds=1, first=1, services=work)
+    run_cluster(scenario, 2, seeds=1, first=1, services=work)

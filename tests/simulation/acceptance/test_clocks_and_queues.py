@@ -63,7 +63,7 @@ def test_wall_clock_jump_of_an_hour_has_no_effect() -> None:
             assert {m.node_id: (m.state, m.incarnation) for m in node.members()} == members
         assert cluster.logged(*UPHEAVALS) == upheavals
 
-    run_cluster(scenario, seed=6)
+    run_cluster(scenario)
 
 
 @pytest.mark.slow
@@ -90,7 +90,7 @@ def test_lease_expiry_does_not_depend_on_wall_clocks() -> None:
             async with cluster[1].sync.lock("ledger", ttl=2.0, wait=60.0):
                 waits.append(cluster.now - started)
 
-        run_cluster(scenario, seed=7)
+        run_cluster(scenario)
         return waits[0]
 
     expected = time_until_granted(0.0)
@@ -169,7 +169,7 @@ def test_stalled_consumer_overfills_no_queue() -> None:
         assert labels == ["119"]
         assert (clients[0], clients[-1]) == (1, 0)
 
-    run_cluster(scenario, 3, seed=13, settings=slow_settings(), within=HOUR)
+    run_cluster(scenario, 3, settings=slow_settings(), within=HOUR)
 
 
 @pytest.mark.slow
@@ -196,7 +196,7 @@ def test_statistics_list_every_queue_with_bound_policy_and_drops() -> None:
             assert queue.policy in ("wait", "reject", "drop_newest", "drop_oldest", "latest")
             assert queue.drops >= 0
 
-    run_cluster(scenario, 3, seed=14)
+    run_cluster(scenario, 3)
 
 
 @pytest.mark.slow
@@ -226,4 +226,4 @@ def test_node_with_a_stalled_disk_overfills_no_queue() -> None:
             "the follower has caught up",
         )
 
-    run_cluster(scenario, 3, seed=15)
+    run_cluster(scenario, 3)

@@ -38,7 +38,7 @@ def test_config_watch_sees_a_change_on_any_node_within_three_heartbeats() -> Non
         # Each watch yields the initial state, followed by every change exactly once.
         assert [len(f.seen) for f in followers] == [6] * 5
 
-    run_cluster(scenario, seed=3)
+    run_cluster(scenario)
 
 
 IDLE = {
@@ -93,7 +93,7 @@ def test_idle_cluster_sends_only_periodic_traffic() -> None:
         # Nothing was appended to the log.
         assert [node.statistics().raft_last_index for node in cluster.nodes] == indexes
 
-    run_cluster(scenario, nodes, seed=4)
+    run_cluster(scenario, nodes)
 
 
 @pytest.mark.slow
@@ -118,7 +118,7 @@ def test_slow_config_watcher_skips_versions_and_gets_the_latest() -> None:
         assert len(versions) < 100
         assert cluster[3].config.read("limits") == ConfigItem(99, 100, state.revision)
 
-    run_cluster(scenario, seed=5)
+    run_cluster(scenario)
 
 
 @pytest.mark.guarantee("config-and-locks", "Durability")
@@ -184,7 +184,7 @@ def test_committed_config_survives_a_power_failure_of_all_nodes() -> None:
             state = await node.config.read_latest("ledger")
             assert (state.value, state.version) == ({"total": 7}, before)
 
-    run_cluster(scenario, seed=13)
+    run_cluster(scenario)
 
 
 @pytest.mark.guarantee("config-and-locks", "History")
@@ -227,7 +227,7 @@ def test_all_nodes_have_the_same_history_and_overrides_are_local() -> None:
             assert config.audit(since=started - 1) == everything
             assert config.history("orders") == cluster[0].config.history("orders")
 
-    run_cluster(scenario, seed=7)
+    run_cluster(scenario)
 
 
 @pytest.mark.guarantee("config-and-locks", "Reads and staleness")
@@ -259,7 +259,7 @@ def test_reads_without_a_majority_are_marked_as_stale() -> None:
         assert (await cluster[0].config.read_latest("orders")).value == 2
         assert not cluster[0].config.read("orders").is_stale
 
-    run_cluster(scenario, seed=8)
+    run_cluster(scenario)
 
 
 def test_a_namespace_merges_secrets_and_never_falls_back_because_of_a_denial() -> None:

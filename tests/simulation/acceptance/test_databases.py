@@ -99,7 +99,7 @@ def test_a_node_uses_two_databases_that_others_serve() -> None:
             with pytest.raises(type(error), match=str(error)):
                 await cluster[3].db.table("orders", Order, database="foo").count()
 
-    run_cluster(scenario, 4, seed=1, middleware=[reject])
+    run_cluster(scenario, 4, middleware=[reject])
 
 
 @pytest.mark.guarantee("databases", "Conditional writes")
@@ -130,7 +130,7 @@ def test_concurrent_updates_from_fifty_tasks_on_all_nodes_are_not_lost() -> None
         assert record is not None
         assert record.value.total == 50
 
-    run_cluster(scenario, 3, seed=2)
+    run_cluster(scenario, 3)
 
 
 @pytest.mark.guarantee("databases", "Retries")
@@ -144,6 +144,8 @@ def test_calls_use_another_node_after_a_crash_or_a_lost_connection(server: Serve
         await orders.create("o", Order("ann", 0))
 
         cluster.crash(0)
+        # A write is uncertain if it is sent before the reset of the connection has arrived.
+        await cluster.sleep(0.05)
         for total in range(10):
             await orders.put("o", Order("ann", total))
         server.cut_off.add("n1")
@@ -158,7 +160,7 @@ def test_calls_use_another_node_after_a_crash_or_a_lost_connection(server: Serve
         await known(cluster, "bar", 1, 2)
         assert (await orders.search(total=9))[0].value == Order("ann", 9)
 
-    run_cluster(scenario, 4, seed=3)
+    run_cluster(scenario, 4)
 
 
 @pytest.mark.guarantee("databases", "TTLs")
@@ -180,7 +182,7 @@ def test_a_node_with_a_skewed_clock_uses_the_database_clock(server: Server) -> N
         await cluster.sleep(20.0)
         assert await orders.count() == server.rows.count("orders", RowQuery(0)) == 0
 
-    run_cluster(scenario, 3, seed=1)
+    run_cluster(scenario, 3)
 
 
 def test_a_call_names_the_database_that_no_node_serves() -> None:
@@ -208,7 +210,7 @@ def test_a_call_names_the_database_that_no_node_serves() -> None:
         while not await fails():
             await cluster.sleep(0.5)
 
-    run_cluster(scenario, 3, seed=6, within=60.0)
+    run_cluster(scenario, 3, within=60.0)
 
 
 def test_another_database_with_the_same_name_is_rejected() -> None:
@@ -241,7 +243,7 @@ def test_another_database_with_the_same_name_is_rejected() -> None:
         await cluster[other].db.deregister("foo")
         await cluster[other].db.serve("foo", "sqlite://")
 
-    run_cluster(scenario, 3, seed=4)
+    run_cluster(scenario, 3)
 
 
 def test_a_password_is_rotated_without_a_restart_and_never_revealed(server: Server) -> None:
@@ -277,7 +279,7 @@ def test_a_password_is_rotated_without_a_restart_and_never_revealed(server: Serv
             lambda: [s.health for s in cluster[1].db.all()] == ["critical"], 30.0, "it is critical"
         )
 
-    run_cluster(scenario, 2, seed=5, settings=Settings.local(secret=b64encode(bytes(32)).decode()))
+    run_cluster(scenario, 2, settings=Settings.local(secret=b64encode(bytes(32)).decode()))
 
 
 @pytest.mark.guarantee("databases", "Outboxes")
@@ -306,7 +308,7 @@ def test_a_topic_at_its_quota_does_not_delay_the_events_of_others(
         await node.events.retention(quotas={"full": 0})
         await published("full", 0, 1, 2, 3, 4)
 
-    run_cluster(scenario, 1, seed=8, within=300.0)
+    run_cluster(scenario, 1, within=300.0)
 
 
 @pytest.mark.guarantee("databases", "Outboxes")
@@ -341,9 +343,7 @@ def test_first_event_of_an_outbox_is_as_prompt_as_later_ones(server: Server, wri
         await known(cluster, "bar", writer)
         await write_is_published(3)
 
-    run_cluster(
-        scenario, 3, seed=9, settings=Settings.local(ring={"participate": False}), within=300.0
-    )
+    run_cluster(scenario, 3, settings=Settings.local(ring={"participate": False}), within=300.0)
 
 
 @pytest.mark.guarantee("databases", "Outboxes")
@@ -397,4 +397,4 @@ def test_events_are_committed_with_their_record_and_published_once(server: Serve
             totals = [total for id, total in found if id == key]
             assert totals == sorted(totals)
 
-    run_cluster(scenario, 3, seed=7, within=300.0)
+    run_cluster(scenario, 3, within=300.0)

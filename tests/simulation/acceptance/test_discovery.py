@@ -42,7 +42,7 @@ def test_twenty_nodes_learn_of_a_new_service_within_one_gossip_spread_plus_a_sec
             assert instance.address == cluster[17].address
             assert node.discovery.endpoints("orders") == ("cancel", "place")
 
-    run_cluster(scenario, 20, seed=1)
+    run_cluster(scenario, 20)
 
 
 @pytest.mark.slow
@@ -64,7 +64,7 @@ def test_reading_instances_sends_nothing_and_runs_no_task() -> None:
             frames[0] = counted.total()
             assert cluster[2].discovery.services() == ("orders",)
 
-        cluster = run_cluster(scenario, 3, seed=2)
+        cluster = run_cluster(scenario, 3)
         return cluster.sim.trace_hash(), frames[0]
 
     # Identical trace hashes prove that reading sends no frames and runs no tasks.
@@ -91,7 +91,7 @@ def test_joining_node_and_cluster_learn_of_each_others_services() -> None:
         await cluster.wait_until(all_nodes_see(cluster, "newest", "n3"), joined)
         assert cluster[3].discovery.services() == ("after", "before", "newcomer", "newest")
 
-    run_cluster(scenario, 4, seed=7, first=3)
+    run_cluster(scenario, 4, first=3)
 
 
 def is_complete(cluster: Cluster) -> bool:
@@ -124,7 +124,7 @@ def test_restarted_seed_rejoins_its_cluster() -> None:
         await cluster.wait_until(all_nodes_see(cluster, "orders", "n0", "n1", "n2"), 2.0)
         assert len({node.statistics().cluster for node in cluster.nodes}) == 1
 
-    run_cluster(scenario, 5, seed=8)
+    run_cluster(scenario, 5)
 
 
 @pytest.mark.slow
@@ -150,7 +150,7 @@ def test_cluster_recovers_after_all_seeds_restart_simultaneously(away: float) ->
         state = await cluster[0].config.read_latest("ledger")
         assert state.value == 1
 
-    run_cluster(scenario, 5, seed=11)
+    run_cluster(scenario, 5)
 
 
 @pytest.mark.slow
@@ -189,7 +189,7 @@ def test_watch_reports_a_crashed_and_a_left_instance_once_each(silent: bool) -> 
             states = {m.name: m.state for m in node.members()}
             assert (states["n1"], states["n2"]) == (MemberState.DEAD, MemberState.LEFT)
 
-    run_cluster(scenario, 5, seed=20 + silent)
+    run_cluster(scenario, 5)
 
 
 @pytest.mark.bench

@@ -275,7 +275,7 @@ def test_every_node_reports_endpoints_heartbeats_and_history() -> None:
             cluster.shift_wall_clock(number, 3600.0)
             assert discovery.history("orders") == []
 
-    run_cluster(scenario, 5, seed=14, services=services)
+    run_cluster(scenario, 5, services=services)
 
 
 def test_a_broken_path_between_two_nodes_kills_neither() -> None:

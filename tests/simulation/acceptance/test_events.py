@@ -109,7 +109,7 @@ def test_event_reaches_a_node_with_another_seed_once_and_unchanged() -> None:
     def services(machine: int) -> list[Service]:
         return [shop] if machine == 0 else members(group)(machine)
 
-    run_cluster(scenario, 4, seed=50, seeds=1, first=1, settings=SETTINGS, services=services)
+    run_cluster(scenario, 4, seeds=1, first=1, settings=SETTINGS, services=services)
 
 
 # Consumer groups and crashes.
@@ -158,7 +158,7 @@ def test_events_of_a_crashed_leader_are_handled_by_the_other_consumers() -> None
         (found,) = await cluster[publisher].events.search("order.placed", reverse=True, limit=1)
         assert (found.id, found.value) == (last, 400)
 
-    run_cluster(scenario, 3, seed=51, settings=SETTINGS, services=members(group))
+    run_cluster(scenario, 3, settings=SETTINGS, services=members(group))
 
 
 async def key_handled_by(cluster: Cluster, group: Group, machine: int) -> str:
@@ -235,7 +235,7 @@ def test_groups_get_all_events_in_order_while_consumers_and_leaders_crash(scale:
 
         await cluster.wait_until(all_handled, 60.0, "each group has all events")
 
-    run_cluster(scenario, 5, seed=52, settings=SETTINGS, services=members(*groups))
+    run_cluster(scenario, 5, settings=SETTINGS, services=members(*groups))
 
     assert len(acknowledged) == 80 * size
     for group in groups:
@@ -278,7 +278,7 @@ def test_majority_side_of_a_partition_publishes_and_both_sides_send_messages() -
         for key in range(5):
             assert [id for id in group.values if id % 5 == key] == [*range(key, 21, 5)]
 
-    run_cluster(scenario, 5, seed=53, settings=SETTINGS, services=members(group))
+    run_cluster(scenario, 5, settings=SETTINGS, services=members(group))
 
 
 # Slow and failing subscribers.
@@ -303,7 +303,7 @@ def test_suspended_consumer_does_not_start_events_that_were_reassigned() -> None
         taken = next(n for n, run in enumerate(group.runs) if run.machine == 1)
         assert group.values[taken:] == [*range(group.values[taken], 30)]
 
-    run_cluster(scenario, 3, seed=59, settings=SETTINGS, services=members(group))
+    run_cluster(scenario, 3, settings=SETTINGS, services=members(group))
 
 
 @pytest.mark.guarantee("durable-events", "Retries and dead letters")
@@ -361,7 +361,7 @@ def test_failing_event_is_retried_with_backoff_and_then_dead_lettered() -> None:
         await cluster.sleep(1.0)
         assert await events.retry("order.placed") == 1, "only the event that failed again"
 
-    cluster = run_cluster(scenario, 3, seed=55, settings=SETTINGS, services=members(group))
+    cluster = run_cluster(scenario, 3, settings=SETTINGS, services=members(group))
 
     lines = [str(line.fields) for line in cluster.logged()]
     assert any("order.placed" in line and "Expected `int`, got `str`" in line for line in lines)
@@ -399,7 +399,7 @@ def test_age_and_size_retention_hold_for_an_hour() -> None:
             await cluster.sleep(10.0)
         assert cluster.now > 3600.0
 
-    run_cluster(scenario, 1, seed=57, settings=settings, within=4000.0)
+    run_cluster(scenario, 1, settings=settings, within=4000.0)
 
 
 @pytest.mark.guarantee("durable-events", "Retention")
@@ -422,7 +422,7 @@ def test_events_that_expire_before_a_group_has_handled_them_are_reported() -> No
             await cluster[0].metrics.cluster("microos_events_expired", group="slow")
         ).value == 100
 
-    cluster = run_cluster(scenario, 3, seed=58, settings=SETTINGS, services=members(slow, fast))
+    cluster = run_cluster(scenario, 3, settings=SETTINGS, services=members(slow, fast))
 
     (expired,) = [
         note.what for note in cluster.notes if is_logged(note.what, "event.events_expired")
@@ -534,7 +534,6 @@ def test_each_change_of_the_cluster_is_published_once() -> None:
     run_cluster(
         scenario,
         5,
-        seed=59,
         settings=Settings.local(sync={"ttl": TTL}),
         services=services,
         middleware=[decline],
@@ -565,6 +564,4 @@ def test_a_group_can_be_deleted_once_it_has_no_consumers() -> None:
         with pytest.raises(microos.RejectedError, match="group 'mailer' does not exist"):
             await events.delete_group("mailer")
 
-    run_cluster(
-        scenario, 3, seed=1, settings=SETTINGS, services=lambda n: [mails] if n == 2 else []
-    )
+    run_cluster(scenario, 3, settings=SETTINGS, services=lambda n: [mails] if n == 2 else [])

@@ -125,7 +125,7 @@ def test_all_features_work_after_any_one_node_crashes(silent: bool) -> None:
             await work.wait_until_known(cluster)
         await smoke(cluster, list(ALL_NODES), "at last")
 
-    run_cluster(scenario, 5, seed=3, first=0, settings=SETTINGS if silent else None, services=work)
+    run_cluster(scenario, 5, first=0, settings=SETTINGS if silent else None, services=work)
 
 
 # Cancellation.
@@ -325,7 +325,7 @@ def test_operations_cancelled_at_any_checkpoint_leak_nothing() -> None:
                 async with cluster[0].sync.lock(f"lock-{number}", wait=0.0):
                     pass
 
-    run_cluster(scenario, 3, seed=6, services=work)
+    run_cluster(scenario, 3, services=work)
 
 
 @pytest.mark.slow
@@ -375,7 +375,7 @@ def test_all_waiters_return_when_the_node_is_ready() -> None:
                 nursery.start_soon(cluster[0].wait_ready, 30.0)
         assert cluster.now - started < 10.0
 
-    run_cluster(scenario, 3, seed=4)
+    run_cluster(scenario, 3)
 
 
 # Encryption.
@@ -404,7 +404,7 @@ def test_encrypted_calls_and_store_operations_reveal_no_data(secret: str | None)
         everything.extend(captured)
 
     settings = Settings.local(secret=secret)
-    run_cluster(scenario, 3, seed=5, settings=settings, services=work, middleware=[tell])
+    run_cluster(scenario, 3, settings=settings, services=work, middleware=[tell])
 
     shown = [word for word in words if any(word in packet.data for packet in everything)]
     # The unencrypted run is the control: it proves that the search can find these words.
@@ -466,7 +466,7 @@ async def restart(cluster: Cluster, available: AvailableNodes, number: int) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [1])
+@pytest.mark.seeds(1)
 def test_rolling_restart_fails_no_call_and_loses_no_data(seed: int) -> None:
     work = Work(*ALL_NODES)
     calls, writes, available, stop = Calls(), Writes(), AvailableNodes(), trio.Event()

@@ -39,7 +39,7 @@ def test_every_node_reads_a_value_until_it_is_deleted(consistency: str) -> None:
             assert [await things.get(key) for key in keys] == [None] * 10
             assert not await things.exists(keys[0])
 
-    run_cluster(scenario, seed=1)
+    run_cluster(scenario)
 
 
 def test_node_without_replicas_can_put_get_and_delete() -> None:
@@ -59,7 +59,7 @@ def test_node_without_replicas_can_put_get_and_delete() -> None:
         store = cluster[4].kv.statistics()
         assert (store.entries, store.tombstones, store.bytes_kept) == (0, 0, 0)
 
-    run_cluster(scenario, 5, first=4, seed=2)
+    run_cluster(scenario, 5, first=4)
 
 
 @pytest.mark.guarantee("consistency-level-quorum", "Quorum writes")
@@ -74,7 +74,7 @@ def test_acknowledged_value_survives_the_crash_of_any_owner(victim: int) -> None
             if machine.running:
                 assert await bucket(cluster, machine.number).get("k") == 7
 
-    run_cluster(scenario, seed=20 + victim)
+    run_cluster(scenario)
 
 
 @pytest.mark.guarantee("failures", "Lost, joining and leaving owners")
@@ -112,7 +112,7 @@ def test_read_after_two_crashes_returns_the_value_or_raises_no_quorum(seed: int)
                 await cluster.sleep(0.5)
         assert found == [7] * 5
 
-    run_cluster(scenario, seed=30 + seed)
+    run_cluster(scenario, seed=seed)
 
 
 def pulled(cluster: Cluster) -> int:
@@ -177,7 +177,7 @@ def test_joining_node_fetches_its_share_under_load_and_every_key_stays_readable(
         for number in range(0, count, 97):
             assert await bucket(cluster, 5).get(keys[number]) in (number, number + count)
 
-    run_cluster(scenario, 6, first=5, seed=40, settings=settings_with(kv={"transfer_rate": rate}))
+    run_cluster(scenario, 6, first=5, settings=settings_with(kv={"transfer_rate": rate}))
 
 
 @pytest.mark.guarantee("failures", "Lost, joining and leaving owners")
@@ -203,7 +203,7 @@ def test_graceful_leave_loses_nothing_even_with_a_single_remaining_owner() -> No
 
     keys = [f"key {n}" for n in range(500)]
     expected = {key: n for n, key in enumerate(keys) if n % 5 == 0}
-    run_cluster(scenario, 3, first=2, seed=41, seeds=1)
+    run_cluster(scenario, 3, first=2, seeds=1)
 
 
 async def all_of(cluster: Cluster, number: int, keys: list[str]) -> dict[str, int]:
@@ -222,7 +222,7 @@ def test_four_of_five_nodes_leave_in_turn_and_nothing_is_lost() -> None:
 
     keys = [f"key {n}" for n in range(300)]
     expected = {key: n for n, key in enumerate(keys) if n % 5 == 0}
-    run_cluster(scenario, seed=42)
+    run_cluster(scenario)
 
 
 @pytest.mark.guarantee("conditional-writes", "Atomicity and fairness")
@@ -252,7 +252,7 @@ def test_only_one_of_twenty_clients_creates_an_absent_key(seed: int) -> None:
         for number in range(5):
             assert await bucket(cluster, number).get("k") == client
 
-    run_cluster(scenario, seed=100 + seed)
+    run_cluster(scenario, seed=seed)
 
 
 def test_a_full_store_rejects_writes_with_a_reason() -> None:
@@ -268,4 +268,4 @@ def test_a_full_store_rejects_writes_with_a_reason() -> None:
             with pytest.raises(LimitError):
                 await bucket.put(f"b{number}", bytes(100_000))
 
-    run_cluster(scenario, 3, seed=1, settings=Settings.local(kv={"memory": 2 << 20}))
+    run_cluster(scenario, 3, settings=Settings.local(kv={"memory": 2 << 20}))

@@ -55,7 +55,7 @@ def test_scan_yields_each_key_once_from_any_node_and_while_a_node_joins() -> Non
         cluster.crash(1)
         assert await keys_of(things, "a:") == expected
 
-    run_cluster(scenario, 5, seed=140, first=4)
+    run_cluster(scenario, 5, first=4)
 
 
 @pytest.mark.guarantee("consistency-level-quorum", "Linearizability")
@@ -107,7 +107,7 @@ def test_counters_and_conditional_writes_are_linearizable() -> None:
                 nursery.start_soon(bucket(cluster, number % 5).incr, "hits")
         assert await bucket(cluster, 0).get("hits") == 100
 
-    run_cluster(scenario, seed=160)
+    run_cluster(scenario)
 
 
 @pytest.mark.guarantee("conditional-writes", "Atomicity and fairness")
@@ -141,7 +141,7 @@ def test_a_crash_loses_no_acknowledged_increment() -> None:
         assert counted <= found <= counted + uncertain
         assert counted > 40
 
-    run_cluster(scenario, seed=90)
+    run_cluster(scenario)
 
 
 @pytest.mark.guarantee("multi-key-operations", "Batches, scans and watches")
@@ -190,7 +190,7 @@ def test_a_watch_always_receives_the_newest_state() -> None:
             values = [item.value for item in found if item is not None]
             assert values == sorted(values)
 
-    run_cluster(scenario, seed=170)
+    run_cluster(scenario)
 
 
 @pytest.mark.guarantee("eviction", "No stale values")
@@ -214,7 +214,7 @@ def test_an_evicted_value_is_not_replaced_by_an_older_one() -> None:
         for cache in caches[1:]:
             assert b"old" not in (await cache.get_many(keys)).values()
 
-    run_cluster(scenario, 3, seed=130, settings=settings_with(kv={"memory": 1024 * 1024}))
+    run_cluster(scenario, 3, settings=settings_with(kv={"memory": 1024 * 1024}))
 
 
 def test_multi_key_operations_batch_their_requests() -> None:
@@ -240,4 +240,4 @@ def test_multi_key_operations_batch_their_requests() -> None:
             assert await bucket(cluster, number).get_many(values) == values
         assert cluster.now - started < 1.0
 
-    run_cluster(scenario, seed=180)
+    run_cluster(scenario)

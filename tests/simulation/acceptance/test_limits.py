@@ -71,7 +71,7 @@ def test_a_shared_rate_limit_holds_across_all_callers() -> None:
         alive = [machine.number for machine in cluster.machines if machine.running]
         assert await load.run({alive[0]: 150.0}, seconds=1.0) <= 110
 
-    run_cluster(scenario, 5, seed=5, services=api_on(0, 1, 2, 3, 4, rate=100, shared=True))
+    run_cluster(scenario, 5, services=api_on(0, 1, 2, 3, 4, rate=100, shared=True))
 
 
 @pytest.mark.guarantee("backpressure", "Immediate rejection")
@@ -89,7 +89,7 @@ def test_adaptive_limit_preserves_the_throughput_of_an_overloaded_instance() -> 
 
     for adaptive in (False, True):
         services = api_on(1, adaptive_limit=adaptive, has_work=True)
-        run_cluster(partial(scenario, adaptive=adaptive), 2, seed=1, services=services)
+        run_cluster(partial(scenario, adaptive=adaptive), 2, services=services)
 
     # At 20 ms per call, a single worker can handle 50 calls per second.
     print(f"{rates[True]} of 50 calls/s with an adaptive limit, {rates[False]} without")
@@ -131,4 +131,4 @@ def test_a_shared_rate_limit_holds_while_workers_join_leave_and_are_partitioned(
         assert 55 <= await load.run({0: 120.0}, seconds=1.0) <= 69
 
     services = api_on(3, 4, 5, rate=60, burst=6, shared=True)
-    run_cluster(scenario, 6, first=3, seed=5, services=services)
+    run_cluster(scenario, 6, first=3, services=services)

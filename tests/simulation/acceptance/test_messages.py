@@ -36,7 +36,7 @@ def test_dead_subscriber_blocks_no_publisher_and_costs_no_other_subscriber_a_mes
         assert all(subscribers.shared[id] == 1 for id in range(2000, 2100))
         assert all(subscribers.read[2, id] == 1 for id in range(2100))
 
-    run_cluster(scenario, 5, seed=4, services=subscribers)
+    run_cluster(scenario, 5, services=subscribers)
 
 
 def test_subscription_receives_the_messages_of_its_type_until_it_ends() -> None:
@@ -65,7 +65,7 @@ def test_subscription_receives_the_messages_of_its_type_until_it_ends() -> None:
         assert await cluster[0].publish("order.paid", Order(7)) == 0
         assert cluster[0].discovery.services() == ()
 
-    cluster = run_cluster(scenario, 5, seed=5)
+    cluster = run_cluster(scenario, 5)
 
     failed, invalid = [
         note.what for note in cluster.notes if is_logged(note.what, "messages.message_failed")
@@ -98,9 +98,7 @@ def test_hung_subscriber_is_cancelled_and_costs_no_other_subscriber_a_message() 
         await cluster.sleep(31.0)
         assert running_handlers(cluster[1]) == 0
 
-    cluster = run_cluster(
-        scenario, 2, seed=7, services=lambda number: (service,) if number == 1 else ()
-    )
+    cluster = run_cluster(scenario, 2, services=lambda number: (service,) if number == 1 else ())
 
     failed = [
         note.what.fields["error"]

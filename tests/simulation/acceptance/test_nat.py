@@ -66,7 +66,9 @@ def test_changes_spread_without_udp_and_gossip_returns_to_it(
         await cluster.ready(20.0)
 
         cluster.hub.udp_blocked.clear()
-        await cluster.wait_until(lambda: len(noted(cluster, "gossip.udp_restored")) == 5, 60.0)
+        # A node whose indirect probes have always answered first has never noticed the outage.
+        warned = noted(cluster, "gossip.udp_blocked").keys() - {"n3", "n5"}
+        await cluster.wait_until(lambda: warned <= noted(cluster, "gossip.udp_restored").keys(), 60)
         assert set(noted(cluster, "gossip.udp_blocked").values()) == {1}
         await cluster.sleep(1.0)  # A probe that is under way may still be answered over TCP.
         frames = cluster.count_frames()
@@ -75,7 +77,7 @@ def test_changes_spread_without_udp_and_gossip_returns_to_it(
         assert frames["n0", "gossip.AliveUpdate"]
         assert not frames["n0", "gossip"]
 
-    run_cluster(scenario, 7, seed=1, first=6)
+    run_cluster(scenario, 7, first=6)
 
 
 @pytest.mark.sampled(
@@ -150,7 +152,7 @@ def test_clients_that_serve_nothing_work_behind_nat(
         assert not noted(cluster, "gossip.accused")
 
     settings = SETTINGS if kind == "join token" else Settings.local(secret=A)
-    run_cluster(scenario, 6, seed=2, first=0, settings=settings, services=services)
+    run_cluster(scenario, 6, first=0, settings=settings, services=services)
 
 
 @pytest.mark.sampled("kind", ["join token", "shared secret"], 2)
@@ -215,7 +217,7 @@ def test_every_feature_works_behind_a_nat_that_keeps_forgetting(kind: str) -> No
         return {1: [feed.service], 4: [mailer]}.get(number, [])
 
     settings = SETTINGS if kind == "join token" else Settings.local(secret=A)
-    run_cluster(scenario, 5, seed=5, first=0, settings=settings, services=services)
+    run_cluster(scenario, 5, first=0, settings=settings, services=services)
 
 
 def test_one_probe_without_udp_is_not_blamed_on_a_firewall() -> None:

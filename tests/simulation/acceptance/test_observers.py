@@ -59,7 +59,7 @@ def test_every_node_of_a_large_cluster_can_do_everything() -> None:
         owners = {owner["node"] for owner in ring["members"] + ring["former"] if owner["replicas"]}
         assert {node.id for node in cluster.nodes} == owners
 
-    run_cluster(scenario, 12, seed=51, settings=SETTINGS, services=work)
+    run_cluster(scenario, 12, settings=SETTINGS, services=work)
 
 
 def test_an_observer_replaces_a_lost_voter_and_keeps_its_locks() -> None:
@@ -89,7 +89,7 @@ def test_an_observer_replaces_a_lost_voter_and_keeps_its_locks() -> None:
         await cluster[taken].config.set("limits", 1)
         assert len(await cluster[taken].events.search("order.placed")) == 1
 
-    run_cluster(scenario, 7, seed=52, settings=SETTINGS)
+    run_cluster(scenario, 7, settings=SETTINGS)
 
 
 def test_nodes_resume_the_right_role_after_a_restart() -> None:
@@ -112,7 +112,7 @@ def test_nodes_resume_the_right_role_after_a_restart() -> None:
         assert {node.id for node in cluster.nodes} == ids
         await cluster[voter].config.set("limits", 1)
 
-    run_cluster(scenario, 6, seed=53, settings=SETTINGS)
+    run_cluster(scenario, 6, settings=SETTINGS)
 
 
 def test_observers_leave_a_member_that_is_partitioned_from_the_leader() -> None:
@@ -131,7 +131,7 @@ def test_observers_leave_a_member_that_is_partitioned_from_the_leader() -> None:
         assert not cluster[learner].statistics().leader
 
     settings = SETTINGS.replace(raft={"voters": 1})
-    run_cluster(scenario, 6, seed=58, settings=settings)
+    run_cluster(scenario, 6, settings=settings)
 
 
 def test_an_observer_preserves_the_config_when_all_log_replicas_are_lost() -> None:
@@ -153,7 +153,7 @@ def test_an_observer_preserves_the_config_when_all_log_replicas_are_lost() -> No
 
         assert cluster[cluster.leader()].config.get("limits") == 7
 
-    run_cluster(scenario, 3, seed=59, settings=SETTINGS.replace(raft={"voters": 1}))
+    run_cluster(scenario, 3, settings=SETTINGS.replace(raft={"voters": 1}))
 
 
 def test_a_subscription_continues_when_its_node_becomes_an_observer() -> None:
@@ -173,7 +173,7 @@ def test_a_subscription_continues_when_its_node_becomes_an_observer() -> None:
         await cluster[0].events.topic("order.placed", int).publish(1)
         await cluster.wait_until(lambda: len(received) == 5, 2.0, "an event on all nodes")
 
-    run_cluster(scenario, 5, seed=54, settings=SETTINGS)
+    run_cluster(scenario, 5, settings=SETTINGS)
 
 
 def test_an_observer_with_a_full_disk_keeps_working_until_there_is_room_for_a_log() -> None:
@@ -197,7 +197,7 @@ def test_an_observer_with_a_full_disk_keeps_working_until_there_is_room_for_a_lo
             await cluster.wait_until(lambda: not observer.statistics().reason, 5.0, "a leader")
             lease.check()
 
-    run_cluster(scenario, 5, seed=56, settings=SETTINGS)
+    run_cluster(scenario, 5, settings=SETTINGS)
 
 
 def test_an_observer_whose_disk_fails_while_creating_its_log_stops_with_a_reason() -> None:
@@ -218,7 +218,7 @@ def test_an_observer_whose_disk_fails_while_creating_its_log_stops_with_a_reason
         assert f"n{number}" in crashed
 
     shop = microos.Service("shop")
-    run_cluster(scenario, 5, seed=57, settings=SETTINGS, services=lambda number: [shop])
+    run_cluster(scenario, 5, settings=SETTINGS, services=lambda number: [shop])
 
 
 def test_an_observer_keeps_its_locks_while_it_gets_a_log_on_a_slow_disk() -> None:
@@ -233,7 +233,7 @@ def test_an_observer_keeps_its_locks_while_it_gets_a_log_on_a_slow_disk() -> Non
             await cluster.sleep(5.0)
             lease.check()
 
-    run_cluster(scenario, 5, seed=55, settings=SETTINGS)
+    run_cluster(scenario, 5, settings=SETTINGS)
 
 
 @pytest.mark.parametrize("way", ["stop", "crash"])
@@ -275,7 +275,6 @@ def test_permanent_observers_never_vote_and_outlast_a_restart_of_the_only_voter(
     run_cluster(
         scenario,
         4,
-        seed=60,
         settings=SETTINGS,
         seeds=1,
         first=1,

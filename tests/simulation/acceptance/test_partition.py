@@ -25,4 +25,4 @@ def test_a_node_that_only_the_leader_cannot_reach_soon_works_again() -> None:
         await cluster.sleep(cluster.settings.raft.dead_after)
         assert cluster.leader() not in (leader, other)
 
-    run_cluster(scenario, 3, seed=1)
+    run_cluster(scenario, 3)

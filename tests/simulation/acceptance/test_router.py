@@ -39,7 +39,7 @@ TICK = 0.010001
 """Call deadlines are rounded up to a multiple of this many seconds."""
 
 ROUND_TRIP_MAX = 0.05
-"""An upper bound on the round-trip time for these tests' fixed seeds, in seconds."""
+"""An upper bound on the round-trip time, in seconds."""
 
 
 # Instance selection.
@@ -67,7 +67,7 @@ def test_crash_of_another_node_does_not_delay_calls(victim: int, silent: bool) -
         elsewhere = {run.id for run in work.runs if run.machine != victim}
         assert len(elsewhere) > 350
 
-    run_cluster(scenario, 5, seed=2, services=work)
+    run_cluster(scenario, 5, services=work)
 
     assert calls.errors == []
     pairs = zip(calls.started, calls.took, strict=True)
@@ -115,7 +115,7 @@ def test_retries_stay_within_the_budget_when_every_call_fails(share: float) -> N
             machines = [run.machine for run in work.runs_of(id)]
             assert len(set(machines)) == len(machines)
 
-    run_cluster(scenario, 4, seed=3, services=work, middleware=[work.middleware])
+    run_cluster(scenario, 4, services=work, middleware=[work.middleware])
 
 
 @pytest.mark.guarantee("calls", "Deadlines")
@@ -147,7 +147,7 @@ def test_no_retry_runs_past_the_deadline() -> None:
                 assert all(run.ended <= started + 0.25 + TICK for run in work.runs)
         assert any(run.call.attempt > 3 for run in work.runs)
 
-    run_cluster(scenario, 4, seed=4, services=work, middleware=[work.middleware])
+    run_cluster(scenario, 4, services=work, middleware=[work.middleware])
 
 
 @pytest.mark.guarantee("calls", "Partitions and quorum loss")
@@ -224,7 +224,7 @@ def test_call_succeeds_when_all_instances_are_replaced_during_its_retries() -> N
         assert responses == [(3, 1)]
         assert {run.machine for run in work.runs_of(1)} == {1, 2, 3}
 
-    run_cluster(scenario, 4, seed=7, first=3, services=work, middleware=[work.middleware])
+    run_cluster(scenario, 4, first=3, services=work, middleware=[work.middleware])
 
 
 @pytest.mark.guarantee("calls", "No usable instance")
@@ -268,7 +268,7 @@ def test_call_reports_unknown_service_open_breaker_and_missing_instances() -> No
             cluster.start(number)
         await scenario(cluster)
 
-    run_cluster(machines, 4, seed=8, first=0, seeds=1, services=work, middleware=[work.middleware])
+    run_cluster(machines, 4, first=0, seeds=1, services=work, middleware=[work.middleware])
 
 
 @pytest.mark.guarantee("calls", "No usable instance")
@@ -295,4 +295,4 @@ def test_call_fails_fast_when_all_circuit_breakers_are_open() -> None:
         await cluster.sleep(after + ROUNDING)
         assert (await cluster[0].call(ONCE, 16))[1] == 16
 
-    run_cluster(scenario, 4, seed=9, services=work, middleware=[work.middleware])
+    run_cluster(scenario, 4, services=work, middleware=[work.middleware])

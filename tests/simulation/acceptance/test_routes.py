@@ -92,7 +92,7 @@ def test_a_split_applies_on_all_nodes_and_a_failing_version_is_rolled_back() -> 
         await cluster[0].routes.split("shop", {})
         assert cluster[0].routes.all() == {}
 
-    cluster = run_cluster(scenario, 4, seed=1, services=shop)
+    cluster = run_cluster(scenario, 4, services=shop)
 
     (note,) = [note.what for note in cluster.notes if is_logged(note.what, "router.version_failed")]
     assert (note.fields["service"], note.fields["version"], note.fields["others"]) == (
@@ -144,7 +144,7 @@ def test_calls_stay_in_their_zone_and_overflow_in_proportion_to_missing_capacity
         await cluster.wait_until(lambda: health(cluster) == {"passing": 36}, 5.0)
         assert await versions_of(cluster, 0, 60) == {"a": 60}
 
-    run_cluster(scenario, 6, seed=2, first=0, services=services)
+    run_cluster(scenario, 6, first=0, services=services)
 
 
 # Failure reports.
@@ -192,7 +192,7 @@ def test_calls_stay_in_their_process_until_its_instance_is_busier_than_the_other
         await cluster.sleep(10.0)
         assert await machines_called(cluster) == {0}
 
-    run_cluster(scenario, 4, seed=7, services=work)
+    run_cluster(scenario, 4, services=work)
 
 
 def test_a_caller_that_hosts_an_instance_spreads_its_streams() -> None:
@@ -223,7 +223,7 @@ def test_a_caller_that_hosts_an_instance_spreads_its_streams() -> None:
                 nursery.start_soon(read)
         assert running.keys() == {0, 1, 2}
 
-    run_cluster(scenario, 3, seed=7, services=services)
+    run_cluster(scenario, 3, services=services)
 
 
 def test_a_caller_that_hosts_an_instance_is_not_held_to_its_share_of_a_rate_limit() -> None:
@@ -245,7 +245,7 @@ def test_a_caller_that_hosts_an_instance_is_not_held_to_its_share_of_a_rate_limi
             await cluster.sleep(0.05)
         assert found.keys() == {"0", "1", "2"}
 
-    run_cluster(scenario, 3, seed=7, services=services)
+    run_cluster(scenario, 3, services=services)
 
 
 # Routing rules.
@@ -322,7 +322,7 @@ def test_routing_rules_apply_on_all_nodes_and_can_be_rolled_back() -> None:
         await config.rollback("routes", before.version, namespace="microos")
         assert await machines(cluster) == {1, 2}
 
-    run_cluster(scenario, 5, seed=3, services=services, middleware=(identify,))
+    run_cluster(scenario, 5, services=services, middleware=(identify,))
 
 
 def test_deleting_the_secret_invalidates_signed_tags_and_creates_another_one() -> None:

@@ -61,7 +61,7 @@ TICK = 0.01
 """Call deadlines are rounded up to a multiple of this many seconds."""
 
 ROUND_TRIP_MAX = 0.05
-"""An upper bound on the round-trip time for these tests' fixed seeds, in seconds."""
+"""An upper bound on the round-trip time, in seconds."""
 
 
 # Request and response bodies.
@@ -100,7 +100,7 @@ def test_bodies_of_all_sizes_are_returned_by_nodes_with_different_seeds() -> Non
                 responses = [await cluster[caller].call(BACK, body) for _ in range(3)]
                 assert sorted(responses) == [("n0", body), ("n1", body), ("n2", body)]
 
-    cluster = run_cluster(scenario, 3, seed=1, first=0, services=mirror)
+    cluster = run_cluster(scenario, 3, first=0, services=mirror)
 
     assert cluster.lost_links() == []
 
@@ -128,7 +128,7 @@ def test_oversized_body_is_rejected_without_losing_the_link() -> None:
                 await node.call(remote, argument)
             assert await node.call(SWALLOW, b"small") == 5
 
-    cluster = run_cluster(scenario, 3, seed=2, services=only_the_third)
+    cluster = run_cluster(scenario, 3, services=only_the_third)
 
     assert cluster.lost_links() == []
 
@@ -161,7 +161,7 @@ def hops(number: int) -> tuple[Service, ...]:
 
 @pytest.mark.guarantee("calls", "Deadline propagation")
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [3, 4, 5])
+@pytest.mark.seeds(3)
 def test_nested_calls_share_the_deadline_of_the_first_call(seed: int) -> None:
     HOPS.clear()
     first = microos.remote("hop1.go", returns=str, idempotent=True)
@@ -213,7 +213,7 @@ def test_cancelling_a_call_cancels_its_handler() -> None:
         assert [q.size for q in cluster[0].statistics().queues if q.name == "calls.pending"] == [0]
         assert [q.size for q in cluster[1].statistics().queues if q.name == "calls.running"] == [0]
 
-    run_cluster(scenario, 2, seed=6, services=work)
+    run_cluster(scenario, 2, services=work)
 
 
 # Middleware.
@@ -266,7 +266,7 @@ def test_middleware_of_each_kind_runs_in_the_documented_order() -> None:
             "C < call", "B < call", "A < call",
         ]  # fmt: skip
 
-    run_cluster(scenario, 3, seed=7, services=work, middleware=[*chain, work.middleware])
+    run_cluster(scenario, 3, services=work, middleware=[*chain, work.middleware])
 
 
 # Retries.
@@ -291,7 +291,7 @@ def test_each_attempt_uses_another_instance_after_a_jittered_backoff() -> None:
             assert runs[1].started - runs[0].ended <= ROUND_TRIP_MAX
             pauses.append(runs[2].started - runs[1].ended)
 
-    run_cluster(scenario, 4, seed=9, services=work, middleware=[work.middleware])
+    run_cluster(scenario, 4, services=work, middleware=[work.middleware])
 
     assert max(pauses) <= 0.05 + ROUND_TRIP_MAX
     assert max(pauses) - min(pauses) > 0.02
@@ -324,7 +324,7 @@ def test_only_unavailable_or_idempotent_calls_are_retried() -> None:
                 await cluster[0].call(remote, id)
             assert len(work.runs_of(id)) == 1
 
-    run_cluster(scenario, 4, seed=10, services=work)
+    run_cluster(scenario, 4, services=work)
 
 
 @pytest.mark.guarantee("calls", "At-most-once execution and safe failures")
@@ -362,7 +362,7 @@ def test_call_interrupted_by_a_crash_is_retried_only_if_idempotent(silent: bool)
         # A call to a vanished machine fails with its connection, not with gossip's verdict.
         assert cluster.now <= crashed + (SILENCE_MAX if silent else 0.0) + 1.0
 
-    run_cluster(scenario, 3, seed=11, services=work)
+    run_cluster(scenario, 3, services=work)
 
 
 # Cancellation and shutdown.
@@ -380,7 +380,7 @@ def test_cancelled_call_cancels_its_handler_within_a_round_trip() -> None:
         (run,) = work.runs
         assert run.ended - run.started <= 0.5 + ROUND_TRIP_MAX
 
-    run_cluster(scenario, 2, seed=30, services=work)
+    run_cluster(scenario, 2, services=work)
 
 
 @pytest.mark.guarantee("calls", "Stopped, hung and outdated instances")
@@ -410,7 +410,7 @@ def test_stopping_node_finishes_its_calls_and_declines_new_ones() -> None:
         assert {responses[id][0] for id in range(50, 100)} == {2}
         assert all(len(work.runs_of(id)) == 1 for id in range(100))
 
-    run_cluster(scenario, 4, seed=31, services=work)
+    run_cluster(scenario, 4, services=work)
 
 
 # Errors on the callee.
@@ -457,7 +457,7 @@ def test_handler_exception_reaches_the_caller_with_type_and_log_id(traceback: bo
         assert await cluster[0].call(ONCE, 6) == (1, 6)
         assert cluster[1].statistics().ready
 
-    cluster = run_cluster(scenario, 2, seed=12, settings=settings, services=work)
+    cluster = run_cluster(scenario, 2, settings=settings, services=work)
 
     assert cluster.lost_links() == []
 
@@ -499,7 +499,7 @@ def test_only_the_rejections_of_a_handler_reach_the_caller_unchanged() -> None:
         logged = [n for n in cluster.notes if is_logged(n.what, "service.handler_failed")]
         assert len(logged) == sum(not isinstance(each, RejectedError) for each in raised)
 
-    run_cluster(scenario, 2, seed=13, services=work)
+    run_cluster(scenario, 2, services=work)
 
 
 @pytest.mark.guarantee("errors", "Handler failures and retries")
@@ -526,7 +526,7 @@ def test_unknown_endpoints_and_invalid_arguments_are_rejected() -> None:
         assert work.runs == []
         assert await cluster[0].call(ONCE, 1) == (1, 1)
 
-    cluster = run_cluster(scenario, 2, seed=14, services=work)
+    cluster = run_cluster(scenario, 2, services=work)
 
     assert cluster.lost_links() == []
 
@@ -536,7 +536,7 @@ def test_unknown_endpoints_and_invalid_arguments_are_rejected() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("silent", [False, True], ids=["reset", "silent"])
-@pytest.mark.parametrize("seed", [15, 110, 204])
+@pytest.mark.seeds(3)
 def test_calls_to_a_restarted_node_succeed(seed: int, silent: bool) -> None:
     work = Work(1)
 
@@ -579,7 +579,7 @@ def test_no_call_fails_while_one_of_two_instances_restarts() -> None:
                 await cluster.wait_until(more, 20.0, "the restarted instance is called")
             stop.set()
 
-    run_cluster(scenario, 3, seed=20, services=work)
+    run_cluster(scenario, 3, services=work)
 
     assert calls.errors == []
     assert len(calls.took) > 200
@@ -610,7 +610,7 @@ def test_half_open_connection_is_detected(both: bool) -> None:
         )
         assert [counted(cluster[number], "links.lost") for number in (0, 2)] == [1, 0]
 
-    run_cluster(scenario, 3, seed=21)
+    run_cluster(scenario, 3)
 
 
 # Metadata, JSON and the built-in node service.
@@ -640,7 +640,7 @@ def test_calls_can_use_json() -> None:
         with pytest.raises(RejectedError, match=r"shop\.count: argument 'first' is not a valid"):
             await ask("shop.count", 1, {})
 
-    run_cluster(scenario, 2, seed=33, services=lambda number: (service,) if number == 1 else ())
+    run_cluster(scenario, 2, services=lambda number: (service,) if number == 1 else ())
 
 
 def test_every_node_serves_information_about_itself() -> None:
@@ -675,4 +675,4 @@ def test_every_node_serves_information_about_itself() -> None:
         assert await node.call(microos.remote("shop.reset", returns=str)) == "done"
         assert node.discovery.services() == ("shop",)
 
-    run_cluster(scenario, 3, seed=34, services=lambda number: (service,) if number == 1 else ())
+    run_cluster(scenario, 3, services=lambda number: (service,) if number == 1 else ())

@@ -49,7 +49,7 @@ def test_running_watches_and_subscriptions_end_when_a_rule_denies_them() -> None
             assert len(ended) == 5
             assert max(ended) - changed < 1.0
 
-    run(scenario, 3)
+    run(scenario)
 
 
 def test_durable_subscribers_get_events_while_the_rules_allow_it() -> None:
@@ -81,7 +81,7 @@ def test_durable_subscribers_get_events_while_the_rules_allow_it() -> None:
 
         await cluster.wait_until(lambda: handled == [1, 2], 10.0)
 
-    run_cluster(scenario, 1, seed=6, settings=SETTINGS, services=lambda _: [service])
+    run_cluster(scenario, 1, settings=SETTINGS, services=lambda _: [service])
 
 
 def test_a_reader_changes_no_schema_and_sees_no_outbox() -> None:
@@ -111,7 +111,7 @@ def test_a_reader_changes_no_schema_and_sees_no_outbox() -> None:
             with pytest.raises(UnauthorizedError):
                 await billing.db.table(name, int, database="shop").search()
 
-    run(scenario, 10)
+    run(scenario)
 
 
 def test_a_running_stream_ends_when_a_rule_denies_it() -> None:
@@ -133,7 +133,7 @@ def test_a_running_stream_ends_when_a_rule_denies_it() -> None:
             with pytest.raises(UnauthorizedError):
                 await anext(items)
 
-    run_cluster(scenario, 2, seed=11, settings=SETTINGS, services=lambda i: [service] * i)
+    run_cluster(scenario, 2, settings=SETTINGS, services=lambda i: [service] * i)
 
 
 def test_only_the_service_that_turned_enforcement_on_may_still_administer() -> None:
@@ -147,4 +147,4 @@ def test_only_the_service_that_turned_enforcement_on_may_still_administer() -> N
         with pytest.raises(UnauthorizedError):
             await billing.auth.accounts.create("bob")
 
-    run(scenario, 20)
+    run(scenario)

@@ -95,7 +95,7 @@ def test_clusters_with_different_labels_or_keys_never_merge(
         assert is_separate(cluster, second)
 
     work = Work(*range(6))
-    cluster = run_cluster(scenario, 6, seed=7, first=0, services=work)
+    cluster = run_cluster(scenario, 6, first=0, services=work)
 
     rejected = {number: rejections(cluster, number) for number in range(6)}
     assert all(rejected[number] > 0 for number in (0, 3)), rejected
@@ -148,7 +148,7 @@ def test_encrypted_traffic_reveals_no_names(secret: str | None) -> None:
         everything.extend(captured)
 
     everything: list[Captured] = []
-    run_cluster(scenario, 3, seed=8, settings=Settings.local(secret=secret, cluster="shop-label"))
+    run_cluster(scenario, 3, settings=Settings.local(secret=secret, cluster="shop-label"))
 
     shown = [word for word in words if any(word in packet.data for packet in everything)]
     # The unencrypted run is the control: it proves that the search can find these words.
@@ -165,7 +165,7 @@ def test_run_with_a_secret_can_be_replayed() -> None:
         await cluster[0].config.set("limits", 1)
 
     def once() -> str:
-        return run_cluster(scenario, 3, seed=9, settings=encrypted()).sim.trace_hash()
+        return run_cluster(scenario, 3, settings=encrypted()).sim.trace_hash()
 
     assert once() == once()
 
@@ -185,7 +185,7 @@ def test_config_secrets_are_reencrypted_before_the_old_cluster_secret_is_removed
             assert cluster[0].config.get("db") == {"password": "hidden", "port": 1}
         assert cluster[0].config.read("db").version == 3
 
-    run_cluster(scenario, 1, seed=12, settings=encrypted())
+    run_cluster(scenario, 1, settings=encrypted())
 
 
 # Defaults and settings.

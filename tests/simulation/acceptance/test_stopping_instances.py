@@ -55,3 +55,40 @@ def test_no_call_crosses_the_departure_of_an_idle_instance() -> None:
     run_cluster(scenario, 5, first=3, services=lambda number: [shop] * (number == INSTANCE))
 
     assert not uncertain_delays
+
+
+@pytest.mark.slow
+def test_no_call_crosses_the_departure_of_an_instance_with_many_callers() -> None:
+    """Gossip takes longer to reach all of the callers than the instance takes to exit."""
+    shop = Service("shop")
+    callers = range(CALLER, CALLER + 10)
+
+    @shop.rpc
+    async def price() -> None: ...
+
+    async def call(cluster: Cluster, number: int) -> None:
+        with suppress(UnavailableError):
+            await cluster[number].call(price, timeout=0.2)
+
+    async def scenario(cluster: Cluster) -> None:
+        ring = replace(cluster.settings.ring, participate=False)
+        for number in (INSTANCE, *callers):
+            cluster.start(number, client=True, ring=ring)
+        for number in (INSTANCE, *callers):
+            await cluster.wait_until(partial(is_ready, cluster, number), 10.0)
+        await cluster.sleep(2.0)
+        for number in callers:
+            await cluster[number].call(price)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cluster.stop, INSTANCE)
+            for _ in range(30):
+                for number in callers:
+                    nursery.start_soon(call, cluster, number)
+                await cluster.sleep(0.001)
+
+    def services(number: int) -> list[Service]:
+        # A client without a service would be a leaf, which hears of every departure directly.
+        return [shop] if number == INSTANCE else [Service("storefront")]
+
+    run_cluster(scenario, callers.stop, first=3, services=services)

@@ -32,13 +32,12 @@ WINDOW_ITEMS = 4096
 """How far a producer may be ahead of its reader, apart from the batches in transit."""
 
 ROUND_TRIP_MAX = 0.05
-"""An upper bound on the round-trip time for these tests' fixed seeds, in seconds."""
+"""An upper bound on the round-trip time, in seconds."""
 
 
 def run(
     scenario: Callable[[Cluster, Feed], Awaitable[None]],
     *,
-    seed: int = 1,
     settings: Settings | None = None,
 ) -> Cluster:
     """Run a scenario on two nodes. Node 1 serves `feed`."""
@@ -53,7 +52,6 @@ def run(
     return run_cluster(
         started,
         2,
-        seed=seed,
         settings=settings or Settings.local(),
         services=lambda number: (feed.service,) if number == 1 else (),
     )

@@ -57,7 +57,7 @@ def test_lock_never_has_two_owners_with_a_hundred_clients(scale: int) -> None:
             for client in range(100):
                 nursery.start_soon(use_repeatedly, cluster, client % 5, count, resource)
 
-    run_cluster(scenario, seed=1)
+    run_cluster(scenario)
 
     assert len(resource.writes) == 100 * count
     assert resource.writes == sorted(set(resource.writes))
@@ -135,7 +135,7 @@ def test_released_lock_reaches_the_next_waiter_within_a_round_trip() -> None:
         # A round trip to the leader, one to the followers, and two fsyncs.
         assert passed[0] - released < 0.05
 
-    run_cluster(scenario, seed=3)
+    run_cluster(scenario)
 
 
 @pytest.mark.guarantee("config-and-locks", "Mutual exclusion")
@@ -208,7 +208,7 @@ def test_lock_waiters_time_out_and_are_served_in_order() -> None:
         assert order == list(range(6))
         assert cluster[4].sync.owner("ledger") is None
 
-    run_cluster(scenario, seed=5)
+    run_cluster(scenario)
 
 
 async def cancel_after(cluster: Cluster, scope: trio.CancelScope, seconds: float) -> None:
@@ -229,7 +229,7 @@ def test_late_release_does_not_free_the_lock_of_another_owner() -> None:
             lease.check()
             assert [each.token for each in cluster[2].sync.owners()] == [lease.token]
 
-    run_cluster(scenario, seed=7)
+    run_cluster(scenario)
 
 
 @pytest.mark.guarantee("config-and-locks", "Crashes")
@@ -262,7 +262,7 @@ def test_writes_succeed_without_a_minority_and_raise_no_quorum_without_a_majorit
             state = await cluster[number].config.read_latest("ledger", timeout=10.0)
             assert state.value in ({"total": 2}, {"total": 3})
 
-    run_cluster(scenario, seed=12)
+    run_cluster(scenario)
 
 
 @pytest.mark.guarantee("config-and-locks", "Crashes")
@@ -293,7 +293,7 @@ def test_dead_voter_is_replaced_so_that_another_may_fail() -> None:
         survivor = next(n for n in rest if n != second)
         await cluster[survivor].config.set("ledger", 1, timeout=20.0)
 
-    run_cluster(scenario, 4, seed=13, settings=settings)
+    run_cluster(scenario, 4, settings=settings)
 
 
 def voters(cluster: Cluster, number: int) -> tuple[str, ...]:
@@ -338,7 +338,7 @@ def test_a_full_restart_keeps_the_locks_of_live_owners_and_frees_the_others() ->
         await cluster.ready()
         assert cluster[2].id not in ids
 
-    run_cluster(scenario, 4, seed=14, first=3)
+    run_cluster(scenario, 4, first=3)
 
 
 @pytest.mark.seeds(1)

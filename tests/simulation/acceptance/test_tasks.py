@@ -17,6 +17,7 @@ from tests.support.log_events import is_logged
 from tests.support.scenarios.admission import SETTINGS, form_cluster
 from tests.support.scenarios.tasks import mailer, on_machine, send
 from tests.support.scenarios.untrusted_clients import join_client
+from tests.support.seeds import other_seed
 from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.support.tuning import set_limits
 
@@ -177,7 +178,7 @@ def test_a_backup_without_events_restores_scheduled_and_queued_tasks() -> None:
         return [mailer([])]
 
     run_cluster(original, 1)
-    run_cluster(replacement, 1, seed=1, services=services)
+    run_cluster(replacement, 1, seed=other_seed(), services=services)
 
 
 @pytest.mark.slow

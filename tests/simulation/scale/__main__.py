@@ -18,6 +18,7 @@ from pathlib import Path
 
 from tests.simulation.scale import full_nodes, gossip, regions
 from tests.simulation.scale.chart import parse, render, table
+from tests.support.seeds import DEFAULT_SEED
 
 RESULTS = Path("benchmarks/results")
 CHART = Path("docs/images/scale.svg")
@@ -35,14 +36,15 @@ def main() -> None:
     gc.disable()
     found = []
     for size in options.sizes:
-        found.append(gossip.measure(size))
+        found.append(gossip.measure(size, seed=DEFAULT_SEED))
         print(table(found).splitlines()[-1], flush=True)
         gc.collect()
     text = table(found)
     gc.enable()
     gc.set_threshold(200_000, 50, 100)
     if options.full_nodes:
-        text += f"\n{full_nodes.measure(options.full_nodes).summary()}\n\n{regions.measure()}\n"
+        outcome = full_nodes.measure(options.full_nodes, seed=DEFAULT_SEED)
+        text += f"\n{outcome.summary()}\n\n{regions.measure()}\n"
     print(f"\n{text}", end="")
     (RESULTS / "scale.txt").write_text(text, encoding="utf-8")
     CHART.write_text(render(parse(text)), encoding="utf-8")

@@ -123,7 +123,7 @@ async def disturb(cluster: Cluster, chance: Random) -> None:
     cluster.set_fault_profile()
 
 
-def measure(nodes: int, *, seed: int = 0, settings: Settings | None = None) -> Outcome:
+def measure(nodes: int, *, seed: int, settings: Settings | None = None) -> Outcome:
     """Simulate a cluster of full nodes, and fail unless it recovers without data loss."""
     outcome, chance = Outcome(nodes), Random(seed)
 

@@ -77,7 +77,7 @@ class Nodes:
         subjects: How many members may change, starting from the first.
     """
 
-    def __init__(self, count: int, *, subjects: int, seed: int = 0) -> None:
+    def __init__(self, count: int, *, subjects: int, seed: int) -> None:
         self.now = 0.0
         self.bytes = 0
         """Total bytes sent by all nodes."""
@@ -237,7 +237,7 @@ def _replace(table: GossipTable, entry: MemberEntry) -> None:
     table._index[entry.address] = {entry.node_id: entry}
 
 
-def measure(count: int, *, seed: int = 0) -> GossipResults:
+def measure(count: int, *, seed: int) -> GossipResults:
     """Measure a cluster of `count` nodes."""
     nodes = Nodes(count, subjects=3, seed=seed)
     nodes.run(SETTLE)

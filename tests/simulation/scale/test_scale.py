@@ -27,8 +27,8 @@ def assert_scales(found: list[GossipResults]) -> None:
         assert each.slowest <= each.bound
 
 
-def test_per_node_traffic_does_not_grow_with_the_cluster() -> None:
-    assert_scales([gossip.measure(size) for size in (50, 400)])
+def test_per_node_traffic_does_not_grow_with_the_cluster(seed: int) -> None:
+    assert_scales([gossip.measure(size, seed=seed) for size in (50, 400)])
 
 
 def test_saved_results_meet_the_bounds_and_match_the_chart() -> None:
@@ -42,8 +42,8 @@ def test_saved_results_meet_the_bounds_and_match_the_chart() -> None:
 
 @pytest.mark.sim
 @pytest.mark.slow
-def test_many_nodes_recover_from_faults_and_lose_nothing() -> None:
-    outcome = full_nodes.measure(20)
+def test_many_nodes_recover_from_faults_and_lose_nothing(seed: int) -> None:
+    outcome = full_nodes.measure(20, seed=seed)
 
     assert outcome.roles["observer"] == 5
     assert sum(outcome.failed.values()) <= 0.2 * sum(outcome.done.values())

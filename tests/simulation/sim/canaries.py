@@ -11,8 +11,9 @@ the quote is updated.
     python -m tests.simulation.sim.canaries NAME                    search for the bug
     python -m tests.simulation.sim.canaries NAME --sound --seed N   run seed N without the bug
 
-Any code change can alter the course of a run, so each planted bug lists many seeds, starting with
-the one that found it most recently.
+Each planted bug remembers the seed that found it, so `--seed` doesn't affect these runs. Any code
+change can alter the course of a run, and the search then moves on to the following seeds. A stale
+seed therefore only costs time; the first command above prints the one to remember instead.
 """
 
 from __future__ import annotations
@@ -33,6 +34,12 @@ from typing import Any
 
 ROOT = Path(__file__).parents[3]
 
+TRIES = 200
+"""The most seeds that a search tries. It all but certainly finds a bug that one in 20 exposes."""
+
+RELEASE_KINDS = 7
+"""The length of `swarm.RELEASES`, which can't be imported before the bug has been planted."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Canary:
@@ -49,13 +56,15 @@ class Canary:
     """The name of a function in `canary_scenarios`, or a test's node ID without parameters."""
     violates: tuple[str, ...] = ("test AssertionError",)
     """Glob patterns for `Outcome.cause` (kind and invariant), one of which must match."""
-    seeds: Sequence[int] = (0,)
-    """The seeds to try, in order, until one finds the bug. A test chooses its own."""
+    seed: int = 0
+    """The seed that found the bug most recently, at which the search begins."""
+    seed_step: int = 1
+    """The distance between the seeds to try, for a scenario whose seed also selects a variant."""
 
-
-def first(known: int, tries: int) -> tuple[int, ...]:
-    """Return `tries` seeds: `known` first, then 0, 1, ..."""
-    return (known, *(n for n in range(tries) if n != known))[:tries]
+    @property
+    def seeds(self) -> range:
+        """The seeds to try, in order, until one finds the bug."""
+        return range(self.seed, self.seed + TRIES * self.seed_step, self.seed_step)
 
 
 KV_VIOLATIONS = (
@@ -81,7 +90,6 @@ CANARIES = (
         replacement="if not is_announcement:\n            self._out.send(sender, response)",
         scenario="swarm",
         violates=("safety raft.durability",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="skips-fsync",
@@ -91,7 +99,6 @@ CANARIES = (
         replacement="        await self._file.write([batch], self._offset)\n",
         scenario="swarm",
         violates=("exception n?.CorruptionError", "safety raft.entry_lost", "safety raft.vote_*"),
-        seeds=first(0, 20),
     ),
     Canary(
         name="retries-a-failed-sync",
@@ -106,7 +113,7 @@ CANARIES = (
         ),
         scenario="failing_fsync",
         violates=("exception n?.CorruptionError", "safety raft.entry_lost", "safety raft.vote_*"),
-        seeds=first(2, 20),
+        seed=2,
     ),
     Canary(
         name="ignores-record-checksums",
@@ -119,7 +126,6 @@ CANARIES = (
         replacement="",
         scenario="bit_rot",
         violates=("safety storage.rot",),
-        seeds=first(0, 4),
     ),
     Canary(
         name="loses-vote-on-restart",
@@ -132,7 +138,7 @@ CANARIES = (
         ),
         scenario="swarm",
         violates=("safety raft.vote_changed", "safety raft.voted_twice"),
-        seeds=first(1, 20),
+        seed=1,
     ),
     Canary(
         name="votes-for-older-logs",
@@ -142,7 +148,7 @@ CANARIES = (
         replacement="if may_vote",
         scenario="swarm",
         violates=("safety raft.leader_completeness",),
-        seeds=first(5, 30),
+        seed=5,
     ),
     Canary(
         name="skips-log-consistency-check",
@@ -152,7 +158,7 @@ CANARIES = (
         replacement="if append.previous_index <= log.last_index:",
         scenario="diverging_logs",
         violates=("safety raft.log_matching",),
-        seeds=first(7, 20),
+        seed=7,
     ),
     Canary(
         name="commits-an-old-term-by-counting",
@@ -162,7 +168,6 @@ CANARIES = (
         replacement="return index",
         scenario="figure_8",
         violates=("safety raft.leader_completeness", "safety raft.state_machine_safety"),
-        seeds=first(0, 20),
     ),
     Canary(
         name="waits-until-a-configuration-is-applied",
@@ -174,7 +179,7 @@ CANARIES = (
         ),
         scenario="departing_leaders",
         violates=("liveness leader",),
-        seeds=first(1, 10),
+        seed=1,
     ),
     Canary(
         name="skips-read-index-round",
@@ -184,7 +189,7 @@ CANARIES = (
         replacement="reached = self.round",
         scenario="paused_leader",
         violates=("linearizability real_time",),
-        seeds=first(1, 10),
+        seed=1,
     ),
     Canary(
         name="applies-a-retried-command-again",
@@ -194,7 +199,7 @@ CANARIES = (
         replacement="return self._perform(command, stamp, events)",
         scenario="diverging_logs",
         violates=("safety exactly_once",),
-        seeds=first(1, 20),
+        seed=1,
     ),
     Canary(
         name="reuses-a-fencing-token",
@@ -204,7 +209,6 @@ CANARIES = (
         replacement="pack_position(stamp.epoch, stamp.term)",
         scenario="swarm",
         violates=("safety sync.token",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="grants-two-locks-under-one-token",
@@ -214,7 +218,7 @@ CANARIES = (
         replacement="pack_position(stamp.epoch, stamp.index)",
         scenario="swarm",
         violates=("safety sync.token",),
-        seeds=first(21, 40),
+        seed=21,
     ),
     Canary(
         name="grants-lock-to-cancelled-waiter",
@@ -224,7 +228,7 @@ CANARIES = (
         replacement="            if False:\n",
         scenario="nodes",
         violates=("liveness sync.abandoned",),
-        seeds=first(17, 40),
+        seed=17,
     ),
     Canary(
         name="owner-outlives-its-lease",
@@ -234,7 +238,7 @@ CANARIES = (
         replacement="return sent + ttl * 2.0",
         scenario="isolated_lock_owners",
         violates=("safety sync.lost_after_grant",),
-        seeds=first(9, 20),
+        seed=9,
     ),
     Canary(
         name="renews-leases-only-over-the-direct-link",
@@ -244,7 +248,6 @@ CANARIES = (
         replacement="                pass",
         scenario="broken_link",
         violates=("liveness link.lease",),
-        seeds=first(0, 6),
     ),
     Canary(
         name="never-forwards-a-conditional-write",
@@ -254,7 +257,6 @@ CANARIES = (
         replacement="FORWARDERS = 0",
         scenario="broken_link",
         violates=("liveness link.incr",),
-        seeds=first(0, 6),
     ),
     Canary(
         name="deposed-leader-keeps-sessions-alive",
@@ -264,7 +266,7 @@ CANARIES = (
         replacement="        owner =",
         scenario="deposed_leader",
         violates=("safety sync.lost_after_grant",),
-        seeds=first(11, 30),
+        seed=11,
     ),
     Canary(
         name="reports-unwritten-batches-as-durable",
@@ -277,7 +279,7 @@ CANARIES = (
         ),
         scenario="repeated_crashes",
         violates=("safety storage.entry_lost", "safety storage.vote_lost"),
-        seeds=first(2, 10),
+        seed=2,
     ),
     Canary(
         name="cancels-a-batch-with-its-first-caller",
@@ -427,7 +429,6 @@ CANARIES = (
         replacement="now >= self._started_at + 15.0",
         scenario="rollout",
         violates=("safety rollout.handover",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="is-ready-without-its-replicas",
@@ -437,7 +438,6 @@ CANARIES = (
         replacement="if False:",
         scenario="rollout",
         violates=("safety rollout.ready",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="never-fetches-chunks-referenced-by-snapshot",
@@ -447,7 +447,7 @@ CANARIES = (
         replacement="return True",
         scenario="event_rollout",
         violates=("safety event.missing",),
-        seeds=first(4, 10),
+        seed=4,
     ),
     Canary(
         name="settles-before-replicas-are-in-sync",
@@ -457,7 +457,6 @@ CANARIES = (
         replacement="return True",
         scenario="ring_churn",
         violates=KV_VIOLATIONS,
-        seeds=first(0, 10),
     ),
     Canary(
         name="fills-a-replica-from-one-source",
@@ -467,7 +466,7 @@ CANARIES = (
         replacement="needed = 1",
         scenario="bridged",
         violates=KV_VIOLATIONS,
-        seeds=first(3, 30),
+        seed=3,
     ),
     Canary(
         name="ignores-replica-set-change",
@@ -477,7 +476,7 @@ CANARIES = (
         replacement="elif code & 1024:",
         scenario="ring_churn",
         violates=KV_VIOLATIONS,
-        seeds=first(1, 30),
+        seed=1,
     ),
     Canary(
         name="skips-read-repair",
@@ -487,7 +486,6 @@ CANARIES = (
         replacement="        if True:",
         scenario="ring_churn",
         violates=KV_VIOLATIONS,
-        seeds=first(0, 30),
     ),
     Canary(
         name="chooses-a-version-by-its-own-clock",
@@ -497,7 +495,6 @@ CANARIES = (
         replacement="        if True:\n",
         scenario="ring_churn",
         violates=KV_VIOLATIONS,
-        seeds=first(0, 30),
     ),
     Canary(
         name="writes-again-above-a-newer-version",
@@ -513,7 +510,7 @@ CANARIES = (
         ),
         scenario="raced",
         violates=("linearizability kv.linearizable", "safety kv.no_effect"),
-        seeds=first(2, 10),
+        seed=2,
     ),
     Canary(
         name="decides-alone-while-a-slot-moves",
@@ -563,7 +560,6 @@ CANARIES = (
         replacement="        stored",
         scenario="contended",
         violates=KV_VIOLATIONS,
-        seeds=first(0, 30),
     ),
     Canary(
         name="adds-an-increment-again-after-a-conflict",
@@ -573,7 +569,6 @@ CANARIES = (
         replacement="if True:",
         scenario="contended",
         violates=("safety counter.*",),
-        seeds=first(0, 30),
     ),
     Canary(
         name="writes-two-values-under-one-ballot",
@@ -583,7 +578,6 @@ CANARIES = (
         replacement="",
         scenario="contended",
         violates=("safety kv.provenance", "safety kv.no_effect", *KV_VIOLATIONS),
-        seeds=first(0, 30),
     ),
     Canary(
         name="renews-a-value-under-another-version",
@@ -593,7 +587,6 @@ CANARIES = (
         replacement="value = ballot + value",
         scenario="ring_churn",
         violates=("safety kv.version", "safety kv.provenance"),
-        seeds=first(0, 30),
     ),
     Canary(
         name="ignores-version-mismatch-on-read",
@@ -603,7 +596,6 @@ CANARIES = (
         replacement="elif False:",
         scenario="ring_churn",
         violates=KV_VIOLATIONS,
-        seeds=first(0, 30),
     ),
     Canary(
         name="acks-write-below-quorum",
@@ -613,7 +605,6 @@ CANARIES = (
         replacement="                write.acks_needed = 0\n",
         scenario="ring_churn",
         violates=KV_VIOLATIONS,
-        seeds=first(0, 30),
     ),
     Canary(
         name="reads-only-current-owners-of-joint-slot",
@@ -623,7 +614,7 @@ CANARIES = (
         replacement="        up = self._start_votes(replica_sets[:1])\n",
         scenario="stale_owners",
         violates=KV_VIOLATIONS,
-        seeds=first(2, 30),
+        seed=2,
     ),
     Canary(
         name="deletes-without-tombstone",
@@ -639,7 +630,6 @@ CANARIES = (
         ),
         scenario="ring_churn",
         violates=("safety assertion", *KV_VIOLATIONS),
-        seeds=first(0, 10),
     ),
     Canary(
         name="serves-requests-for-an-earlier-boot",
@@ -649,7 +639,7 @@ CANARIES = (
         replacement="if False:",
         scenario="ring_churn",
         violates=("safety kv.boot", *KV_VIOLATIONS),
-        seeds=first(9, 30),
+        seed=9,
     ),
     Canary(
         name="sends-a-request-that-was-reported-unsent",
@@ -704,7 +694,7 @@ CANARIES = (
         replacement="self._failed |= False",
         scenario="purged",
         violates=KV_VIOLATIONS,
-        seeds=first(3, 30),
+        seed=3,
     ),
     Canary(
         name="keeps-a-value-older-than-a-purged-delete",
@@ -716,7 +706,7 @@ CANARIES = (
         replacement="return False",
         scenario="delayed_writes",
         violates=KV_VIOLATIONS,
-        seeds=first(20, 30),
+        seed=20,
     ),
     Canary(
         name="reports-full-replication-during-a-fill",
@@ -726,7 +716,7 @@ CANARIES = (
         replacement="if owner not in in_sync:",
         scenario="ring_churn",
         violates=("safety kv.all_clear",),
-        seeds=first(9, 10),
+        seed=9,
     ),
     Canary(
         name="reuses-call-ids",
@@ -736,7 +726,6 @@ CANARIES = (
         replacement=("        id = 1\n        while id in self._pending:\n            id += 1\n"),
         scenario="short_timeouts",
         violates=("safety rpc.response", "safety rpc.protocol"),
-        seeds=first(0, 10),
     ),
     Canary(
         name="does-not-refute",
@@ -749,7 +738,6 @@ CANARIES = (
         replacement="        if False:\n            self._state.raise_incarnation(",
         scenario="paused_nodes",
         violates=("liveness members",),
-        seeds=first(0, 20),
     ),
     Canary(
         name="forgets-dead-members-immediately",
@@ -759,7 +747,6 @@ CANARIES = (
         replacement='self._state.timers.set(("forget", entry.node_id), now)',
         scenario="nodes",
         violates=("safety gossip.forgotten",),
-        seeds=first(0, 30),
     ),
     Canary(
         name="probes-in-the-order-of-a-set",
@@ -769,7 +756,6 @@ CANARIES = (
         replacement="self._rotation = [*{*nodes}]\n",
         scenario="nodes",
         violates=("determinism trace",),
-        seeds=first(0, 6),
     ),
     Canary(
         name="ends-a-stream-before-its-items-arrive",
@@ -779,7 +765,6 @@ CANARIES = (
         replacement="            pass\n",
         scenario="streams",
         violates=("safety stream.complete", "safety stream.order"),
-        seeds=first(0, 6),
     ),
     Canary(
         name="resends-a-message-with-an-unknown-outcome",
@@ -789,7 +774,7 @@ CANARIES = (
         replacement="if isinstance(outcome, MicroosError):\n            failed = range(",
         scenario="streams",
         violates=("safety message.once",),
-        seeds=first(9, 12),
+        seed=9,
     ),
     Canary(
         name="commits-offset-while-handler-runs",
@@ -799,7 +784,6 @@ CANARIES = (
         replacement="            if position > partition.listed_until or event.is_running:\n",
         scenario="events",
         violates=("safety event.reported",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="acknowledges-a-failed-attempt-with-its-batch",
@@ -809,7 +793,6 @@ CANARIES = (
         replacement="if not attempt.is_cancelled:",
         scenario="deployed",
         violates=("safety event.reported", "safety event.order"),
-        seeds=first(0, 10),
     ),
     Canary(
         name="partition-falls-in-step-too-early",
@@ -819,7 +802,6 @@ CANARIES = (
         replacement="if partition.position <= self._shared_position:",
         scenario="events",
         violates=("safety event.reported", "safety event.order"),
-        seeds=first(0, 10),
     ),
     Canary(
         name="resigns-while-the-thread-of-a-leader-task-runs",
@@ -829,7 +811,7 @@ CANARIES = (
         replacement="        finally:",
         scenario="deployed",
         violates=("safety sync.leader_task",),
-        seeds=first(6, 10),
+        seed=6,
     ),
     Canary(
         name="renews-leases-while-the-event-loop-is-hung",
@@ -839,7 +821,6 @@ CANARIES = (
         replacement="return live",
         scenario="hung",
         violates=("liveness sync.hung",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="reassigns-partition-before-release",
@@ -849,7 +830,7 @@ CANARIES = (
         replacement="        if True:\n            partition.owner = consumer",
         scenario="events",
         violates=("safety event.overlap", "safety event.order"),
-        seeds=first(2, 20),
+        seed=2,
     ),
     Canary(
         name="removes-events-by-its-own-clock",
@@ -868,7 +849,6 @@ CANARIES = (
         ),
         scenario="short_retention",
         violates=("safety digest",),
-        seeds=first(0, 5),
     ),
     Canary(
         name="stores-duplicate-events",
@@ -878,7 +858,7 @@ CANARIES = (
         replacement="original = None",
         scenario="events",
         violates=("safety event.once",),
-        seeds=first(3, 20),
+        seed=3,
     ),
     Canary(
         name="writes-snapshot-before-referenced-files",
@@ -898,7 +878,6 @@ CANARIES = (
         ),
         scenario="stored_events",
         violates=("safety event.missing", "safety event.reported"),
-        seeds=first(0, 4),
     ),
     Canary(
         name="allows-refresh-token-reuse",
@@ -908,7 +887,6 @@ CANARIES = (
         replacement="        if True:\n",
         scenario="logins",
         violates=("safety auth.refreshed_again",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="caches-revoked-tokens",
@@ -918,7 +896,6 @@ CANARIES = (
         replacement="",
         scenario="logins",
         violates=("safety auth.revoked",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="forgets-revocations-in-snapshots",
@@ -928,7 +905,6 @@ CANARIES = (
         replacement="            revoked=(),\n",
         scenario="logins",
         violates=("safety auth.revoked",),
-        seeds=first(0, 20),
     ),
     Canary(
         name="grants-a-semaphore-above-its-limit",
@@ -938,7 +914,6 @@ CANARIES = (
         replacement="            if len(lock.owners) > limit:\n",
         scenario="shared_locks",
         violates=("safety sync.lost_after_grant",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="shares-a-lock-that-is-held-exclusively",
@@ -948,7 +923,6 @@ CANARIES = (
         replacement="    return max((owner.limit for owner in lock.owners.values()), default=",
         scenario="shared_locks",
         violates=("safety sync.lost_after_grant",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="lets-readers-overtake-a-writer",
@@ -961,7 +935,6 @@ CANARIES = (
         ),
         scenario="shared_locks",
         violates=("safety sync.fifo",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="skips-keys-that-another-owner-has",
@@ -989,7 +962,6 @@ CANARIES = (
         replacement="if False:",
         scenario="impatient",
         violates=("safety update.no_effect",),
-        seeds=first(0, 5),
     ),
     Canary(
         name="evicts-without-tombstone",
@@ -1008,7 +980,6 @@ CANARIES = (
         replacement="if len(revisions) >= 1:",
         scenario="features",
         violates=("safety config.history",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="skips-self-preservation",
@@ -1027,7 +998,7 @@ CANARIES = (
         replacement="self._stop_watching_session = do_nothing",
         scenario="features",
         violates=("safety sync.leader_task",),
-        seeds=first(2, 10),
+        seed=2,
     ),
     Canary(
         name="lets-each-instance-accept-the-shared-rate",
@@ -1037,7 +1008,7 @@ CANARIES = (
         replacement="        interval = 1 / limit.rate\n",
         scenario="features",
         violates=("safety service.rate",),
-        seeds=first(2, 10),
+        seed=2,
     ),
     Canary(
         name="lets-several-callers-load-a-cached-value",
@@ -1047,7 +1018,7 @@ CANARIES = (
         replacement="token, ttl=",
         scenario="features",
         violates=("safety kv.cache",),
-        seeds=first(2, 10),
+        seed=2,
     ),
     Canary(
         name="watch-misses-writes-between-waits",
@@ -1057,7 +1028,6 @@ CANARIES = (
         replacement="        key.waiters += 1\n        key.heads.clear()\n",
         scenario="features",
         violates=("liveness kv.watch",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="near-cache-ignores-leases",
@@ -1067,7 +1037,6 @@ CANARIES = (
         replacement="if lease.until > -inf:",
         scenario="near_cached",
         violates=("safety near_cache.stale",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="near-cache-trusts-any-owner",
@@ -1077,7 +1046,6 @@ CANARIES = (
         replacement="leases_needed = 1",
         scenario="near_cached",
         violates=("safety near_cache.stale",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="writes-an-override-to-the-cluster",
@@ -1087,7 +1055,6 @@ CANARIES = (
         replacement="self._resolver.documents_of(self._path, namespaces)",
         scenario="features",
         violates=("safety config.layers", "safety exactly_once"),
-        seeds=first(0, 10),
     ),
     Canary(
         name="leaves-deletes-out-of-the-history",
@@ -1097,7 +1064,6 @@ CANARIES = (
         replacement="        if predecessor.document:\n            self._add",
         scenario="features",
         violates=("safety config.history",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="ignores-instance-version-changes",
@@ -1107,7 +1073,6 @@ CANARIES = (
         replacement="        elif previous.state != instance.state:\n",
         scenario="features",
         violates=("safety discovery.changes",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="counts-seed-entries-instead-of-nodes",
@@ -1144,7 +1109,7 @@ CANARIES = (
         replacement="pass",
         scenario="features",
         violates=("safety durable.linearizable",),
-        seeds=first(1, 10),
+        seed=1,
     ),
     Canary(
         name="raises-from-a-stale-durable-value",
@@ -1225,7 +1190,6 @@ CANARIES = (
         ),
         scenario="tasks",
         violates=("safety task.cancelled",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="lets-a-cancelled-attempt-run-on",
@@ -1235,7 +1199,6 @@ CANARIES = (
         replacement="pass",
         scenario="tasks",
         violates=("liveness task.stopped",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="releases-tasks-early",
@@ -1245,7 +1208,7 @@ CANARIES = (
         replacement="        if time_of(entry) > time + 1:\n",
         scenario="tasks",
         violates=("safety task.early",),
-        seeds=first(1, 10),
+        seed=1,
     ),
     Canary(
         name="leaves-tasks-beside-idle-workers",
@@ -1255,7 +1218,6 @@ CANARIES = (
         replacement="heappop(order)",
         scenario="tasks",
         violates=("safety task.assignment",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="assigns-tasks-to-a-suspected-worker",
@@ -1265,7 +1227,6 @@ CANARIES = (
         replacement="return True",
         scenario="tasks",
         violates=("safety task.assignment",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="applies-a-cluster-wide-limit-to-each-worker",
@@ -1275,7 +1236,6 @@ CANARIES = (
         replacement="False",
         scenario="tasks",
         violates=("safety task.concurrency",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="lets-an-idle-function-save-up-its-rate",
@@ -1285,7 +1245,6 @@ CANARIES = (
         replacement="turn.rate_time + 1 / rate",
         scenario="tasks",
         violates=("safety task.rate",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="unblocks-a-task-after-its-first-dependency",
@@ -1295,7 +1254,6 @@ CANARIES = (
         replacement="            if True:\n",
         scenario="tasks",
         violates=("safety task.dependency",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="stores-a-step-of-an-earlier-attempt",
@@ -1305,7 +1263,6 @@ CANARIES = (
         replacement="return task",
         scenario="sagas",
         violates=("safety saga.stale",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="stores-a-step-of-a-cancelled-attempt",
@@ -1315,7 +1272,6 @@ CANARIES = (
         replacement="",
         scenario="sagas",
         violates=("safety saga.stale",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="runs-a-stored-step-again",
@@ -1325,7 +1281,6 @@ CANARIES = (
         replacement="if False:",
         scenario="sagas",
         violates=("safety saga.repeated",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="compensates-beside-a-cancelled-attempt",
@@ -1335,7 +1290,6 @@ CANARIES = (
         replacement="self._release_compensations(due_compensations)",
         scenario="sagas",
         violates=("safety saga.early",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="releases-the-oldest-compensation-first",
@@ -1345,7 +1299,6 @@ CANARIES = (
         replacement="keys.append(task.compensations[0].key)",
         scenario="sagas",
         violates=("safety saga.order",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="forgets-the-compensations-of-a-cancelled-attempt",
@@ -1355,7 +1308,6 @@ CANARIES = (
         replacement="pass",
         scenario="sagas",
         violates=("liveness saga.unfinished",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="retries-a-compensated-task",
@@ -1365,7 +1317,6 @@ CANARIES = (
         replacement="return False",
         scenario="sagas",
         violates=("safety saga.changed",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="compensates-a-task-that-has-succeeded",
@@ -1375,7 +1326,6 @@ CANARIES = (
         replacement="due_compensations += tuple(each.key for each in task.compensations[-1:])",
         scenario="sagas",
         violates=("safety saga.needless",),
-        seeds=first(0, 10),
     ),
     Canary(
         name="reports-a-failure-that-was-retried",
@@ -1423,7 +1373,6 @@ CANARIES = (
         replacement="pass",
         scenario="shared_directory",
         violates=("liveness workers.sessions",),
-        seeds=first(0, 4),
     ),
     Canary(
         name="ends-the-agent-between-two-workers",
@@ -1452,7 +1401,6 @@ CANARIES = (
         replacement="if not info.is_detached",
         scenario="shared_directory",
         violates=("safety workers.closed",),
-        seeds=first(0, 4),
     ),
     Canary(
         name="gives-platform-events-an-id-per-node",
@@ -1462,7 +1410,6 @@ CANARIES = (
         replacement='self._add(topic, key, value, f"{id:x}.{self._name}")',
         scenario="platform_events",
         violates=("safety platform.once",),
-        seeds=first(0, 4),
     ),
     Canary(
         name="forgets-platform-events-while-following",
@@ -1472,7 +1419,7 @@ CANARIES = (
         replacement="        self._queue = others if leads else deque()\n",
         scenario="platform_events",
         violates=("liveness platform.missing",),
-        seeds=first(16, 20),
+        seed=16,
     ),
     Canary(
         name="ranks-a-version-at-zero-like-the-others",
@@ -1482,7 +1429,8 @@ CANARIES = (
         replacement="Standing(penalty)",
         scenario="release",
         violates=("liveness release.excluded",),
-        seeds=(3, 10),
+        seed=3,
+        seed_step=RELEASE_KINDS,
     ),
     Canary(
         name="judges-a-canary-without-its-peers",
@@ -1492,7 +1440,8 @@ CANARIES = (
         replacement="own.failure_rate > 0.05",
         scenario="release",
         violates=("liveness release.kept",),
-        seeds=(5, 12),
+        seed=5,
+        seed_step=RELEASE_KINDS,
     ),
     Canary(
         name="gives-up-on-an-undecodable-event-immediately",
@@ -1502,7 +1451,8 @@ CANARIES = (
         replacement="0.0",
         scenario="release",
         violates=("liveness release.event",),
-        seeds=(6, 13),
+        seed=6,
+        seed_step=RELEASE_KINDS,
     ),
     Canary(
         name="never-tries-an-ejected-instance-again",
@@ -1512,7 +1462,8 @@ CANARIES = (
         replacement="probation.trial_at = now + 1000",
         scenario="release",
         violates=("liveness release.restored",),
-        seeds=(1, 8),
+        seed=1,
+        seed_step=RELEASE_KINDS,
     ),
 )
 
@@ -1575,7 +1526,7 @@ def run_seeds(canary: Canary, numbers: Iterable[int], arguments: Sequence[str]) 
         if "::" in canary.scenario:
             # Once pytest runs, its plugins' import hooks would load the module without the bug.
             importlib.import_module(canary.module)
-            outcome = scenarios.run_test(canary.scenario)
+            outcome = scenarios.run_test(canary.scenario, number)
         else:
             outcome = getattr(scenarios, canary.scenario)(number)
         cause, detail = outcome.cause, outcome.detail

@@ -1022,25 +1022,25 @@ class _Failures:
             self.errors.append(call.excinfo.value)
 
 
-def run_test(test: str) -> Outcome:
+def run_test(test: str, number: int) -> Outcome:
     """Run a test, given by its pytest node ID. The cause of a failure is the exception's type.
 
     Raises:
         RuntimeError: The test could not be collected or set up.
     """
     failures = _Failures()
-    options = ["-qx", "--tb=native", "-p", "no:cacheprovider"]
+    options = ["-qx", "--tb=native", "-p", "no:cacheprovider", "--seed", str(number)]
     # pytest would otherwise complain that it's too late to rewrite the assertions in microos.
     options += ["--assert=plain"]
     # Simulations run at the lowest priority, where no limit on real time is long enough.
     options += ["-o", "faulthandler_timeout=0"]
     status = pytest.main([test, *options], plugins=[failures])
     if status == pytest.ExitCode.OK:
-        return Outcome(0)
+        return Outcome(number)
     if not failures.errors:
         raise RuntimeError(f"pytest could not run {test}")
 
     error = failures.errors[0]
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
-    return Outcome(0, f"test {type(error).__name__}", str(error))
+    return Outcome(number, f"test {type(error).__name__}", str(error))

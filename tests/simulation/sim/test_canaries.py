@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.simulation.sim.canaries import CANARIES, ROOT, Canary, in_fresh_process, mutated
+from tests.support.simulator.swarm import RELEASES
 
 COUNT_MIN = 30
 """Minimum number of planted bugs."""
@@ -22,24 +23,24 @@ def for_each_bug() -> pytest.MarkDecorator:
 @pytest.mark.guarantee("how-this-is-tested", "Simulation")
 @pytest.mark.slow
 @pytest.mark.sim
-@pytest.mark.sampled("canary", CANARIES, 13)
 @pytest.mark.system
+@for_each_bug()
 def test_planted_bug_is_found(canary: Canary) -> None:
     found = in_fresh_process(canary)
 
     assert any(fnmatchcase(found["cause"], wanted) for wanted in canary.violates), found
-    if found["number"] != canary.seeds[0]:
+    if found["number"] != canary.seed:
         assert_unmodified_code_passes(canary, found["number"])
 
 
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.prop
-@pytest.mark.sampled("scenario", sorted({canary.scenario for canary in CANARIES}), 13)
 @pytest.mark.system
+@pytest.mark.parametrize("scenario", sorted({canary.scenario for canary in CANARIES}))
 def test_unmodified_code_passes_the_runs_that_find_planted_bugs(scenario: str, scale: int) -> None:
-    """Run one seed of every 13th scenario, or more with SCALE."""
-    found = {canary.seeds[0]: canary for canary in CANARIES if canary.scenario == scenario}
+    """Run one seed of every scenario, or more with SCALE."""
+    found = {canary.seed: canary for canary in CANARIES if canary.scenario == scenario}
 
     for number in sorted(found)[:scale]:
         assert_unmodified_code_passes(found[number], number)
@@ -68,6 +69,12 @@ def test_every_scenario_exists() -> None:
         path = ROOT / (file or "tests/simulation/sim/canary_scenarios.py")
 
         assert f"def {function}(" in path.read_text(encoding="utf-8"), canary.name
+
+
+def test_the_search_for_a_bug_in_releases_stays_with_one_kind_of_release() -> None:
+    steps = {canary.seed_step for canary in CANARIES if canary.scenario == "release"}
+
+    assert steps == {len(RELEASES)}
 
 
 def test_missing_or_repeated_quoted_code_is_an_error() -> None:

@@ -33,21 +33,21 @@ def hash_in_fresh_process(seed: int, hash_seed: str) -> str:
 
 
 @pytest.mark.slow
-def test_trace_hash_does_not_depend_on_the_hash_seed() -> None:
-    here = EchoSimulation(7).run()
+def test_trace_hash_does_not_depend_on_the_hash_seed(seed: int) -> None:
+    here = EchoSimulation(seed).run()
 
-    assert hash_in_fresh_process(7, "1") == here
-    assert hash_in_fresh_process(7, "2") == here
-
-
-@pytest.mark.slow
-def test_different_seeds_give_different_traces() -> None:
-    assert EchoSimulation(1).run() != EchoSimulation(2).run()
+    assert hash_in_fresh_process(seed, "1") == here
+    assert hash_in_fresh_process(seed, "2") == here
 
 
 @pytest.mark.slow
-def test_echo_works_despite_loss_pauses_and_crashes() -> None:
-    echo = EchoSimulation(3)
+def test_different_seeds_give_different_traces(seed: int) -> None:
+    assert EchoSimulation(seed).run() != EchoSimulation(seed + 1).run()
+
+
+@pytest.mark.slow
+def test_echo_works_despite_loss_pauses_and_crashes(seed: int) -> None:
+    echo = EchoSimulation(seed)
 
     echo.run()
 

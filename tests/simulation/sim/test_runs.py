@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from itertools import count
 from pathlib import Path
 
 import msgspec
@@ -31,7 +32,7 @@ def _in_temporary_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 @pytest.mark.sim
 @pytest.mark.prop
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [1000])
+@pytest.mark.seeds(1)
 def test_cores_layer_passes_a_seeded_run(seed: int) -> None:
     verdict = run_seed(seed, size_of(seed), SECONDS, "cores")
 
@@ -45,7 +46,8 @@ def test_cores_layer_passes_a_seeded_run(seed: int) -> None:
 @pytest.mark.sim
 @pytest.mark.prop
 @pytest.mark.slow
-@pytest.mark.parametrize(("seed", "nodes"), [(1000, 3), (1001, 4)])
+@pytest.mark.seeds(1)
+@pytest.mark.parametrize("nodes", [3, 4])
 def test_node_layer_passes_a_seeded_run(seed: int, nodes: int) -> None:
     """If there is a fourth node, it is a client."""
     verdict = run_seed(seed, nodes, SECONDS, "node")
@@ -100,9 +102,9 @@ def test_a_rollout_gated_only_by_readiness_loses_nothing(seed: int) -> None:
 
 @pytest.mark.sim
 @pytest.mark.slow
-@pytest.mark.parametrize(("seed", "nodes"), [(1000, 3)])
-def test_streams_layer_passes_a_seeded_run(seed: int, nodes: int) -> None:
-    verdict = run_seed(seed, nodes, SECONDS, "streams")
+@pytest.mark.seeds(1)
+def test_streams_layer_passes_a_seeded_run(seed: int) -> None:
+    verdict = run_seed(seed, 3, SECONDS, "streams")
 
     assert verdict.failure is None, verdict
     assert min(verdict.counts["stream.ok"], verdict.counts["message.received"]) > 50
@@ -111,14 +113,16 @@ def test_streams_layer_passes_a_seeded_run(seed: int, nodes: int) -> None:
 @pytest.mark.sim
 @pytest.mark.slow
 @pytest.mark.parametrize(("layer", "seconds"), [("cores", SECONDS)])
-def test_run_replays_in_another_process_with_another_hash_seed(layer: str, seconds: int) -> None:
-    here = run_seed(5, 3, seconds, layer).trace_hash
+def test_run_replays_in_another_process_with_another_hash_seed(
+    seed: int, layer: str, seconds: int
+) -> None:
+    here = run_seed(seed, 3, seconds, layer).trace_hash
     command = [
         sys.executable,
         "-m",
         "tests.simulation.sim",
         "--seed",
-        "5",
+        str(seed),
         "--nodes",
         "3",
         "--trace-hash",
@@ -138,10 +142,10 @@ def test_run_replays_in_another_process_with_another_hash_seed(layer: str, secon
 
 @pytest.mark.sim
 @pytest.mark.slow
-def test_plan_of_all_applied_faults_replays_a_run_with_triggers() -> None:
+def test_plan_of_all_applied_faults_replays_a_run_with_triggers(seed: int) -> None:
     """Run a simulation with triggered crashes, then replay all of its faults as a plan."""
-    for seed in range(100):
-        config, plan = draw(seed, 3, SECONDS, "cores")
+    for candidate in count(seed):
+        config, plan = draw(candidate, 3, SECONDS, "cores")
         if config.triggers_ppm:
             break
     config.triggers_ppm = 30_000
@@ -169,11 +173,13 @@ def break_durability(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.sim
 @pytest.mark.slow
 def test_failed_run_writes_a_plan_file_that_reproduces_it(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    seed: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     break_durability(monkeypatch)
 
-    code = main(["--seed", "3", "--layer", "cores", "--nodes", "3", "--seconds", str(SECONDS)])
+    code = main(
+        ["--seed", str(seed), "--layer", "cores", "--nodes", "3", "--seconds", str(SECONDS)]
+    )
     line = capsys.readouterr().err.splitlines()[-1]
     file = load(Path(line.rpartition(" ")[2]))
     again = main(["--plan", line.rpartition(" ")[2]])
@@ -181,19 +187,19 @@ def test_failed_run_writes_a_plan_file_that_reproduces_it(
     assert code == again == 10
     assert (file.kind, file.invariant) == ("safety", "raft.durability")
     assert file.columns
-    assert line == "python -m tests.simulation.sim --plan sim-failures/safety-cores-3.json"
+    assert line == f"python -m tests.simulation.sim --plan sim-failures/safety-cores-{seed}.json"
 
 
 @pytest.mark.sim
 @pytest.mark.slow
 def test_interrupted_seed_batch_resumes_where_it_stopped(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    seed: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(os, "cpu_count", lambda: 1)
 
-    assert seed_runner.run_seeds(range(1), 3, 12, "cores") == 0
+    assert seed_runner.run_seeds(range(seed, seed + 1), 3, 12, "cores") == 0
     capsys.readouterr()
-    assert seed_runner.run_seeds(range(2), 3, 12, "cores") == 0
+    assert seed_runner.run_seeds(range(seed, seed + 2), 3, 12, "cores") == 0
 
     output = capsys.readouterr().out
     assert "1 of 2 seeds have a verdict already" in output

@@ -15,7 +15,7 @@ from tests.support.simulator.scenario import Cluster, run_cluster
 SETTINGS = Settings.local(secret="A" * 43 + "=")
 
 
-def run(scenario: Callable[[Node, Node, Cluster], Awaitable[None]], seed: int) -> None:
+def run(scenario: Callable[[Node, Node, Cluster], Awaitable[None]]) -> None:
     """Run a scenario with one `orders` node and one `billing` node."""
 
     async def main(cluster: Cluster) -> None:
@@ -24,7 +24,7 @@ def run(scenario: Callable[[Node, Node, Cluster], Awaitable[None]], seed: int) -
         await scenario(cluster[0], cluster[1], cluster)
 
     names = ["orders", "billing"]
-    run_cluster(main, 2, seed=seed, settings=SETTINGS, services=lambda i: [Service(names[i])])
+    run_cluster(main, 2, settings=SETTINGS, services=lambda i: [Service(names[i])])
 
 
 async def rejected(attempt: Awaitable[Any]) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 import microos
 from tests.support.scenarios.admission import is_ready
+from tests.support.seeds import current_seed
 from tests.support.simulator.scenario import Cluster
 from tests.support.tuning import tune
 
@@ -33,7 +34,7 @@ def system(role: str) -> Any:
 
 
 async def fill_config(cluster: Cluster) -> None:
-    random = Random(0)
+    random = Random(current_seed())
     for number in range(DOCUMENTS):
         await cluster[0].config.set(f"doc{number}.text", random.randbytes(DOCUMENT_SIZE // 2).hex())
 

@@ -23,6 +23,7 @@ from microos.testing._sim.cluster import SCENARIO_TIMEOUT
 from microos.testing._sim.machine import PORT
 from microos.testing._sim.memory_network import Bottleneck, MemoryHost
 from microos.testing._sim.network import FaultProfile
+from tests.support.seeds import current_seed
 from tests.support.simulator.checkers.cluster import ClusterChecks, ObservedEvent
 from tests.support.simulator.packets import Captured, kinds_in
 from tests.support.simulator.rings import sharing_placement
@@ -48,11 +49,14 @@ class Cluster(simulated.Cluster):
     """A simulated cluster that fails its scenario when a node breaks an invariant.
 
     Args:
+        seed: Defaults to the seed of the running test.
         data_paths: Whether calls and store operations use a data path, as they do under asyncio.
     """
 
-    def __init__(self, nodes: int, *, data_paths: bool = False, **options: Any) -> None:
-        super().__init__(nodes, **options)
+    def __init__(
+        self, nodes: int, *, seed: int | None = None, data_paths: bool = False, **options: Any
+    ) -> None:
+        super().__init__(nodes, seed=current_seed() if seed is None else seed, **options)
         for machine in self._machines:
             machine.has_data_path = data_paths
         self.sim, self.machines, self.departed = self._sim, self._machines, self._departed
@@ -161,7 +165,7 @@ def run_cluster(
     scenario: Callable[[Cluster], Awaitable[None]],
     nodes: int = 5,
     *,
-    seed: int = 0,
+    seed: int | None = None,
     settings: Settings | None = None,
     seeds: int = 3,
     fault_profile: FaultProfile | None = None,

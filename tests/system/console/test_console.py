@@ -162,6 +162,7 @@ def test_new_log_lines_appear_without_a_gap(console: Console) -> None:
     assert numbers == list(range(numbers[0], numbers[-1] - 1, -10))  # Every tenth order is logged.
 
 
+@pytest.mark.gate
 def test_a_trace_a_key_and_a_record_show_their_details(console: Console) -> None:
     page = console.page
     show(page, "traces")
@@ -238,6 +239,7 @@ def test_the_keyboard_reaches_everything(console: Console) -> None:
     assert "customer-59" in reached
 
 
+@pytest.mark.gate
 def test_an_account_changes_the_config_and_calls_an_endpoint(console: Console) -> None:
     node, page = console.node, console.page
     node.auth.accounts.create("ann", secret="correct horse", scopes=["microos:admin"], user=True)

@@ -1,6 +1,6 @@
 """Real processes behind firewalls, NAT and DNS, as `docs/operations/networking.md` describes them.
 
-Each scenario runs in a sample of the topologies, and in all of them with `--scale 3`.
+Each scenario runs in a sample of the topologies, and in all of them with `--scale 2`.
 """
 
 from __future__ import annotations

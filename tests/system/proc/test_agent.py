@@ -163,6 +163,7 @@ def shop(tmp_path: Path) -> Iterator[Shop]:
 
 @pytest.mark.guarantee("several-workers", "The agent")
 @pytest.mark.parametrize("host", HOSTS)
+@pytest.mark.gate
 def test_keys_and_tasks_outlive_a_reload_and_a_stop_waits_for_them(shop: Shop, host: str) -> None:
     server = shop.open(f"{uwsgi()} {HOSTS[host]}" if host == "uWSGI" else HOSTS[host])
     workers = shop.wait_ready(1 if host == "daphne" else 2)

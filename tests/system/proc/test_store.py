@@ -15,7 +15,7 @@ import pytest
 
 import microos.blocking
 from microos.testing import processes
-from tests.support.processes import TIMEOUT, eventually, free_port
+from tests.support.processes import TIMEOUT, eventually, free_port, persistently
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
@@ -146,6 +146,30 @@ def read(node: StoreNode, keys: list[str]) -> list[object] | None:
     """Return the values of the keys, or None if a read failed."""
     found: list[object] = node.ask("get", keys)
     return None if any(isinstance(value, str) for value in found) else found
+
+
+@pytest.mark.gate
+def test_three_daemons_keep_serving_all_data_when_their_leader_is_killed() -> None:
+    stock = {f"item {number}": number for number in range(100)}
+    with (
+        processes(3) as daemons,
+        microos.blocking.open(seeds=daemons.seeds, client=True) as node,
+    ):
+        node.wait_ready(TIMEOUT)
+        buckets = [node.kv.bucket("in-memory", int), node.kv.bucket("durable", int, durable=True)]
+        for bucket in buckets:
+            bucket.put_many(stock, timeout=TIMEOUT)
+        leader = daemons.leader()
+
+        leader.kill()
+
+        for bucket in buckets:
+            # A write that was on its way to the leader is uncertain, but is safe to repeat.
+            persistently(partial(bucket.put, "new item", 1), "a write succeeds")
+            found = bucket.get_many([*stock, "new item"], timeout=TIMEOUT)
+            assert found == {**stock, "new item": 1}
+        leader.start()
+        daemons.wait_until_formed()
 
 
 def test_the_command_line_uses_a_durable_bucket_after_a_kill() -> None:

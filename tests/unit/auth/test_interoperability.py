@@ -54,7 +54,7 @@ def with_jsonwebtoken(token: str, keys: dict[str, Any]) -> Any:
 )
 def test_a_library_verifies_a_token(verify: Callable[[str, dict[str, Any]], Any]) -> None:
     issuer = Issuer()
-    issuer.add_key(seed=1)
+    issuer.add_key(1)
     issuer.now = time.time()
     token = issuer.token(audience=["orders"])
 

@@ -83,7 +83,7 @@ def test_verifying_a_token_or_calling_with_it_costs_no_frames(frames: Counter[st
         await b.auth.verify(unseen.access_token)
         assert frames.total() == 0
 
-    run_cluster(scenario, 2, seed=1, settings=SETTINGS, services=services)
+    run_cluster(scenario, 2, settings=SETTINGS, services=services)
 
 
 def test_an_unknown_name_costs_a_hash_just_as_a_wrong_secret_does(hashes: list[str]) -> None:
@@ -96,7 +96,7 @@ def test_an_unknown_name_costs_a_hash_just_as_a_wrong_secret_does(hashes: list[s
             assert await reasons(partial(auth.issue, name, wrong)) == ["invalid_client"]
             assert wrong in hashes
 
-    run_cluster(scenario, 1, seed=1, settings=SETTINGS)
+    run_cluster(scenario, 1, settings=SETTINGS)
 
 
 def test_concurrent_calls_share_one_renewal_of_the_services_token(hashes: list[str]) -> None:
@@ -117,7 +117,7 @@ def test_concurrent_calls_share_one_renewal_of_the_services_token(hashes: list[s
         assert await reasons(*[call] * 100) == [""] * 100
         assert hashes == [secret]
 
-    run_cluster(scenario, 3, seed=3, settings=SETTINGS, services=services, first=2, seeds=2)
+    run_cluster(scenario, 3, settings=SETTINGS, services=services, first=2, seeds=2)
 
 
 def test_no_token_is_issued_for_a_secret_that_is_replaced_concurrently(
@@ -138,7 +138,7 @@ def test_no_token_is_issued_for_a_secret_that_is_replaced_concurrently(
 
         assert await reasons(lambda: node.auth.issue("billing", secret)) == ["invalid_client"]
 
-    run_cluster(scenario, 1, seed=6, settings=SETTINGS)
+    run_cluster(scenario, 1, settings=SETTINGS)
 
 
 def test_a_new_node_makes_no_access_decision_before_it_has_the_policy() -> None:
@@ -155,7 +155,7 @@ def test_a_new_node_makes_no_access_decision_before_it_has_the_policy() -> None:
         with pytest.raises(UnauthorizedError):
             await node.auth.policy._access.admit("s2.plain", "s0", "", scope=None, public=False)
 
-    run_cluster(scenario, 3, seed=5, settings=SETTINGS, services=services, first=2, seeds=2)
+    run_cluster(scenario, 3, settings=SETTINGS, services=services, first=2, seeds=2)
 
 
 def test_a_running_stream_ends_when_its_token_is_revoked() -> None:
@@ -175,7 +175,7 @@ def test_a_running_stream_ends_when_its_token_is_revoked() -> None:
                         assert cluster.now - revoked < 1.0
         assert not b._kernel.access.streams
 
-    run_cluster(scenario, 2, seed=6, settings=SETTINGS, services=services)
+    run_cluster(scenario, 2, settings=SETTINGS, services=services)
 
 
 def test_a_call_succeeds_when_the_callee_has_lost_the_token() -> None:
@@ -191,7 +191,7 @@ def test_a_call_succeeds_when_the_callee_has_lost_the_token() -> None:
             peer.connection._received_tokens.clear()
             assert await a.call(FOLLOW[1], []) == [("ann", "s0")]
 
-    run_cluster(scenario, 2, seed=12, settings=SETTINGS, services=services)
+    run_cluster(scenario, 2, settings=SETTINGS, services=services)
 
 
 def test_a_partitioned_node_issues_tokens_for_a_limited_time(
@@ -230,4 +230,4 @@ def test_a_partitioned_node_issues_tokens_for_a_limited_time(
         with pytest.raises(ConflictError):
             await c.auth.accounts.create("billing")
 
-    run_cluster(scenario, 3, seed=4, settings=SETTINGS)
+    run_cluster(scenario, 3, settings=SETTINGS)

@@ -21,4 +21,4 @@ def test_a_steady_trickle_of_forged_tokens_causes_one_record_per_interval() -> N
 
         assert [record.action for record in auth.audit()].count("reject token") == 1
 
-    run_cluster(scenario, 1, seed=1)
+    run_cluster(scenario, 1)

@@ -79,7 +79,7 @@ def test_every_route_limits_guesses_but_accepts_a_generated_secret(
             assert await attempts(ann, PASSWORD) == {"ok": 1}
             await cluster.sleep(FAILURE_BURST * FAILURE_INTERVAL)
 
-    run_cluster(scenario, 1, seed=1, settings=SETTINGS)
+    run_cluster(scenario, 1, settings=SETTINGS)
 
 
 @pytest.mark.slow
@@ -103,7 +103,7 @@ def test_trivial_secrets_are_rejected_on_every_route() -> None:
         with pytest.raises(ValueError, match="too easy to guess"):
             await routes[0](secret="")
 
-    run_cluster(scenario, 1, seed=1, settings=SETTINGS)
+    run_cluster(scenario, 1, settings=SETTINGS)
 
 
 def guess(limiter: GuessLimiter, attempts: Iterable[tuple[str, str | None]], now: float = 0) -> int:

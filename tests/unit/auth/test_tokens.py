@@ -51,7 +51,7 @@ def unsigned(issuer: Issuer) -> str:
 
 def with_own_key(issuer: Issuer) -> str:
     """Return a token that embeds its own signing key in the header."""
-    stranger = Issuer(seed=7)
+    stranger = Issuer(key_number=7)
     return stranger.signed({"kid": issuer.key.id, "jwk": _jwk(stranger.key.public)})
 
 
@@ -59,7 +59,7 @@ INVALID: dict[str, tuple[str, Callable[[Issuer], str]]] = {
     "alg none": ("not signed by this cluster", unsigned),
     "alg HMAC with the public key": ("not signed by this cluster", with_hmac),
     "key in the header": ("not signed by this cluster", with_own_key),
-    "unknown kid": ("unknown or expired key", lambda issuer: Issuer(seed=7).token()),
+    "unknown kid": ("unknown or expired key", lambda issuer: Issuer(key_number=7).token()),
     "ID token": ("not an access token", lambda issuer: issuer.signed({"typ": "JWT"})),
     "other issuer": ("this cluster is", lambda issuer: issuer.signed(iss="shop:02")),
     "other cluster": ("this cluster is", lambda issuer: issuer.signed(cluster="shop:02")),
@@ -71,7 +71,10 @@ INVALID: dict[str, tuple[str, Callable[[Issuer], str]]] = {
     "deleted account": ("modified or deleted", lambda issuer: issuer.signed(sub="bob", rev=-1)),
     "unknown account": ("modified or deleted", lambda issuer: issuer.signed(sub="bob", rev=9)),
     "unknown client": ("modified or deleted", lambda issuer: issuer.signed(client_id="bob")),
-    "key of another cluster": ("this cluster is", lambda _: Issuer(seed=7).signed(iss="shop:02")),
+    "key of another cluster": (
+        "this cluster is",
+        lambda _: Issuer(key_number=7).signed(iss="shop:02"),
+    ),
     "too long": ("maximum size of 8192 bytes", lambda issuer: issuer.token() + "A" * 8192),
 }
 

@@ -31,4 +31,4 @@ def test_equal_documents_have_the_same_checksum_and_reading_them_again_emits_not
         # The initial state and the one real change.
         assert [len(follower.seen) for follower in followers] == [2] * 3
 
-    run_cluster(scenario, 3, seed=6)
+    run_cluster(scenario, 3)

@@ -38,4 +38,4 @@ def test_the_disk_stays_bounded_and_a_new_node_catches_up_after_many_changes() -
         print(f"a new node catches up in {took:.2f} s (budget: 5 s)")
         assert took < 50.0
 
-    run_cluster(scenario, 2, seed=9)
+    run_cluster(scenario, 2)

@@ -33,6 +33,6 @@ def test_a_burst_of_updates_takes_less_than_a_second() -> None:
         assert state.value == {"rate": 190, "burst": 7}
         assert state.version < 30
 
-    run_cluster(scenario, 3, seed=1)
+    run_cluster(scenario, 3)
 
     assert sorted(results) == list(range(1, 191))

@@ -78,9 +78,9 @@ def mariadb() -> Iterator[str]:
         yield server.url
 
 
-def real(server: Callable[[], AbstractContextManager[str]]) -> Any:
+def real(server: Callable[[], AbstractContextManager[str]], *more: pytest.MarkDecorator) -> Any:
     """Mark a server's tests so that they all run in the same worker process."""
-    marks = (pytest.mark.srv, pytest.mark.xdist_group(f"backend-{server.__name__}"))
+    marks = (pytest.mark.srv, pytest.mark.xdist_group(f"backend-{server.__name__}"), *more)
     return pytest.param(server, marks=marks)
 
 
@@ -91,7 +91,7 @@ def shared(name: str) -> Any:
 
 
 SERVERS = [
-    *(sqlite, memory, third_party, real(postgresql), real(mariadb)),
+    *(sqlite, memory, third_party, real(postgresql, pytest.mark.gate), real(mariadb)),
     *(shared("cassandra"), shared("opensearch"), shared("elasticsearch")),
 ]
 

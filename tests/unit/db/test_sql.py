@@ -309,7 +309,7 @@ def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outa
         assert [text for text in told if "/pw" in text or "%2Fpw" in text] == []
 
     settings = Settings.local(secret=format_key(bytes(32)))
-    run_cluster(scenario, 3, seed=1, settings=settings, within=300.0)
+    run_cluster(scenario, 3, settings=settings, within=300.0)
 
     # None of the nodes has shut down gracefully.
     assert {each._is_closed for each in backends} == {True}

@@ -29,6 +29,7 @@ from microos.gossip.messages import (
 )
 from microos.gossip.outbox import DialRequest, GossipEffects
 from microos.settings import GossipSettings
+from tests.support.seeds import current_seed
 
 N = TypeVar("N")
 WALL_MS = 1_700_000_000_000
@@ -60,9 +61,9 @@ class Simulation:
     """All processes, the network between them, and the virtual clock."""
 
     def __init__(
-        self, seed: int = 0, *, settings: GossipSettings | None = None, loss: float = 0.0
+        self, seed: int | None = None, *, settings: GossipSettings | None = None, loss: float = 0.0
     ) -> None:
-        self.seed = seed
+        self.seed = current_seed() if seed is None else seed
         self.settings = settings or GossipSettings()
         self.loss = loss
         self.jitter = 0.0015
@@ -70,7 +71,7 @@ class Simulation:
         self.now = 0.0
         self.checked = True
         self.processes: dict[NodeId, Process] = {}
-        self._random = random.Random(f"world/{seed}")
+        self._random = random.Random(f"world/{self.seed}")
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
         self._number = count()
         self._boots = count(1)

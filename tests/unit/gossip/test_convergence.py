@@ -21,7 +21,7 @@ GOSSIP_SPREAD = 8 * 0.2
 """Seconds for gossip to reach 50 nodes: ceil(log2(n) + 2) gossip intervals."""
 
 
-def ready(size: int, *, seed: int = 1, seeds: int = 1, loss: float = 0.0) -> Simulation:
+def ready(size: int, *, seed: int | None = None, seeds: int = 1, loss: float = 0.0) -> Simulation:
     sim = Simulation(seed, loss=loss)
     sim.checked = size <= 10
     sim.cluster(size, seeds=seeds)
@@ -32,7 +32,7 @@ def ready(size: int, *, seed: int = 1, seeds: int = 1, loss: float = 0.0) -> Sim
 @pytest.mark.sim
 @pytest.mark.parametrize("size", [2, 3, 5, 50])
 def test_nodes_started_together_find_each_other(size: int) -> None:
-    sim = Simulation(1)
+    sim = Simulation()
     sim.checked = size <= 10
 
     sim.cluster(size)
@@ -65,7 +65,7 @@ def _all_hold(sim: Simulation, owner: Process, body: bytes) -> bool:
 
 @pytest.mark.sim
 def test_join_exchanges_records_in_both_directions() -> None:
-    sim = Simulation(1)
+    sim = Simulation()
     one, other = sim.start(0), sim.start(1)
     sim.do(one, lambda core, now: core.announce(b"early", now))
     sim.do(other, lambda core, now: core.announce(b"also early", now))
@@ -217,7 +217,7 @@ def test_suspicions_of_a_partitioned_node_clear_soon_after_healing(cut: float, s
 @pytest.mark.sim
 @pytest.mark.parametrize("cut", [8.0, 12.0])
 def test_node_never_loses_members_of_its_own_side(cut: float) -> None:
-    sim = ready(40, seed=2)
+    sim = ready(40)
     sides = sim.running[::2], sim.running[1::2]
     sim.split(*sides)
     sim.run(cut)
@@ -410,7 +410,7 @@ def assert_no_tombstone_circulates(sim: Simulation) -> None:
 def test_tombstone_that_a_new_member_receives_just_before_it_expires_dies_out(
     remaining: float,
 ) -> None:
-    sim = Simulation(1, settings=GossipSettings(reconnect_timeout=20.0))
+    sim = Simulation(settings=GossipSettings(reconnect_timeout=20.0))
     sim.cluster(5)
     recycle(sim, ["worker"])
 

@@ -51,7 +51,7 @@ def test_swim_4_2_order_of_updates(held: int, received: int) -> None:
 
 
 def test_swim_4_2_only_the_member_itself_raises_its_incarnation() -> None:
-    sim = Simulation(3)
+    sim = Simulation()
     nodes = sim.cluster(5)
     sim.run(5.0)
     before = {member.node_id: member.incarnation for member in nodes[0].core.members()}
@@ -65,7 +65,7 @@ def test_swim_4_2_only_the_member_itself_raises_its_incarnation() -> None:
 
 @pytest.mark.slow
 def test_swim_3_1_indirect_probes_reach_a_member_behind_one_broken_path() -> None:
-    sim = Simulation(4)
+    sim = Simulation()
     nodes = sim.cluster(6)
     sim.run(5.0)
 
@@ -86,7 +86,7 @@ def test_lifeguard_suspicion_timeout_decays_logarithmically() -> None:
 
 
 def test_lifeguard_slow_member_raises_its_own_score() -> None:
-    sim = Simulation(5)
+    sim = Simulation()
     nodes = sim.cluster(6)
     sim.run(5.0)
 

@@ -88,4 +88,4 @@ def test_no_dictionary_grows_with_nodes_that_have_left() -> None:
                 kept = [key for key in found if key in departed]
                 assert not kept, f"node{way} keeps {len(kept)} of {len(departed) // 2}"
 
-    run_cluster(scenario, 3, seed=1, settings=SETTINGS, services=Work(0, 1, 2), first=2, seeds=2)
+    run_cluster(scenario, 3, settings=SETTINGS, services=Work(0, 1, 2), first=2, seeds=2)

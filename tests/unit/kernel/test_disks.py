@@ -48,7 +48,7 @@ def test_config_writes_do_not_permanently_fill_a_disk(snapshot_after_bytes: int)
         assert cluster[small].statistics().storage == "ok"
 
     settings = settings_with(snapshot_after_bytes=snapshot_after_bytes)
-    run_cluster(scenario, 3, seed=1, settings=settings)
+    run_cluster(scenario, 3, settings=settings)
 
 
 def test_events_with_a_size_limit_do_not_permanently_fill_a_disk() -> None:
@@ -64,7 +64,7 @@ def test_events_with_a_size_limit_do_not_permanently_fill_a_disk() -> None:
         await cluster.wait_until(lambda: cluster[0].statistics().storage == "ok", 30.0)
         await topic.publish(b"last")
 
-    run_cluster(scenario, 1, seed=1)
+    run_cluster(scenario, 1)
 
 
 def test_space_is_freed_soon_after_event_retention_is_reduced() -> None:
@@ -98,7 +98,7 @@ def test_space_is_freed_soon_after_event_retention_is_reduced() -> None:
         await cluster.wait_until(lambda: max(files()) <= 1, 5.0, "the old files were deleted")
         assert failed
 
-    run_cluster(scenario, 3, seed=1, settings=settings_with(snapshot_after_bytes=5 * MIB))
+    run_cluster(scenario, 3, settings=settings_with(snapshot_after_bytes=5 * MIB))
 
 
 def test_events_are_rejected_before_the_disk_runs_out_of_space_for_config_and_locks() -> None:
@@ -123,7 +123,7 @@ def test_events_are_rejected_before_the_disk_runs_out_of_space_for_config_and_lo
         await cluster.sleep(30.0)
         await topic.publish(b"last")
 
-    run_cluster(scenario, 3, seed=5)
+    run_cluster(scenario, 3)
 
 
 def test_voters_may_fail_does_not_count_a_voter_with_a_full_disk() -> None:
@@ -146,7 +146,7 @@ def test_voters_may_fail_does_not_count_a_voter_with_a_full_disk() -> None:
         memory_disk.full = False
         await cluster.wait_until(lambda: other.statistics().voters_may_fail == 1, 5.0, "one may")
 
-    run_cluster(scenario, 3, seed=4)
+    run_cluster(scenario, 3)
 
 
 def test_a_failed_snapshot_is_reported_and_retried() -> None:
@@ -177,7 +177,7 @@ def test_a_failed_snapshot_is_reported_and_retried() -> None:
             lambda: snapshots(cluster, 0) != before, 10.0, "a newer snapshot was written"
         )
 
-    run_cluster(scenario, 3, seed=2, settings=settings_with(snapshot_after_entries=20))
+    run_cluster(scenario, 3, settings=settings_with(snapshot_after_entries=20))
 
 
 # Slow disks.
@@ -206,7 +206,7 @@ def test_a_group_on_slow_disks_keeps_its_leader_and_replaces_a_dead_one(
         cluster.crash(leader, silent=True)
         await cluster[(leader + 1) % 5].config.set("counter", 2, timeout=20.0)
 
-    run_cluster(scenario, 5, seed=3)
+    run_cluster(scenario, 5)
 
 
 def test_a_leader_whose_disk_alone_becomes_slow_hands_over() -> None:
@@ -221,4 +221,4 @@ def test_a_leader_whose_disk_alone_becomes_slow_hands_over() -> None:
             lambda: other.statistics().leader not in ("", f"n{slow}"), 5.0, "another leads"
         )
 
-    run_cluster(scenario, 3, seed=4)
+    run_cluster(scenario, 3)

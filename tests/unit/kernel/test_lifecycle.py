@@ -74,7 +74,7 @@ def test_other_tasks_run_while_a_node_applies_a_long_log(monkeypatch: pytest.Mon
         cluster.heal()
         await cluster.wait_until(lambda: cluster[2].config.read("document").version == 50, 30.0)
 
-    run_cluster(scenario, 3, seed=5, settings=settings_with(apply_bytes_max=1000))
+    run_cluster(scenario, 3, settings=settings_with(apply_bytes_max=1000))
     assert max(turns.values()) == 1
 
 
@@ -164,7 +164,7 @@ def test_a_node_restarts_from_a_snapshot_and_a_short_log() -> None:
         names = cluster.machines[0].memory_disk.seen()
         assert sum(name.startswith("snap-") for name in names) == 1
 
-    run_cluster(scenario, 3, seed=5, settings=settings_with(**SHORT_LOG))
+    run_cluster(scenario, 3, settings=settings_with(**SHORT_LOG))
 
 
 def test_a_snapshot_is_retried_later_if_the_disk_is_full() -> None:
@@ -191,7 +191,7 @@ def test_a_snapshot_is_retried_later_if_the_disk_is_full() -> None:
         await cluster[lagging].config.set("counter", 120)
         assert [n for n in cluster.notes if isinstance(n.what, SnapshotRestored)]
 
-    run_cluster(scenario, 3, seed=6, settings=settings_with(**SHORT_LOG))
+    run_cluster(scenario, 3, settings=settings_with(**SHORT_LOG))
 
 
 # Disk failures.
@@ -236,7 +236,7 @@ def test_a_corrupt_log_is_set_aside_and_the_node_returns_under_a_new_id() -> Non
         assert (await cluster[victim].config.read_latest("counter")).value == 29
         assert cluster[victim].statistics().reason == ""
 
-    run_cluster(scenario, 3, seed=7, settings=settings_with(dead_after=5.0))
+    run_cluster(scenario, 3, settings=settings_with(dead_after=5.0))
 
 
 def test_a_node_starts_despite_a_corrupt_member_file() -> None:
@@ -253,7 +253,7 @@ def test_a_node_starts_despite_a_corrupt_member_file() -> None:
 
         assert cluster[1].statistics().counters["members.file_unreadable"] == 1
 
-    run_cluster(scenario, 3, seed=19)
+    run_cluster(scenario, 3)
 
 
 @pytest.mark.guarantee("config-and-locks", "Disk failures")
@@ -292,7 +292,7 @@ def test_a_full_disk_rejects_writes_keeps_reading_and_recovers() -> None:
             assert (await node.config.read_latest("ledger")).value == "after"
         assert not [n for n in cluster.notes if is_logged(n.what, "node.storage_failed")]
 
-    run_cluster(scenario, 3, seed=8)
+    run_cluster(scenario, 3)
 
 
 @pytest.mark.guarantee("config-and-locks", "Disk failures")
@@ -321,7 +321,7 @@ def test_a_member_whose_disk_fails_rejects_writes_and_resumes_by_itself(leads: b
         assert (await cluster[victim].config.read_latest("ledger")).value == 3
         await cluster[victim].config.set("ledger", 4)
 
-    run_cluster(scenario, 3, seed=9)
+    run_cluster(scenario, 3)
 
 
 # Foreign clusters.
@@ -342,7 +342,7 @@ def test_a_node_with_another_label_never_joins_and_both_sides_count_it() -> None
         reported = [n for n in cluster.notes if isinstance(n.what, ForeignTraffic) and n.node < 3]
         assert 0 < len(reported) <= 3
 
-    run_cluster(scenario, 4, seed=10, first=3)
+    run_cluster(scenario, 4, first=3)
 
 
 def test_two_clusters_bootstrapped_separately_never_merge() -> None:
@@ -374,7 +374,7 @@ def test_two_clusters_bootstrapped_separately_never_merge() -> None:
         assert len({node.statistics().cluster for node in cluster.nodes}) == 2
         assert all(cluster[n].statistics().counters["links.rejected"] > 0 for n in (2, 5))
 
-    run_cluster(scenario, 6, seed=11, seeds=6, first=0)
+    run_cluster(scenario, 6, seeds=6, first=0)
 
 
 # Leaving.
@@ -434,7 +434,7 @@ def test_a_node_that_stops_hands_its_keys_to_one_that_has_just_joined(seed: int)
         await cluster.wait_until(
             lambda: cluster[0].statistics().members_alive == 2, 10.0, "the second node joined"
         )
-        await cluster.sleep(0.5 * seed)
+        await cluster.sleep(0.5 * (seed % 8))
         await cluster.stop(0)
 
         carts = cluster[1].kv.bucket("carts", int)
@@ -464,7 +464,7 @@ def test_a_voter_that_leaves_is_replaced_immediately() -> None:
         survivor = next(n for n in rest if n != crashed)
         await cluster[survivor].config.set("ledger", 1, timeout=20.0)
 
-    run_cluster(scenario, 5, seed=12, settings=settings_with(voters=3))
+    run_cluster(scenario, 5, settings=settings_with(voters=3))
 
 
 @pytest.mark.parametrize("fails", [False, True], ids=["cancelled", "failed"])
@@ -511,7 +511,7 @@ def test_exiting_the_block_leaves_the_cluster_unless_a_node_task_has_failed(
             f"the others hold it to be {state.name}",
         )
 
-    run_cluster(scenario, 4, seed=19, first=3)
+    run_cluster(scenario, 4, first=3)
 
     assert took[1] - took[0] < (0.001 if fails else 5.0)
 
@@ -546,7 +546,7 @@ def test_a_full_restart_keeps_the_config_and_fencing_tokens_keep_increasing() ->
 
         assert tokens == sorted(set(tokens))
 
-    run_cluster(scenario, 3, seed=13)
+    run_cluster(scenario, 3)
 
 
 def test_a_restarted_node_replays_the_log_before_it_opens_and_reports_no_old_events() -> None:
@@ -574,7 +574,7 @@ def test_a_restarted_node_replays_the_log_before_it_opens_and_reports_no_old_eve
         assert cluster[0].config.get("first") == 1
         assert proposed(cluster) == before
 
-    run_cluster(scenario, 3, seed=17)
+    run_cluster(scenario, 3)
 
 
 def test_a_duplicate_session_command_from_a_member_is_rejected() -> None:
@@ -604,7 +604,7 @@ def test_a_duplicate_session_command_from_a_member_is_rejected() -> None:
         assert sorted(outcomes) == ["RejectedError", "RejectedError", "done"]
         assert "internal_errors" not in cluster[leader].statistics().counters
 
-    run_cluster(scenario, 3, seed=18)
+    run_cluster(scenario, 3)
 
 
 def test_a_completed_command_does_not_wake_the_node_again() -> None:
@@ -642,7 +642,7 @@ def test_a_port_in_use_raises_an_error_that_names_the_remedy() -> None:
         cluster.start_soon(start)
         await cluster.wait_until(lambda: bool(said), 1.0, "the command is rejected")
 
-    run_cluster(scenario, 4, seed=14, first=3)
+    run_cluster(scenario, 4, first=3)
 
     assert said[0].reason == "bind"
     assert f"10.0.0.4:{PORT}" in str(said[0])
@@ -663,7 +663,7 @@ def test_a_node_without_reachable_seeds_keeps_trying_and_reports_it() -> None:
         await cluster.ready()
         assert cluster[0].statistics().reason == ""
 
-    run_cluster(scenario, 3, seed=15, first=1)
+    run_cluster(scenario, 3, first=1)
 
 
 def test_no_cluster_is_bootstrapped_before_all_seed_names_resolve() -> None:
@@ -681,7 +681,7 @@ def test_no_cluster_is_bootstrapped_before_all_seed_names_resolve() -> None:
         await cluster.ready(30.0)
         assert len({node.statistics().cluster for node in cluster.nodes}) == 1
 
-    run_cluster(scenario, 3, seed=16, first=0)
+    run_cluster(scenario, 3, first=0)
 
 
 def test_a_single_name_as_seed_bootstraps_no_cluster() -> None:
@@ -701,7 +701,7 @@ def test_a_single_name_as_seed_bootstraps_no_cluster() -> None:
         await cluster.ready(60.0)
         assert len({node.statistics().cluster for node in cluster.nodes}) == 1
 
-    run_cluster(scenario, 3, seed=17, first=0)
+    run_cluster(scenario, 3, first=0)
 
 
 def test_a_seed_that_moves_is_found_by_its_name() -> None:
@@ -717,7 +717,7 @@ def test_a_seed_that_moves_is_found_by_its_name() -> None:
         await cluster.ready(20.0)
         assert not cluster[0]._kernel.members.gossip.core.seeds_missing()
 
-    run_cluster(scenario, 2, seed=18, first=0)
+    run_cluster(scenario, 2, first=0)
 
 
 def test_a_lease_is_lost_at_its_deadline_even_if_elections_are_slow() -> None:
@@ -750,7 +750,7 @@ def test_a_lease_is_lost_at_its_deadline_even_if_elections_are_slow() -> None:
         cluster.partition([owner], [n for n in range(3) if n != owner])
         await cluster.wait_until(lambda: bool(late), 60.0, "it was lost")
 
-    run_cluster(scenario, 3, seed=18, settings=Settings.wan())
+    run_cluster(scenario, 3, settings=Settings.wan())
 
     assert 0.0 <= late[0] < 0.001
 
@@ -764,4 +764,4 @@ def test_call_errors_contain_node_names() -> None:
         with pytest.raises(UnavailableError, match="not connected to n1 "):
             await here.calls.attempt(there, "shop.price", b"", here.runtime.clock.now() + 1.0)
 
-    run_cluster(scenario, 3, seed=1)
+    run_cluster(scenario, 3)

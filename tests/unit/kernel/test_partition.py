@@ -92,7 +92,7 @@ def test_both_sides_of_a_partition_work_as_documented_and_then_converge() -> Non
         cluster.heal()
         await cluster.wait_until(lambda: agree(cluster), 30 * cluster.bounds.T, "all nodes agree")
 
-    run_cluster(scenario, 5, seed=1, settings=SETTINGS, services=work)
+    run_cluster(scenario, 5, settings=SETTINGS, services=work)
 
 
 def agree(cluster: Cluster) -> bool:

@@ -110,7 +110,7 @@ def test_nodes_that_all_have_new_addresses_name_the_old_seeds() -> None:
             assert "2 of 3 voters are unavailable" in reason
             assert logged(cluster, number, started_at)[-1] == reason
 
-    run_cluster(scenario, 3, seed=4)
+    run_cluster(scenario, 3)
 
 
 def test_a_starting_node_does_not_log_old_changes_as_new() -> None:
@@ -145,7 +145,7 @@ def test_a_starting_node_does_not_log_old_changes_as_new() -> None:
                 "raft.snapshot_restored",
             }
 
-    run_cluster(scenario, 5, seed=5, first=3)
+    run_cluster(scenario, 5, first=3)
 
 
 # Disks.
@@ -191,7 +191,7 @@ def test_a_disk_that_is_full_before_bootstrap_is_reported() -> None:
         assert [type(each) for each in disk] == [DiskFull, DiskWritable]
         assert cluster[0].statistics().storage == "ok"
 
-    run_cluster(scenario, 3, seed=6, first=1)
+    run_cluster(scenario, 3, first=1)
 
 
 # Clusters and processes that could be mistaken for each other.

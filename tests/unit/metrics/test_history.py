@@ -14,7 +14,6 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from microos import Settings
 from microos._base.codec import encode_in_order
 from microos._base.limits import SERIES_MAX
 from microos._base.telemetry.distribution import Distribution
@@ -227,7 +226,7 @@ def test_every_node_aggregates_the_cluster_and_lists_unresponsive_nodes() -> Non
         assert (await cluster[0].history.read()).missing == (cluster.machines[2].name,)
 
     work = Work(1, 2)
-    run_cluster(scenario, 3, seed=53, services=work)
+    run_cluster(scenario, 3, services=work)
 
 
 class SoldOutError(RejectedError):
@@ -283,7 +282,7 @@ def test_only_calls_that_fail_in_the_end_are_errors() -> None:
             assert failed.value == (1 if side == "rpc" else 2)
 
     work = Work(1, 2)
-    run_cluster(scenario, 3, seed=1, services=work, middleware=[work.middleware])
+    run_cluster(scenario, 3, services=work, middleware=[work.middleware])
 
 
 @pytest.mark.slow
@@ -303,8 +302,7 @@ def test_callers_see_the_time_before_an_instance_starts_its_handler() -> None:
         assert traffic.handlers["work", "n1"].total.durations.quantile(0.5) < 0.1
 
     work = Work(1, 2)
-    # With the `local` preset, a pause of this length occasionally costs the node its link.
-    run_cluster(scenario, 3, seed=1, services=work, settings=Settings.lan())
+    run_cluster(scenario, 3, services=work)
 
 
 @pytest.mark.slow

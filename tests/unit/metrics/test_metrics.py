@@ -54,7 +54,7 @@ def test_every_node_returns_the_exact_sum_and_quantiles_of_all_nodes() -> None:
         with pytest.raises(ValueError, match=r"unknown labels \['shpo'\].* are \['shop'\]"):
             await cluster[0].metrics.cluster("orders", shpo="berlin")
 
-    run_cluster(scenario, 5, seed=50)
+    run_cluster(scenario, 5)
 
 
 def test_unresponsive_nodes_are_listed() -> None:
@@ -71,7 +71,7 @@ def test_unresponsive_nodes_are_listed() -> None:
         assert found.value == 3.0
         assert cluster.now - began < 1.5
 
-    run_cluster(scenario, 5, seed=51)
+    run_cluster(scenario, 5)
 
 
 def test_restarts_never_decrease_a_cluster_wide_counter() -> None:
@@ -105,7 +105,7 @@ def test_restarts_never_decrease_a_cluster_wide_counter() -> None:
             place(cluster[number])
             assert (await cluster[3 - number].metrics.cluster("orders")).value == placed
 
-    run_cluster(scenario, 4, seed=53)
+    run_cluster(scenario, 4)
 
 
 def test_a_reset_does_not_decrease_a_cluster_wide_counter() -> None:
@@ -118,7 +118,7 @@ def test_a_reset_does_not_decrease_a_cluster_wide_counter() -> None:
         orders.inc(2)
         assert (await cluster[1].metrics.cluster("orders")).value == 9.0
 
-    run_cluster(scenario, 2, seed=54)
+    run_cluster(scenario, 2)
 
 
 def test_every_node_returns_the_calls_of_all_nodes_to_a_service() -> None:
@@ -176,7 +176,7 @@ def test_every_node_returns_the_calls_of_all_nodes_to_a_service() -> None:
                         assert took.quantile(0.95) == pytest.approx(p95, rel=0.05)
         assert (await cluster[0].metrics.calls("work")).endpoints == {}
 
-    run_cluster(scenario, 4, seed=55, services=services)
+    run_cluster(scenario, 4, services=services)
 
     assert len(seen["shop.price", "error"]) > 50
     assert len(seen["shop.buy", "dropped"]) > 50

@@ -295,7 +295,7 @@ def test_cluster_problems_are_reported_until_they_are_fixed() -> None:
         await cluster.sleep(3.0)
         assert f"n{four} is dead but still owns replicas" in await problems()
 
-    run_cluster(scenario, 5, seed=18)
+    run_cluster(scenario, 5)
 
 
 @pytest.mark.slow

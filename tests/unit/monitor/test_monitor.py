@@ -155,7 +155,7 @@ def test_a_hung_check_delays_no_other_and_never_overlaps_itself() -> None:
         assert quick.state == "passing"
         await cluster.sleep(60.0)
 
-    run_cluster(scenario, 1, seed=1, services=services)
+    run_cluster(scenario, 1, services=services)
 
     def pauses(name: str) -> list[float]:
         return [b - a for a, b in zip(starts[name], starts[name][1:], strict=False)]
@@ -196,7 +196,7 @@ def test_check_results_become_states_diagnostics_and_log_events() -> None:
                     found[result.name].append((result.state, result.note))
             await cluster.sleep(1.0)
 
-    cluster = run_cluster(scenario, 1, seed=2, services=services)
+    cluster = run_cluster(scenario, 1, services=services)
 
     wrong = "a health check must return None or a string, not bool"
     assert found["patient"] == [
@@ -257,7 +257,7 @@ def test_a_removed_check_disappears_from_all_nodes() -> None:
             cluster.restart(machine)
             await is_known("passing", 0, 2)
 
-    run_cluster(scenario, 3, seed=3, services=services)
+    run_cluster(scenario, 3, services=services)
 
 
 def test_all_nodes_see_how_a_node_starts_and_stops_or_dies() -> None:
@@ -308,7 +308,7 @@ def test_all_nodes_see_how_a_node_starts_and_stops_or_dies() -> None:
             assert found.missing == ("n3",)
         assert cluster.settings.gossip.reconnect_timeout > 3600.0
 
-    run_cluster(scenario, 5, seed=4, services=shop, first=4)
+    run_cluster(scenario, 5, services=shop, first=4)
 
 
 def test_every_node_reports_the_same_health() -> None:
@@ -344,7 +344,7 @@ def test_every_node_reports_the_same_health() -> None:
         with pytest.raises(ValueError, match="no instances of service 'wrok' are running"):
             await cluster[0].monitor.checks(service="wrok")
 
-    run_cluster(scenario, 5, seed=5, services=lambda n: (*shop(n), *others(n)))
+    run_cluster(scenario, 5, services=lambda n: (*shop(n), *others(n)))
 
 
 def with_checks(count: int) -> Callable[[int], Sequence[Service]]:
@@ -382,7 +382,7 @@ def test_healthy_nodes_send_almost_no_health_traffic() -> None:
         ]
         assert sum(about_health) < sum(map(len, gossip)) / 10
 
-    run_cluster(scenario, 20, seed=6, services=with_checks(10))
+    run_cluster(scenario, 20, services=with_checks(10))
 
 
 def test_an_announcement_fits_into_gossip_even_if_all_services_fail() -> None:
@@ -394,7 +394,7 @@ def test_an_announcement_fits_into_gossip_even_if_all_services_fail() -> None:
         assert len(dict(member.states)[STATE_HEALTH]) <= 200
         assert msgspec.msgpack.decode(encode(own._advert))[0] == "ready"
 
-    run_cluster(scenario, 1, seed=7)
+    run_cluster(scenario, 1)
 
 
 def test_hedged_calls_are_not_sent_to_critical_instances() -> None:
@@ -416,4 +416,4 @@ def test_hedged_calls_are_not_sent_to_critical_instances() -> None:
 
         assert {run.machine for run in shop.runs} == {1}
 
-    run_cluster(scenario, 4, seed=5, services=shop)
+    run_cluster(scenario, 4, services=shop)

@@ -85,7 +85,7 @@ def test_a_restore_that_times_out_is_not_reported_as_rejected() -> None:
         await cluster.ready()
         assert node.config.get("orders") == "saved"
 
-    run_cluster(scenario, 3, seed=1)
+    run_cluster(scenario, 3)
 
 
 def test_a_corrupt_backup_changes_nothing() -> None:

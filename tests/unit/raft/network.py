@@ -43,6 +43,7 @@ from microos.raft.messages import (
 )
 from microos.raft.progress import FollowerProgress
 from microos.settings import RaftSettings
+from tests.support.seeds import current_seed
 
 E = 1.0
 SETTINGS = RaftSettings(election_timeout_max=E, heartbeat_interval=0.1)
@@ -176,13 +177,12 @@ class Network:
         *,
         others: str = "",
         settings: RaftSettings = SETTINGS,
-        seed: int = 0,
         logs: Mapping[str, Sequence[RaftEntry]] | None = None,
         states: Mapping[str, HardState] | None = None,
     ) -> None:
         """Start all members. `others` start with an empty configuration until they are added."""
         self.now = 100.0
-        self.random = random.Random(seed)
+        self.random = random.Random(current_seed())
         self.settings = settings
         self.first = configuration(voters, learners)
         self.others = tuple(map(NodeId, others))

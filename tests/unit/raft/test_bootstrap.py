@@ -31,6 +31,7 @@ from microos.raft.bootstrap import (
 )
 from microos.raft.entry import Configuration, InitialCluster, SnapshotMark
 from microos.settings import RaftSettings
+from tests.support.seeds import current_seed
 from tests.support.simulator.fuzzer import MessageFuzzer
 
 SETTINGS = RaftSettings()
@@ -42,8 +43,8 @@ THREE_SEEDS = SeedList(FIVE_SEEDS.entries[:3])
 class Simulation:
     """Acceptors with their disks, and a network whose messages a test delivers or drops."""
 
-    def __init__(self, count: int, seed: int = 0) -> None:
-        self.random = random.Random(seed)
+    def __init__(self, count: int, seed: int | None = None) -> None:
+        self.random = random.Random(current_seed() if seed is None else seed)
         self.acceptors = FIVE[:count]
         self.disks: dict[NodeId, BootstrapState | None] = dict.fromkeys(self.acceptors)
         self.up: dict[NodeId, Bootstrap] = {}
@@ -131,7 +132,7 @@ class Simulation:
 
 
 def test_all_nodes_of_a_healthy_network_bootstrap_one_cluster_after_quiet() -> None:
-    sim = Simulation(5)
+    sim = Simulation(count=5)
     sim.update_all_reachable()
 
     sim.settle(sim.now + SETTINGS.quiet)
@@ -153,7 +154,7 @@ def test_the_chosen_cluster_is_the_first_snapshot_of_its_voters() -> None:
 
 @pytest.mark.parametrize("is_running", [False, True])
 def test_one_acceptor_that_is_silent_or_in_doubt_prevents_a_bootstrap(is_running: bool) -> None:
-    sim = Simulation(5)
+    sim = Simulation(count=5)
     sim.update_all_reachable()
     if is_running:
         sim.up[FIVE[4]].update_reachable((), FIVE, sim.now)
@@ -166,7 +167,7 @@ def test_one_acceptor_that_is_silent_or_in_doubt_prevents_a_bootstrap(is_running
 
 
 def test_later_acceptors_wait_for_those_before_them() -> None:
-    sim = Simulation(3)
+    sim = Simulation(count=3)
     sim.update_all_reachable()
 
     waits = [sim.up[acceptor].deadline - sim.now for acceptor in sim.acceptors]
@@ -175,7 +176,7 @@ def test_later_acceptors_wait_for_those_before_them() -> None:
 
 
 def test_the_quiet_time_starts_when_the_acceptors_are_known() -> None:
-    sim = Simulation(3)
+    sim = Simulation(count=3)
     first = sim.acceptors[0]
     sim.reachable[first] = {first}
     sim.update_reachable(first)
@@ -189,7 +190,7 @@ def test_the_quiet_time_starts_when_the_acceptors_are_known() -> None:
 
 
 def test_a_node_that_discovers_a_cluster_does_not_bootstrap() -> None:
-    sim = Simulation(3)
+    sim = Simulation(count=3)
     heard = InitialCluster(b"x" * 16, 1)
     core = sim.up[sim.acceptors[0]]
 
@@ -224,7 +225,7 @@ def bootstrap_of_three(me: NodeId, state: BootstrapState | None = None) -> Boots
 
 def test_an_accepted_value_is_proposed_again_by_the_next_proposer() -> None:
     """Lamport, "Paxos Made Simple", §2.2: P2c."""
-    sim = Simulation(3)
+    sim = Simulation(count=3)
     sim.update_all_reachable()
     first, second, _third = sim.acceptors
     sim.now += SETTINGS.quiet
@@ -244,7 +245,7 @@ def test_an_accepted_value_is_proposed_again_by_the_next_proposer() -> None:
 
 
 def test_a_promise_is_persisted_with_its_message() -> None:
-    sim = Simulation(3)
+    sim = Simulation(count=3)
     core = sim.up[sim.acceptors[1]]
 
     core.receive(BootstrapPrepare(PaxosBallot(3, FIVE[0]), THREE_SEEDS), sim.acceptors[0], sim.now)
@@ -256,7 +257,7 @@ def test_a_promise_is_persisted_with_its_message() -> None:
 
 
 def test_a_lower_ballot_is_rejected_with_the_promised_ballot() -> None:
-    sim = Simulation(3)
+    sim = Simulation(count=3)
     core = sim.up[sim.acceptors[1]]
     core.receive(BootstrapPrepare(PaxosBallot(3, FIVE[0]), THREE_SEEDS), sim.acceptors[0], sim.now)
     core.take()
@@ -310,7 +311,7 @@ def test_a_node_that_is_not_an_acceptor_waits_for_the_result() -> None:
 
 
 def test_a_single_acceptor_bootstraps_alone() -> None:
-    sim = Simulation(1)
+    sim = Simulation(count=1)
     sim.update_all_reachable()
 
     sim.settle(sim.now + SETTINGS.quiet)
@@ -354,7 +355,7 @@ def test_undecodable_bytes_raise_a_protocol_error(body: bytes) -> None:
 @pytest.mark.fuzz
 @pytest.mark.seeds(30)
 def test_malformed_messages_from_an_acceptor_do_not_prevent_a_bootstrap(seed: int) -> None:
-    sim, faulty = Simulation(5, seed), FIVE[4]
+    sim, faulty = Simulation(count=5), FIVE[4]
     del sim.up[faulty]
     sim.update_all_reachable()
     fuzzer = MessageFuzzer(

@@ -116,7 +116,7 @@ def test_bogus_messages_from_a_learner_or_a_stranger_break_no_invariant(
     The learner sends no snapshots: a member without a leader has to accept one from any node.
     """
     rng = random.Random(seed)
-    network = Network("abc", "x", seed=seed)
+    network = Network("abc", "x")
     network.elect("a")
     term = network["a"].core.term
     stranger = Stranger(rng)

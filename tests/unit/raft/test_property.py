@@ -34,7 +34,7 @@ class Walk:
             apply_bytes_max=self.random.choice([1, 100, 1 << 20]),
             uncommitted_bytes_max=self.random.choice([20, 1 << 20]),
         )
-        self.network = Network(names, others=spare, settings=settings, seed=seed)
+        self.network = Network(names, others=spare, settings=settings)
         self.disruptive = not shrinking and self.random.random() < 0.5
         """Whether campaigns bypass the pre-vote and the leader lease. Safety depends on neither,
         and both hide bugs by making elections rare."""

@@ -15,6 +15,7 @@ from microos.ring.core import LiveMembersChanged, RingChanged, RingResponseRecei
 from microos.ring.entry import is_tombstone
 from microos.ring.messages import KeyWriteRequest, MultiWriteResponse, ReplicaCode, ReplicaResponse
 from microos.ring.ring import ReplicaOwner
+from tests.support.seeds import current_seed
 from tests.unit.ring.log import Log
 from tests.unit.ring.simulation import (
     SETTINGS,
@@ -29,9 +30,9 @@ from tests.unit.ring.simulation import (
 pytestmark = [pytest.mark.prop, pytest.mark.system]
 
 
-def formed(seed: int = 0, nodes: int = 5) -> Simulation:
+def formed(nodes: int = 5) -> Simulation:
     """Return a fault-free cluster in which every node has applied the first ring epoch."""
-    sim = Simulation(seed, nodes, fault_free=True)
+    sim = Simulation(current_seed(), nodes, fault_free=True)
     sim.run(4.0)
     assert all(node.core is not None and node.core.ring.number == 1 for node in sim.nodes)
     return sim
@@ -99,7 +100,7 @@ def test_only_one_conditional_put_over_a_version_succeeds() -> None:
 @pytest.mark.seeds(1)
 def test_counting_by_compare_and_set_loses_nothing_and_no_read_fails(seed: int) -> None:
     """Found by seed 3: readers and the writer rejected each other's ballots until the deadline."""
-    sim = formed(seed)
+    sim = formed()
     count = [0]
 
     def again(number: int, left: int) -> None:
@@ -143,7 +144,7 @@ def test_counting_by_compare_and_set_loses_nothing_and_no_read_fails(seed: int) 
 @pytest.mark.slow
 @pytest.mark.seeds(1)
 def test_one_crash_right_after_the_acknowledgement_loses_nothing(seed: int) -> None:
-    sim = formed(seed)
+    sim = formed()
     put = sim.do(0, "put", b"k", 7)
     assert put is not None
     while put.ended > sim.now:
@@ -160,7 +161,7 @@ def test_one_crash_right_after_the_acknowledgement_loses_nothing(seed: int) -> N
 @pytest.mark.slow
 @pytest.mark.seeds(1)
 def test_two_simultaneous_crashes_give_the_value_or_no_quorum_but_never_a_miss(seed: int) -> None:
-    sim = formed(seed)
+    sim = formed()
     put = done(sim, sim.do(0, "put", b"k", 7))
     owners = [int(o.node_id, 16) - 1 for o in sim.states[-1].current[_slot()]]
     for owner in owners[:2]:
@@ -190,7 +191,7 @@ def _slot() -> int:
 
 
 def test_joining_node_takes_its_share_and_nothing_is_lost() -> None:
-    sim = Simulation(11, 6, fault_free=True)
+    sim = Simulation(current_seed(), 6, fault_free=True)
     sim.crash(5)
     sim.run(4.0)
     puts = {b"%d" % n: sim.do(n % 5, "put", b"%d" % n, n) for n in range(200)}
@@ -214,7 +215,7 @@ def test_joining_node_takes_its_share_and_nothing_is_lost() -> None:
 
 
 def test_leaving_node_hands_over_everything() -> None:
-    sim = formed(5, 2)
+    sim = formed(2)
     puts = {b"%d" % n: sim.do(0, "put", b"%d" % n, n) for n in range(100)}
     sim.run(8.0)
 
@@ -232,7 +233,7 @@ def test_leaving_node_hands_over_everything() -> None:
 
 
 def test_value_expires_everywhere_and_leaves_a_tombstone() -> None:
-    sim = formed(2)
+    sim = formed()
     started_at = sim.now
     put = sim.do(0, "put", b"k", 7, left=1000)
     read: list[tuple[float, int | None]] = []
@@ -253,13 +254,13 @@ def test_value_expires_everywhere_and_leaves_a_tombstone() -> None:
 @pytest.mark.slow
 @pytest.mark.seeds(1)
 def test_both_sides_of_a_partition_write_and_converge_after_it(seed: int) -> None:
-    sim = formed(seed)
+    sim = formed()
     sim.split([3, 4])
     sim.run(sim.now + 2.5)
     puts = [
         sim.do(n, "put", b"key%d" % k, 10 * n + k, one=True) for n in range(5) for k in range(20)
     ]
-    sim.run(sim.now + 1.0 + 10.0 * (seed == 2))
+    sim.run(sim.now + 1.0 + 10.0 * (seed % 3 == 2))
     sim.heal()
     sim.run(sim.now + 30.0)
 

@@ -6,6 +6,7 @@ import pytest
 
 from microos.router import Policy, RoundRobin
 from microos.router._breaker import CircuitStateChanged
+from tests.support.seeds import current_seed
 from tests.unit.router.model import DEADLINE, Model
 
 pytestmark = pytest.mark.sim
@@ -32,7 +33,7 @@ def test_a_slow_instance_gets_fewer_calls_until_it_recovers(callers: int, seed: 
 
 @pytest.mark.slow
 def test_a_slow_instance_hardly_raises_the_tail_latency() -> None:
-    model = Model(1, instances=5, callers=10, load=0.5, workers=4)
+    model = Model(current_seed(), instances=5, callers=10, load=0.5, workers=4)
     model.run(until=5.0)
     model.servers[0].speed = 0.1
     model.run(until=7.0)
@@ -57,7 +58,7 @@ def test_equal_instances_get_equal_shares(seed: int, load: float) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["fails", "is_silent"])
 def test_one_failing_instance_of_ten_fails_few_calls(how: str) -> None:
-    model = Model(1, instances=10, callers=10, load=0.7, workers=4)
+    model = Model(current_seed(), instances=10, callers=10, load=0.7, workers=4)
     setattr(model.servers[0], how, True)
 
     model.run(until=10.0)
@@ -70,7 +71,7 @@ def test_one_failing_instance_of_ten_fails_few_calls(how: str) -> None:
 def test_least_load_has_a_shorter_tail_than_round_robin_on_unequal_instances() -> None:
     tails = []
     for policy in (Policy(), Policy(pick=RoundRobin())):
-        model = Model(2, instances=8, callers=4, load=0.6, workers=4, policy=policy)
+        model = Model(current_seed(), instances=8, callers=4, load=0.6, workers=4, policy=policy)
         for number in range(2):
             model.servers[number].speed = 1 / 16
         model.run(until=2.0)
@@ -83,7 +84,7 @@ def test_least_load_has_a_shorter_tail_than_round_robin_on_unequal_instances() -
 
 @pytest.mark.slow
 def test_if_all_instances_fail_the_breakers_stop_the_calls() -> None:
-    model = Model(1, instances=5, callers=5, load=0.5)
+    model = Model(current_seed(), instances=5, callers=5, load=0.5)
     for server in model.servers:
         server.fails = True
     model.run(until=10.0)

@@ -38,7 +38,7 @@ def test_picking_an_instance_sends_nothing_and_runs_no_task() -> None:
                 await cluster.sleep(0.01)
             frames[0] = counted.total()
 
-        cluster = run_cluster(scenario, 5, seed=1, services=Work(1, 2, 3, 4))
+        cluster = run_cluster(scenario, 5, services=Work(1, 2, 3, 4))
         assert len(picked) == (4 if picking else 0)
         return cluster.sim.trace_hash(), frames[0]
 
@@ -127,7 +127,7 @@ def test_circuit_breaker_opens_at_its_threshold_then_admits_trial_calls_and_clos
             note.node == 0 for note in cluster.notes if isinstance(note.what, CircuitStateChanged)
         )
 
-    run_cluster(scenario, 2, seed=5, services=work, middleware=[work.middleware])
+    run_cluster(scenario, 2, services=work, middleware=[work.middleware])
 
 
 @pytest.mark.slow
@@ -153,4 +153,4 @@ def test_healthy_instance_gets_all_calls_when_all_others_fail() -> None:
         ejected = {each.node for each in instances if each.breakers[AGAIN.name] != "closed"}
         assert ejected == {cluster[n].id for n in (1, 2, 3)}
 
-    run_cluster(scenario, 5, seed=6, services=work, middleware=[work.middleware])
+    run_cluster(scenario, 5, services=work, middleware=[work.middleware])

@@ -20,6 +20,7 @@ from microos.errors import (
 from microos.router._comparison import Tally, p_value
 from microos.router._pick import Candidate
 from microos.router._split import TrafficSplit, oldest_version
+from tests.support.seeds import current_seed
 from tests.unit.router.fleet import Fault, Fleet
 from tests.unit.router.model import instance
 
@@ -64,7 +65,7 @@ def test_the_p_value_is_never_below_that_of_fishers_exact_test(counts: list[int]
 def test_a_broken_instance_is_ejected_until_it_is_repaired(
     error: Callable[[], MicroosError], is_shared: bool, is_embedded: bool
 ) -> None:
-    fleet = Fleet(1, instances=3, is_embedded=is_embedded)
+    fleet = Fleet(current_seed(), instances=3, is_embedded=is_embedded)
     fleet.error = error
     fleet.run(10, 20)
 
@@ -78,12 +79,12 @@ def test_a_broken_instance_is_ejected_until_it_is_repaired(
 
 
 def test_one_working_instance_takes_over_from_a_broken_majority() -> None:
-    fleet = Fleet(1, instances=4)
+    fleet = Fleet(current_seed(), instances=4)
     assert fleet.run(60, 30, lambda number, key: number > 0) < 0.05
 
 
 def test_an_instance_that_fails_slowly_gets_one_trial_call_at_a_time() -> None:
-    fleet = Fleet(1, instances=2)
+    fleet = Fleet(current_seed(), instances=2)
     fleet.run(20, 20, first_is_broken)
     fleet.failure_time = 4.0
     fleet.run(30, 60, first_is_broken)
@@ -91,7 +92,7 @@ def test_an_instance_that_fails_slowly_gets_one_trial_call_at_a_time() -> None:
 
 
 def test_an_ejected_instance_is_used_when_it_is_the_last_one() -> None:
-    fleet = Fleet(1, instances=2)
+    fleet = Fleet(current_seed(), instances=2)
     fleet.run(10, 20, first_is_broken)
     assert fleet.reported == {0}
 
@@ -101,7 +102,7 @@ def test_an_ejected_instance_is_used_when_it_is_the_last_one() -> None:
 
 
 def test_rejections_by_the_application_are_not_failures() -> None:
-    fleet = Fleet(1, instances=2)
+    fleet = Fleet(current_seed(), instances=2)
     fleet.error = lambda: RejectedError("sold out")
     fleet.run(10, 20, first_is_broken)
     assert not fleet.callers[0].outliers.probations
@@ -109,7 +110,7 @@ def test_rejections_by_the_application_are_not_failures() -> None:
 
 @pytest.mark.parametrize("is_embedded", [False, True])
 def test_outages_of_a_common_dependency_eject_nothing(is_embedded: bool) -> None:
-    fleet = Fleet(1, instances=3, is_embedded=is_embedded)
+    fleet = Fleet(current_seed(), instances=3, is_embedded=is_embedded)
     for seconds in (0.02, 0.1, 0.5):
         fleet.run(0.5, 1000)  # A hundred of these calls succeed after the outage has begun.
         fleet.run(seconds, 1000, all_fail)
@@ -117,7 +118,7 @@ def test_outages_of_a_common_dependency_eject_nothing(is_embedded: bool) -> None
 
 
 def test_a_caller_whose_requests_all_time_out_reports_nobody() -> None:
-    fleet = Fleet(1, instances=3)
+    fleet = Fleet(current_seed(), instances=3)
     fleet.error = UncertainError
     reported: list[Candidate] = []
     fleet.callers[0].service.balancer.on_failing = reported.append
@@ -127,7 +128,7 @@ def test_a_caller_whose_requests_all_time_out_reports_nobody() -> None:
 
 @pytest.mark.parametrize("rate", [0.5, 0.8, 1.0])
 def test_a_poisonous_key_ejects_nothing_and_moves_no_other_key(rate: float) -> None:
-    fleet = Fleet(1, instances=3)
+    fleet = Fleet(current_seed(), instances=3)
     fleet.keys = [*"abcdefghij", *["poison"] * 5]
     placements = set()
 
@@ -141,7 +142,7 @@ def test_a_poisonous_key_ejects_nothing_and_moves_no_other_key(rate: float) -> N
 
 
 def test_a_single_key_leaves_a_broken_instance() -> None:
-    fleet = Fleet(1, instances=3)
+    fleet = Fleet(current_seed(), instances=3)
     fleet.keys = ["acme"]
     fleet.run(1, 20)
     (home,) = fleet.picked
@@ -169,13 +170,13 @@ def rolled_back(fleet: Fleet, shares: dict[str, float], rate: int, fault: Fault)
 
 @pytest.mark.parametrize("keys", [[None], [*"abcd"], ["user-0"]])
 def test_a_broken_canary_fails_the_analysis_even_with_few_keys(keys: list[str | None]) -> None:
-    fleet = Fleet(1, instances=2)
+    fleet = Fleet(current_seed(), instances=2)
     fleet.keys = keys
     assert rolled_back(fleet, {"2": 0.5}, 2, first_is_broken) == {"2"}
 
 
 def test_a_poisonous_key_on_the_canary_counts_once_for_all_callers() -> None:
-    fleet = Fleet(1, instances=2, callers=20)
+    fleet = Fleet(current_seed(), instances=2, callers=20)
     fleet.keys = [f"user-{number}" for number in range(8)]
     assert TrafficSplit("shop", {"2": 0.5}).choose("user-0", fleet.random).share
     assert not rolled_back(fleet, {"2": 0.5}, 20, lambda number, key: key == "user-0")
@@ -183,35 +184,37 @@ def test_a_poisonous_key_on_the_canary_counts_once_for_all_callers() -> None:
 
 @pytest.mark.slow
 def test_a_busy_key_does_not_make_its_version_look_better() -> None:
-    fleet = Fleet(1, instances=2)
+    fleet = Fleet(current_seed(), instances=2)
     fleet.keys = [*["user-1"] * 2000, *map(str, range(1000))]
     assert not rolled_back(fleet, {"2": 0.5}, 40, lambda *_: fleet.random.random() < 0.3)
 
 
 def test_a_canary_that_fails_some_calls_of_a_few_keys_fails_the_analysis() -> None:
-    fleet = Fleet(1, instances=2)
+    fleet = Fleet(current_seed(), instances=2)
     fleet.keys = [f"user-{number}" for number in range(8)]
     assert rolled_back(fleet, {"2": 0.5}, 20, lambda n, _: n == 0 and fleet.random.random() < 0.3)
 
 
 def test_a_version_with_all_calls_is_rolled_back_only_if_another_does_better() -> None:
-    assert rolled_back(Fleet(1, instances=2), {"2": 1.0}, 2, first_is_broken) == {"2"}
-    assert not rolled_back(Fleet(1, instances=2), {"2": 1.0}, 2, all_fail)
-    assert not rolled_back(Fleet(1, instances=2), {"1": 0.0, "2": 1.0}, 2, first_is_broken)
+    assert rolled_back(Fleet(current_seed(), instances=2), {"2": 1.0}, 2, first_is_broken) == {"2"}
+    assert not rolled_back(Fleet(current_seed(), instances=2), {"2": 1.0}, 2, all_fail)
+    assert not rolled_back(
+        Fleet(current_seed(), instances=2), {"1": 0.0, "2": 1.0}, 2, first_is_broken
+    )
 
 
 @pytest.mark.parametrize("share", [0.2, 0.5, 0.8])
 def test_a_caller_that_needs_the_canary_goes_there_without_taking_others_along(
     share: float,
 ) -> None:
-    fleet = Fleet(1, instances=2)
+    fleet = Fleet(current_seed(), instances=2)
     fleet.error = bad_arguments
     assert not rolled_back(fleet, {"1": 1 - share, "2": share}, 20, lambda number, key: number == 1)
     assert fleet.picked[0] >= 19
 
 
 def test_a_failure_of_the_established_version_does_not_promote_the_canary() -> None:
-    fleet = Fleet(1, instances=2)
+    fleet = Fleet(current_seed(), instances=2)
     assert not rolled_back(fleet, {"1": 0.7, "2": 0.3}, 20, lambda number, key: number == 1)
 
 

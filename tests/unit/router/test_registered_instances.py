@@ -85,7 +85,7 @@ def test_a_broken_version_is_ejected_reported_and_rolled_back(
         assert callees >= {"old", "new"}
         assert list((await cluster[2].metrics.calls("rates")).endpoints) == ["rates.*"]
 
-    run_cluster(scenario, 3, seed=1)
+    run_cluster(scenario, 3)
 
 
 def test_slow_instances_and_open_circuits_are_reported() -> None:
@@ -102,7 +102,7 @@ def test_slow_instances_and_open_circuits_are_reported() -> None:
             await send(cluster, "taxes", 40)
         assert "taxes.* on c" in (await problems(cluster, "taxes"))["open_circuit"]
 
-    run_cluster(scenario, 1, seed=1)
+    run_cluster(scenario, 1)
 
 
 def test_a_request_counts_once_although_both_sides_measure_it() -> None:
@@ -126,4 +126,4 @@ def test_a_request_counts_once_although_both_sides_measure_it() -> None:
         assert traffic.of_service("web").total.count == 3
         assert traffic.instances["web", node.name].total.count == 6
 
-    run_cluster(scenario, 1, seed=1, services=lambda _: [Service("web")])
+    run_cluster(scenario, 1, services=lambda _: [Service("web")])

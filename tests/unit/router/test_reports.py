@@ -111,7 +111,7 @@ class Caller:
 @pytest.mark.sim
 @pytest.mark.slow
 def test_reports_cost_at_most_a_kilobyte_per_second_if_an_instance_of_each_service_fails() -> None:
-    sim = Simulation(20)
+    sim = Simulation()
     sim.checked = False
     sim.cluster(50)
     sim.run_until(sim.agree, 10.0)

@@ -56,4 +56,4 @@ def test_calls_go_to_the_selected_instances_only() -> None:
         with pytest.raises(microos.MicroosError, match="n3"):
             await node.call(WHERE, node="n3", timeout=1.0)
 
-    run_cluster(scenario, 5, seed=1, services=shop)
+    run_cluster(scenario, 5, services=shop)

@@ -40,7 +40,7 @@ def test_an_instance_that_fails_two_callers_is_avoided_by_a_third(reporters: int
         else:
             assert 10 <= found[3] <= 30
 
-    run_cluster(scenario, 8, seed=7, services=work, middleware=[work.middleware])
+    run_cluster(scenario, 8, services=work, middleware=[work.middleware])
 
 
 def test_one_caller_that_cannot_reach_an_instance_does_not_keep_others_from_it() -> None:
@@ -60,4 +60,4 @@ def test_one_caller_that_cannot_reach_an_instance_does_not_keep_others_from_it()
 
         assert found[3] >= 0.7 * 200 / 5
 
-    run_cluster(scenario, 8, seed=7, services=work)
+    run_cluster(scenario, 8, services=work)

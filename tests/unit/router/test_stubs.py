@@ -114,7 +114,7 @@ def test_a_call_runs_twice_only_on_idempotent_instances(
         warned = [each["endpoint"] for each in logged_fields(cluster, "router.stub_overruled")]
         assert warned == ([] if catalog == "stale" else [charge.name, stream.name])
 
-    run_cluster(scenario, 4, seed=1, services=payment)
+    run_cluster(scenario, 4, services=payment)
 
 
 def test_middleware_that_repeats_idempotent_calls_follows_the_provider() -> None:
@@ -134,7 +134,7 @@ def test_middleware_that_repeats_idempotent_calls_follows_the_provider() -> None
         stale = microos.remote("payment.charge", returns=None, idempotent=True)
         assert_only_safe_calls_were_repeated(await payment.runs(cluster, stale, "fails"))
 
-    run_cluster(scenario, 4, seed=1, services=payment, middleware=[try_again])
+    run_cluster(scenario, 4, services=payment, middleware=[try_again])
 
 
 def test_a_stub_inherits_the_timeout_from_its_first_call_on() -> None:
@@ -157,4 +157,4 @@ def test_a_stub_inherits_the_timeout_from_its_first_call_on() -> None:
         assert await seconds(node.call(hasty, 3, "hangs")) == 1
         assert await seconds(anext(node.call(stream, 4, "hangs", version="1"))) == 8
 
-    run_cluster(scenario, 4, seed=1, services=payment)
+    run_cluster(scenario, 4, services=payment)

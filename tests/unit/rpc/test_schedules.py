@@ -16,6 +16,7 @@ from microos._base import limits
 from microos.errors import RemoteError, UnavailableError, UncertainError
 from microos.rpc.effects import CallArrived, CallCancelled, CallFailed, Event
 from microos.rpc.messages import DEPTH_SHIFT, LoadReport, ResponseFrame
+from tests.support.seeds import current_seed
 from tests.unit.rpc.pair import Side, in_flight
 
 pytestmark = pytest.mark.prop
@@ -243,7 +244,7 @@ def test_each_call_ends_once_with_its_response_or_an_accurate_error(
     monkeypatch.setattr(limits, "RPC_CALLS_MAX", 4)
     seen: Counter[str] = Counter()
 
-    for seed in range(10):
+    for seed in range(current_seed(), current_seed() + 10):
         walk = Walk(seed)
         for _ in range(400):
             walk.step()

@@ -14,6 +14,7 @@ import microos.testing
 from microos import LeaseLostError, MicroosError, Node, Service, Settings, aio
 from microos.sync._lock import Lease, Lock, set_holder
 from microos.testing._sim.process import SimulatedProcess
+from tests.support.seeds import current_seed
 from tests.support.simulator.application import SimulatedApplication
 from tests.support.simulator.scenario import Cluster
 from tests.support.workers import Site
@@ -274,7 +275,9 @@ def test_locks_and_cron_of_an_asyncio_application_resume_after_an_outage(outage:
                 finally:
                     await until.wait()  # Losing the lock doesn't end the block.
 
-    @microos.testing.cluster(3, shop, settings=SETTINGS, timeout=200, schedules=True)
+    @microos.testing.cluster(
+        3, shop, settings=SETTINGS, timeout=200, schedules=True, seed=current_seed()
+    )
     async def scenario(cluster: microos.testing.Cluster) -> None:
         node: Any = cluster[0]
         ends = {"quick": asyncio.Event(), "slow": asyncio.Event()}

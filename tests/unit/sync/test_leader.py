@@ -54,6 +54,7 @@ def test_a_leader_that_resigns_is_followed_by_the_next_candidate() -> None:
             with pytest.raises(UnavailableError):
                 async with first.sync.leader("jobs", wait=0):
                     pass
+            await cluster.wait_until(lambda: bool(led), 1.0, "the second candidate leads")
             # A round trip to the leader, one to the followers, and two fsyncs.
             assert led[0] - resigned < 0.05
             resign.set()
@@ -64,7 +65,7 @@ def test_a_leader_that_resigns_is_followed_by_the_next_candidate() -> None:
             assert abs(owner.since - third._kernel.runtime.clock.wall()) < 5.0
         assert seen == ["", first.name, second.name, ""]
 
-    run_cluster(scenario, 3, seed=1)
+    run_cluster(scenario, 3)
 
 
 class Write(msgspec.Struct, frozen=True):
@@ -184,7 +185,7 @@ def test_a_node_that_stops_resigns_first() -> None:
         others = [write for write in ledger.writes if write.machine != leader]
         assert others[0].time - began < 0.2
 
-    run_cluster(scenario, 3, seed=2, settings=SETTINGS, services=ledger)
+    run_cluster(scenario, 3, settings=SETTINGS, services=ledger)
 
 
 @pytest.mark.seeds(1)

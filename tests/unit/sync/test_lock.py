@@ -40,7 +40,7 @@ def test_the_exception_of_a_block_survives_a_simultaneous_cancellation() -> None
         async with cluster[1].sync.lock("ledger", wait=1.0):
             pass
 
-    run_cluster(scenario, 3, seed=1)
+    run_cluster(scenario, 3)
 
 
 def test_a_timeout_blames_this_node_only_if_it_holds_the_same_lock() -> None:
@@ -54,7 +54,7 @@ def test_a_timeout_blames_this_node_only_if_it_holds_the_same_lock() -> None:
                     async with ours.lock("ledger", namespace=namespace, wait=1.0):
                         pytest.fail("the lock was granted twice")
 
-    run_cluster(scenario, 2, seed=1)
+    run_cluster(scenario, 2)
 
 
 @pytest.mark.slow
@@ -67,7 +67,7 @@ def test_a_cancelled_block_ends_as_cancelled() -> None:
             raise AssertionError("the end of the block is a checkpoint")
         assert scope.cancelled_caught
 
-    run_cluster(scenario, 3, seed=1)
+    run_cluster(scenario, 3)
 
 
 # Holding a lock.
@@ -122,7 +122,7 @@ def test_a_process_that_was_suspended_for_longer_than_its_lease_is_cancelled() -
         assert cluster.now - suspended < 3.1
         assert max(used) <= suspended
 
-    run_cluster(scenario, 3, seed=1)
+    run_cluster(scenario, 3)
 
 
 @pytest.mark.slow
@@ -151,7 +151,7 @@ def test_a_waiter_joins_the_queue_again_after_a_partition() -> None:
             await cluster.wait_until(lambda: waiters() == 1, 20.0, "it waits again")
         await cluster.wait_until(acquired.is_set, 2 * cluster.bounds.E)
 
-    run_cluster(scenario, 3, seed=2)
+    run_cluster(scenario, 3)
 
 
 @pytest.mark.slow
@@ -163,7 +163,7 @@ def test_locks_with_similar_ttls_share_a_session() -> None:
                 assert 100.0 + count <= lease._session.ttl < 1.25 * (100.0 + count)
         assert cluster[0].statistics().sessions < 30
 
-    run_cluster(scenario, 3, seed=1)
+    run_cluster(scenario, 3)
 
 
 @pytest.mark.slow
@@ -179,7 +179,7 @@ def test_unused_sessions_end() -> None:
             assert cluster[0].statistics().sessions < 10
             lease.check()
 
-    run_cluster(scenario, 3, seed=2)
+    run_cluster(scenario, 3)
 
 
 # Releasing a lock.
@@ -204,7 +204,7 @@ def test_a_node_with_a_full_disk_releases_its_locks() -> None:
             kept.check()
             assert [each.token for each in other.sync.owners()] == [kept.token]
 
-    run_cluster(scenario, 3, seed=3)
+    run_cluster(scenario, 3)
 
 
 @pytest.mark.slow
@@ -234,7 +234,7 @@ def test_a_waiter_whose_node_no_longer_follows_the_log_leaves_the_queue() -> Non
             pass
         assert "full" in str(rejected[0])
 
-    run_cluster(scenario, 3, seed=4)
+    run_cluster(scenario, 3)
 
 
 @pytest.mark.slow
@@ -252,4 +252,4 @@ def test_a_failed_nonblocking_attempt_submits_no_release() -> None:
             assert cluster[0].statistics().raft_last_index == before + 10
         assert not cluster[0].sync._locks
 
-    run_cluster(scenario, 3, seed=5)
+    run_cluster(scenario, 3)

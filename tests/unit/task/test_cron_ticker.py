@@ -85,7 +85,9 @@ def test_each_tick_is_enqueued_once_despite_failover_and_clock_skew(
         await cluster.sleep(30.0)
         for number in range(3):
             # Each machine crashes as its own clock reaches a tick.
-            await cluster.sleep(-cluster[number]._kernel.runtime.clock.wall() % 30 + 0.01 * seed)
+            await cluster.sleep(
+                -cluster[number]._kernel.runtime.clock.wall() % 30 + 0.01 * (seed % 20)
+            )
             cluster.crash(number)
             await cluster.sleep(25.0)
             cluster.start(number)

@@ -22,6 +22,7 @@ from microos.task._record import TaskRecord
 from tests.support.scenarios.admission import SETTINGS, form_cluster
 from tests.support.scenarios.tasks import on_machine
 from tests.support.scenarios.untrusted_clients import join_client
+from tests.support.seeds import current_seed
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 
@@ -72,7 +73,7 @@ async def findings(node: Any) -> dict[str, str]:
 def test_the_timeline_and_the_findings_follow_a_saga(library: Any) -> None:
     orders, place, refund = shop(library.sleep)
 
-    @testing.cluster(1, orders, backend=library.__name__)
+    @testing.cluster(1, orders, backend=library.__name__, seed=current_seed())
     async def scenario(nodes: Any) -> None:
         node = nodes[0]
         good = await node.tasks.enqueue(place, True)

@@ -13,6 +13,7 @@ import trio
 
 import microos
 from microos import testing
+from tests.support.seeds import current_seed
 
 pytestmark = pytest.mark.sim
 
@@ -110,7 +111,7 @@ def test_an_asyncio_application_replays_exactly() -> None:
         runs.append(([*log], [task.result() for task in done], nodes._sim.trace_hash()))
         log.clear()
 
-    for seed in (1, 1, 2):
+    for seed in (current_seed(), current_seed(), current_seed() + 1):
         testing.cluster(3, shop, seed=seed)(scenario)()
 
     assert runs[0] == runs[1] != runs[2]
@@ -119,7 +120,7 @@ def test_an_asyncio_application_replays_exactly() -> None:
 
 
 @pytest.mark.slow
-@testing.cluster(3, shop)
+@testing.cluster(3, shop, seed=current_seed())
 async def test_tasks_share_the_fate_of_their_process(nodes: testing.Cluster) -> None:
     started = nodes.now
     with pytest.raises(TimeoutError):
@@ -150,7 +151,7 @@ async def test_tasks_share_the_fate_of_their_process(nodes: testing.Cluster) -> 
 
 
 @pytest.mark.slow
-@testing.cluster(3, shop)
+@testing.cluster(3, shop, seed=current_seed())
 async def test_a_lost_lock_interrupts_its_block(nodes: testing.Cluster) -> None:
     with pytest.raises(microos.LeaseLostError):
         async with nodes[0].sync.lock("ledger"):
@@ -174,7 +175,7 @@ def test_lifespans_and_tasks_run_on_virtual_time() -> None:
         await asyncio.sleep(3)
         return f"{connection.get()}:{to}"
 
-    @testing.cluster(3, mail)
+    @testing.cluster(3, mail, seed=current_seed())
     async def scenario(nodes: testing.Cluster) -> None:
         assert len(nodes[0].discovery.instances("mail")) == 3
         handle = await nodes[0].tasks.enqueue(send, "ann", delay=2.0)
@@ -187,7 +188,7 @@ def test_lifespans_and_tasks_run_on_virtual_time() -> None:
     assert log == ["closed"]
 
 
-@testing.cluster(1)
+@testing.cluster(1, seed=current_seed())
 async def test_the_loop_has_virtual_time_and_no_real_io(nodes: testing.Cluster) -> None:
     assert sniffio.current_async_library() == "asyncio"
     nodes.start_soon(lambda: asyncio.sleep(3600))
@@ -199,7 +200,13 @@ async def test_the_loop_has_virtual_time_and_no_real_io(nodes: testing.Cluster) 
 
 
 @pytest.mark.slow
-@testing.cluster(2, shop, accounts={"ann": ["orders:read"]}, policy={"shop.*": "orders:read"})
+@testing.cluster(
+    2,
+    shop,
+    accounts={"ann": ["orders:read"]},
+    policy={"shop.*": "orders:read"},
+    seed=current_seed(),
+)
 async def test_accounts_and_policy(nodes: testing.Cluster) -> None:
     with nodes.acting_as("ann"):
         assert await nodes[1].call(whoami) == "ann"
@@ -207,7 +214,7 @@ async def test_accounts_and_policy(nodes: testing.Cluster) -> None:
         await nodes[0].call(place, Order(item="pen", count=1))
 
 
-@testing.cluster(1, shop)
+@testing.cluster(1, shop, seed=current_seed())
 async def test_a_trio_test_can_call_asyncio_handlers(nodes: testing.Cluster) -> None:
     await trio.sleep(1)
     assert await nodes[0].call(place, Order(item="pen", count=1)) == 3
@@ -221,7 +228,7 @@ def test_an_asyncio_test_can_call_trio_handlers() -> None:
         await trio.sleep(1)
         return sniffio.current_async_library()
 
-    @testing.cluster(1, clock)
+    @testing.cluster(1, clock, seed=current_seed())
     async def scenario(nodes: testing.Cluster) -> None:
         assert await asyncio.wait_for(nodes[0].call(nap), 5) == "trio"
 
@@ -247,14 +254,14 @@ def test_failures_reach_pytest() -> None:
         thread.join()
 
     with pytest.raises(pytest.fail.Exception, match="on purpose"):
-        testing.cluster(1)(fails)()
+        testing.cluster(1, seed=current_seed())(fails)()
     with pytest.raises(AssertionError, match="did not finish within 5 s"):
-        testing.cluster(1, timeout=5)(hangs)()
+        testing.cluster(1, timeout=5, seed=current_seed())(hangs)()
     with pytest.raises(AssertionError, match="cannot use threads"):
-        testing.cluster(1)(uses_a_thread)()
+        testing.cluster(1, seed=current_seed())(uses_a_thread)()
 
 
 class TestInAClass:
-    @testing.cluster(1)
+    @testing.cluster(1, seed=current_seed())
     async def test_the_cluster_follows_self(self, nodes: testing.Cluster, tmp_path: Any) -> None:
         assert (type(self), nodes[0].name, tmp_path.is_dir()) == (TestInAClass, "n0", True)

@@ -76,7 +76,7 @@ def test_a_failed_trace_is_complete_even_if_any_node_dies() -> None:
         assert after.spans == before.spans
         assert after.missing == (name,)
 
-    run_cluster(scenario, 5, seed=61, services=shop)
+    run_cluster(scenario, 5, services=shop)
 
 
 class Exported:
@@ -110,7 +110,7 @@ def test_each_span_is_exported_by_only_one_node_and_only_once() -> None:
         ids = [(span.node, span.id) for span in exported.spans]
         assert len(ids) == len(set(ids)) > 0
 
-    run_cluster(scenario, 3, seed=61, services=shop)
+    run_cluster(scenario, 3, services=shop)
 
 
 def test_other_traces_are_neither_stored_nor_exported() -> None:
@@ -131,7 +131,7 @@ def test_other_traces_are_neither_stored_nor_exported() -> None:
         assert (rest.node, rest.spans) == (cluster[0].name, 0)  # Only in the callees' memory.
         assert exported.spans == []
 
-    run_cluster(scenario, 5, seed=62, services=shop, settings=settings)
+    run_cluster(scenario, 5, services=shop, settings=settings)
 
 
 def test_each_operation_is_a_span_and_is_counted() -> None:
@@ -191,7 +191,7 @@ def test_each_operation_is_a_span_and_is_counted() -> None:
         )
         assert published.value == 1
 
-    run_cluster(scenario, 3, seed=63, services=lambda number: [service] if number == 1 else [])
+    run_cluster(scenario, 3, services=lambda number: [service] if number == 1 else [])
 
 
 def test_callers_never_wait_while_traces_cannot_be_stored() -> None:
@@ -216,7 +216,7 @@ def test_callers_never_wait_while_traces_cannot_be_stored() -> None:
         stored = (await cluster[3].traces.search(text="order")).traces
         assert stored == found
 
-    run_cluster(scenario, 5, seed=64, services=shop, settings=settings)
+    run_cluster(scenario, 5, services=shop, settings=settings)
 
 
 def test_search_selects_and_returns_the_newest_first() -> None:
@@ -255,7 +255,7 @@ def test_search_selects_and_returns_the_newest_first() -> None:
         assert await took() == [0.4, 0.3, 0.1]
         assert (await cluster[1].traces.read(slow.id)).spans == []
 
-    run_cluster(scenario, 3, seed=65, services=lambda number: [service] if number == 0 else [])
+    run_cluster(scenario, 3, services=lambda number: [service] if number == 0 else [])
 
 
 def test_the_spans_of_a_node_that_stops_are_stored() -> None:
@@ -274,7 +274,7 @@ def test_the_spans_of_a_node_that_stops_are_stored() -> None:
         found = (await cluster[4].traces.search(text="job")).traces
         assert [(trace.name, trace.spans) for trace in found] == [("job eve", 17), ("job ann", 17)]
 
-    run_cluster(scenario, 5, seed=66, services=shop, settings=settings)
+    run_cluster(scenario, 5, services=shop, settings=settings)
 
 
 def test_a_stopping_node_hands_over_traces_in_two_ways_concurrently() -> None:
@@ -296,7 +296,7 @@ def test_a_stopping_node_hands_over_traces_in_two_ways_concurrently() -> None:
         found = (await cluster[1].traces.search(text="job")).traces
         assert {trace.name for trace in found} == {f"job {number}" for number in range(5)}
 
-    run_cluster(scenario, 3, seed=67, settings=settings)
+    run_cluster(scenario, 3, settings=settings)
 
 
 @pytest.mark.system
@@ -318,7 +318,7 @@ def test_stored_traces_are_found_after_a_rolling_restart() -> None:
         (found,) = (await cluster[4].traces.search(failed=True, text="order")).traces
         assert len((await cluster[4].traces.read(found.id)).spans) == found.spans
 
-    run_cluster(scenario, 5, seed=70, services=shop)
+    run_cluster(scenario, 5, services=shop)
 
 
 def test_a_long_running_trace_is_stored_while_in_progress() -> None:
@@ -338,7 +338,7 @@ def test_a_long_running_trace_is_stored_while_in_progress() -> None:
 
         assert len((await cluster[4].traces.read(trace_id_of(worker))).spans) > 45
 
-    run_cluster(scenario, 5, seed=71, services=shop)
+    run_cluster(scenario, 5, services=shop)
 
 
 def test_traces_that_cannot_be_stored_cause_no_further_ones() -> None:
@@ -357,7 +357,7 @@ def test_traces_that_cannot_be_stored_cause_no_further_ones() -> None:
         assert cluster[0].statistics().counters["traces.lost"] == 1
         assert cluster[0]._kernel.telemetry.recorder.retained == {}
 
-    run_cluster(scenario, 3, seed=67, services=shop)
+    run_cluster(scenario, 3, services=shop)
 
 
 def test_expired_traces_are_not_found() -> None:
@@ -373,7 +373,7 @@ def test_expired_traces_are_not_found() -> None:
         await trio.sleep(20.0)
         assert (await cluster[4].traces.search(text="order")).traces == []
 
-    run_cluster(scenario, 5, seed=68, services=shop, settings=settings)
+    run_cluster(scenario, 5, services=shop, settings=settings)
 
 
 def test_a_request_that_succeeds_after_a_failed_attempt_has_not_failed() -> None:
@@ -397,9 +397,7 @@ def test_a_request_that_succeeds_after_a_failed_attempt_has_not_failed() -> None
         attempts = [bool(span.error) for span in spans if span.kind == "attempt"]
         assert attempts == [True, False]
 
-    run_cluster(
-        scenario, 3, seed=69, services=work, middleware=[work.middleware], settings=settings
-    )
+    run_cluster(scenario, 3, services=work, middleware=[work.middleware], settings=settings)
 
 
 def test_a_trace_is_not_exported_from_the_thread_of_its_node() -> None:
@@ -419,7 +417,7 @@ def test_a_trace_is_not_exported_from_the_thread_of_its_node() -> None:
 
     exporter = start_exporter("http://zipkin", send, lambda source, diagnostic: None)
     try:
-        run_cluster(scenario, 3, seed=61, services=shop)
+        run_cluster(scenario, 3, services=shop)
     finally:
         exporter.stop()
         exporter._thread.join()

@@ -42,4 +42,4 @@ def test_stalled_subscriber_slows_down_no_other_and_misses_nothing() -> None:
         resumed.set()
         await cluster.wait_until(lambda: slow.values == [*range(400)], 10.0)
 
-    run_cluster(scenario, 3, seed=54, settings=SETTINGS, services=members(slow, fast))
+    run_cluster(scenario, 3, settings=SETTINGS, services=members(slow, fast))

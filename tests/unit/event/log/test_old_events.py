@@ -88,7 +88,6 @@ def test_every_node_finds_old_events_after_restarts_and_without_files() -> None:
     run_cluster(
         scenario,
         6,
-        seed=56,
         within=200.0,
         first=3,
         settings=settings,

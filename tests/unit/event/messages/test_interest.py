@@ -244,4 +244,4 @@ def test_nodes_without_subscribers_receive_no_messages() -> None:
         assert receivers == {"n1", "n2", "n3"}
         assert not any(map(running_handlers, cluster.nodes))
 
-    run_cluster(scenario, 5, seed=6, services=subscribers)
+    run_cluster(scenario, 5, services=subscribers)

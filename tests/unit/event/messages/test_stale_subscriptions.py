@@ -27,4 +27,4 @@ def test_group_loses_no_message_when_one_of_its_subscribers_stops(
             got.append(message.value)
         assert sorted(got) == list(range(20))
 
-    run_cluster(scenario, 3, seed=7)
+    run_cluster(scenario, 3)

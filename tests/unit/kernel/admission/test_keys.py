@@ -49,7 +49,7 @@ def test_secrets_stay_readable_across_key_rotations(monkeypatch: pytest.MonkeyPa
         assert cluster[3].config.get("db") == {"password": "hidden", "port": 1}
         assert first != secret
 
-    run_cluster(scenario, 4, seed=8, first=0, settings=SETTINGS)
+    run_cluster(scenario, 4, first=0, settings=SETTINGS)
 
 
 def test_no_secret_is_lost_in_many_concurrent_key_rotations(
@@ -71,4 +71,4 @@ def test_no_secret_is_lost_in_many_concurrent_key_rotations(
         await cluster.sleep(5.0)
         assert [cluster[1].config.get(path) for path in paths] == ["hidden"] * 10
 
-    run_cluster(scenario, 3, seed=13, first=0, settings=SETTINGS)
+    run_cluster(scenario, 3, first=0, settings=SETTINGS)

@@ -46,7 +46,7 @@ def test_a_machine_that_lost_its_admission_response_joins_after_its_token_expire
         assert await request_admission(cluster, token) == "token_unknown"
         assert await request_admission(cluster, token, disk) == ""
 
-    run_cluster(scenario, 2, seed=12, first=0, settings=SETTINGS)
+    run_cluster(scenario, 2, first=0, settings=SETTINGS)
 
 
 def test_new_keys_are_saved_once_the_disk_has_room(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -71,7 +71,7 @@ def test_new_keys_are_saved_once_the_disk_has_room(monkeypatch: pytest.MonkeyPat
         assert cluster[0]._kernel.admission is not None
         assert saved == [encode(cluster[0]._kernel.admission.keys.credentials)]
 
-    run_cluster(scenario, 1, seed=16, first=0, settings=SETTINGS)
+    run_cluster(scenario, 1, first=0, settings=SETTINGS)
 
 
 def test_a_rejection_by_a_partitioned_member_is_not_permanent() -> None:
@@ -91,7 +91,7 @@ def test_a_rejection_by_a_partitioned_member_is_not_permanent() -> None:
             lambda: not members.keys.admission_error, 20.0, "n3 was well again"
         )
 
-    run_cluster(scenario, 4, seed=1, first=0, settings=SETTINGS)
+    run_cluster(scenario, 4, first=0, settings=SETTINGS)
 
 
 def test_members_may_forward_commands_for_an_observer_that_cannot_create_its_log(
@@ -119,7 +119,7 @@ def test_members_may_forward_commands_for_an_observer_that_cannot_create_its_log
         assert not (await observer.monitor.denials()).denials
 
     settings = SETTINGS.replace(raft={"voters": 1, "learners": 2})
-    run_cluster(scenario, 4, seed=6, first=0, settings=settings)
+    run_cluster(scenario, 4, first=0, settings=settings)
 
 
 def test_a_machine_without_a_data_directory_is_forgotten_after_it_stops(
@@ -137,4 +137,4 @@ def test_a_machine_without_a_data_directory_is_forgotten_after_it_stops(
             "n3 was forgotten",
         )
 
-    run_cluster(scenario, 4, seed=1, first=0, settings=SETTINGS)
+    run_cluster(scenario, 4, first=0, settings=SETTINGS)

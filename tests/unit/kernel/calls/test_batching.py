@@ -52,4 +52,4 @@ def test_concurrent_calls_are_batched_and_a_single_call_is_sent_immediately() ->
         assert max(sends) <= 64 // 2
         assert taken < 20 * alone
 
-    run_cluster(scenario, 3, seed=2, services=only_the_second)
+    run_cluster(scenario, 3, services=only_the_second)

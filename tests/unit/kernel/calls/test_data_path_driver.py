@@ -51,4 +51,4 @@ def test_a_call_on_a_data_connection_fails_when_gossip_declares_its_callee_dead(
         assert "failed before responding" in str(failed[0])
         assert kept == []
 
-    run_cluster(scenario, 3, seed=1, data_paths=True)
+    run_cluster(scenario, 3, data_paths=True)

@@ -17,6 +17,7 @@ from microos._base import forks, limits, shared_state
 from microos._base.types import Address
 from microos._kernel.execution.portal import threads
 from microos._kernel.net.system import SystemNetwork
+from tests.support.seeds import current_seed
 
 pytestmark = pytest.mark.slow
 
@@ -176,12 +177,12 @@ async def test_accepted_connections_are_closed_in_forked_processes() -> None:
     listener.close()
 
 
-def test_the_seed_determines_a_simulated_run() -> None:
+def test_the_seed_determines_a_simulated_run(seed: int) -> None:
     found: list[Any] = []
 
-    for seed in (1, 1, 2):
+    for each in (seed, seed, seed + 1):
 
-        @testing.cluster(1, seed=seed)
+        @testing.cluster(1, seed=each)
         async def run(nodes: testing.Cluster) -> None:
             found.append(nodes[0].id)
 
@@ -192,4 +193,4 @@ def test_the_seed_determines_a_simulated_run() -> None:
 
 def test_def_handlers_cannot_run_on_virtual_time() -> None:
     with pytest.raises(TypeError, match=r"'shop' defines synchronous .`def`. functions"):
-        testing.cluster(1, shop)
+        testing.cluster(1, shop, seed=current_seed())

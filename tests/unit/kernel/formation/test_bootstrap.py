@@ -30,6 +30,7 @@ from microos.raft.entry import InitialCluster
 from microos.raft.seed_census import SeedCensus, SeedSurvey
 from microos.settings import Settings
 from microos.testing._sim.memory_network import MemoryNetwork
+from tests.support.seeds import current_seed
 from tests.unit.kernel.net.rules import PlainRules
 
 ADDRESSES = tuple(Address("10.0.0.1", port) for port in (1, 2, 3))
@@ -46,7 +47,8 @@ decode_state: Decoder[BootstrapState] = Decoder(BootstrapState)
 class Acceptors:
     """Three bootstrapping nodes and their messages."""
 
-    def __init__(self, *, loss: float = 0.0, seed: int = 1) -> None:
+    def __init__(self, *, loss: float = 0.0) -> None:
+        seed = current_seed()
         self.chance = random.Random(seed)
         self.loss = loss
         self.disks = [MemoryDisk().attach() for _ in ADDRESSES]
@@ -110,7 +112,7 @@ class Acceptors:
 async def test_three_acceptors_create_one_cluster_and_remember_what_they_accepted(
     loss: float, seed: int, autojump_clock: trio.testing.MockClock
 ) -> None:
-    acceptors = Acceptors(loss=loss, seed=seed)
+    acceptors = Acceptors(loss=loss)
 
     found = await acceptors.run()
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.support.seeds import other_seed
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -27,8 +28,8 @@ def test_fencing_tokens_keep_increasing_after_restoring_a_backup_from_a_later_ep
         await cluster[0].restore(backups[0])
         await take_lock(cluster)
 
-    run_cluster(original, 1, seed=0)
-    run_cluster(replacement, 1, seed=1)
+    run_cluster(original, 1)
+    run_cluster(replacement, 1, seed=other_seed())
 
     before, after = tokens
     assert after > before

@@ -69,7 +69,7 @@ def test_the_reason_that_prevents_joining_is_reported_within_two_seconds(
         for key in (KEY, OTHER):
             assert key not in str(caught.value) + str(logged)
 
-    run_cluster(scenario, 3, seed=1, seeds=1, first=1, settings=preset(secret=secret))
+    run_cluster(scenario, 3, seeds=1, first=1, settings=preset(secret=secret))
 
 
 def test_different_seeds_are_reported_by_both_nodes() -> None:
@@ -89,7 +89,7 @@ def test_different_seeds_are_reported_by_both_nodes() -> None:
             in said[1]
         )
 
-    run_cluster(scenario, 3, seed=2, first=0)
+    run_cluster(scenario, 3, first=0)
 
 
 @pytest.mark.slow
@@ -107,7 +107,7 @@ def test_nodes_that_have_only_each_other_as_seeds_report_it() -> None:
         assert len(logged) == 3
         assert all("configure the same seeds on all nodes" in w for w in logged)
 
-    run_cluster(scenario, 3, seed=3, first=0)
+    run_cluster(scenario, 3, first=0)
 
 
 def test_a_node_that_is_its_own_only_seed_bootstraps_a_cluster_and_reports_it() -> None:
@@ -119,7 +119,7 @@ def test_a_node_that_is_its_own_only_seed_bootstraps_a_cluster_and_reports_it() 
         ]
         assert str(alone.fields["seed"]) == SEED
 
-    run_cluster(scenario, 1, seed=5, seeds=1)
+    run_cluster(scenario, 1, seeds=1)
 
 
 def test_a_cluster_without_problems_logs_none() -> None:
@@ -128,7 +128,7 @@ def test_a_cluster_without_problems_logs_none() -> None:
 
         assert not [each for each in cluster.notes if is_logged(each.what, "node.not_ready")]
 
-    run_cluster(scenario, 3, seed=4, settings=Settings.lan())
+    run_cluster(scenario, 3, settings=Settings.lan())
 
 
 @pytest.mark.sim
@@ -154,7 +154,7 @@ def test_a_node_that_returns_without_its_disk_is_listed_once() -> None:
         [dead] = [m for m in listed_members(cluster[0].members()) if m.state is MemberState.DEAD]
         assert dead.node_id == last
 
-    run_cluster(scenario, 3, seed=6)
+    run_cluster(scenario, 3)
 
 
 def test_a_node_whose_seed_has_accepted_its_connection_does_not_consider_itself_alone() -> None:
@@ -170,7 +170,7 @@ def test_a_node_whose_seed_has_accepted_its_connection_does_not_consider_itself_
             assert not kernel.readiness.seeds_exhausted
             await cluster.sleep(0.005)
 
-    run_cluster(scenario, 2, seed=1, seeds=1, first=1)
+    run_cluster(scenario, 2, seeds=1, first=1)
 
 
 @pytest.mark.slow

@@ -90,7 +90,7 @@ def test_a_task_waiting_for_a_node_without_quorum_wakes_when_it_is_ready_in_a_ne
                 await recover(cluster, 1)
                 cluster.start(1)
 
-    run_cluster(scenario, 3, seed=1)
+    run_cluster(scenario, 3)
 
 
 def test_recovery_skips_an_entry_that_cannot_be_applied(

@@ -35,7 +35,7 @@ def test_a_client_with_a_bad_network_discredits_nobody_and_recovers() -> None:
         suspected = [n for n in cluster.notes if isinstance(n.what, MemberSuspected)]
         assert {n.what.node_id for n in suspected if n.node != 5} == {client_id}  # type: ignore[attr-defined]
 
-    run_cluster(scenario, 6, seed=3, first=5)
+    run_cluster(scenario, 6, first=5)
 
 
 def test_a_client_that_reaches_none_of_its_anchors_stays_alive_and_informed() -> None:
@@ -53,7 +53,7 @@ def test_a_client_that_reaches_none_of_its_anchors_stays_alive_and_informed() ->
         assert not noted(cluster, *ACCUSATIONS)
         await announce_to_all(cluster, unreachable[0], "billing", 10.0)
 
-    run_cluster(scenario, 6, seed=4, first=5)
+    run_cluster(scenario, 6, first=5)
 
 
 def test_a_leaf_that_starts_to_serve_joins_the_ring() -> None:

@@ -18,6 +18,7 @@ from microos._kernel.membership.replay_guard import (
     ReplayGuard,
 )
 from microos._kernel.net.wire import Datagram
+from tests.support.seeds import current_seed
 
 HERE = Address("10.0.0.1", 7)
 
@@ -25,7 +26,8 @@ HERE = Address("10.0.0.1", 7)
 class Node:
     """One process of a node, and the packets that it accepted."""
 
-    def __init__(self, boot: int, seed: int = 1) -> None:
+    def __init__(self, boot: int, seed: int | None = None) -> None:
+        seed = current_seed() if seed is None else seed
         self.boot = BootId(boot)
         self.contacts = ReplayGuard(self.boot, random.Random(seed * 1000 + boot).randbytes)
         self.counter = 0
@@ -107,7 +109,7 @@ def test_a_recorded_response_is_useless_after_a_restart() -> None:
     a, b = Node(1), Node(2)
     first = a.say()
     response = a.respond(b.respond(first))
-    again = Node(2, seed=2)
+    again = Node(2, seed=current_seed() + 1)
 
     again.receive(first)
     again.receive(response)

@@ -116,7 +116,7 @@ def test_the_only_voter_hands_its_vote_over_to_a_node_that_it_suspects() -> None
 
         assert voters(cluster) == {f"n{other}"}
 
-    run_cluster(scenario, 2, seed=1)
+    run_cluster(scenario, 2)
 
 
 @pytest.mark.guarantee("events-and-votes", "Votes")
@@ -146,7 +146,7 @@ def test_nodes_in_memory_never_take_the_votes_of_nodes_with_a_disk() -> None:
         )
         assert (await cluster[5].config.read_latest("ledger")).value == 1
 
-    run_cluster(scenario, 6, seed=1, settings=QUICK, first=3)
+    run_cluster(scenario, 6, settings=QUICK, first=3)
 
 
 def test_votes_move_to_nodes_with_a_disk_as_they_join() -> None:
@@ -165,7 +165,7 @@ def test_votes_move_to_nodes_with_a_disk_as_they_join() -> None:
             cluster.crash(number)
         await cluster[3].config.set("ledger", 2, timeout=20.0)
 
-    run_cluster(scenario, 6, seed=2, settings=QUICK, first=0)
+    run_cluster(scenario, 6, settings=QUICK, first=0)
 
 
 @pytest.mark.parametrize("seeds", [5, 2])
@@ -178,7 +178,7 @@ def test_a_group_is_bootstrapped_by_the_nodes_with_a_disk_if_a_seed_has_one(seed
             assert voters(cluster) == {"n2", "n3", "n4"}
         await votes(cluster, "n2", "n3", "n4")
 
-    run_cluster(scenario, 5, seed=3, seeds=seeds, first=0, settings=QUICK)
+    run_cluster(scenario, 5, seeds=seeds, first=0, settings=QUICK)
 
 
 def test_a_decommissioned_node_gives_up_its_vote_immediately() -> None:
@@ -192,7 +192,7 @@ def test_a_decommissioned_node_gives_up_its_vote_immediately() -> None:
 
         await votes(cluster, "n0", "n2", "n3", within=5 * cluster.bounds.E)
 
-    run_cluster(scenario, 4, seed=4, first=0)
+    run_cluster(scenario, 4, first=0)
 
 
 def test_the_only_voter_does_not_leave_while_the_last_other_node_is_cut_off() -> None:
@@ -215,7 +215,7 @@ def test_the_only_voter_does_not_leave_while_the_last_other_node_is_cut_off() ->
         await cluster.wait_until(lambda: len(cluster.nodes) == 1, 60.0, "it has left")
         await cluster[other].config.set("ledger", 1, timeout=20.0)
 
-    run_cluster(scenario, 2, seed=1)
+    run_cluster(scenario, 2)
 
 
 def test_a_node_does_not_wait_for_a_process_that_has_exited_and_lost_its_data() -> None:
@@ -231,7 +231,7 @@ def test_a_node_does_not_wait_for_a_process_that_has_exited_and_lost_its_data() 
 
         assert cluster.now - began < 3.0
 
-    run_cluster(scenario, 2, seed=1, first=0)
+    run_cluster(scenario, 2, first=0)
 
 
 async def test_gossip_requests_after_shutdown_are_ignored() -> None:

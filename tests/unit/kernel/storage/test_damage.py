@@ -38,6 +38,7 @@ from microos.settings import Settings
 from microos.settings._settings import tune
 from tests.support.quorum_recovery import recover_files
 from tests.support.scenarios.admission import form_cluster
+from tests.support.seeds import other_seed
 from tests.support.simulator.disk_faults import corrupt
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -86,7 +87,7 @@ def matching(files: Files, pattern: str) -> list[str]:
 
 
 @cache
-def directories(voters: int, tokens: bool) -> list[Files]:
+def directories(voters: int, tokens: bool, seed: int) -> list[Files]:
     """Return the files of killed voters. Of three, the last has missed all of the orders."""
     found: list[Files] = []
 
@@ -113,7 +114,7 @@ def directories(voters: int, tokens: bool) -> list[Files]:
         found.extend(machine.memory_disk.seen() for machine in cluster.machines)
 
     settings = settings_for(tokens=tokens, snapshot_after=100)
-    run_cluster(scenario, voters, seed=1, first=0 if tokens else voters, settings=settings)
+    run_cluster(scenario, voters, first=0 if tokens else voters, settings=settings, seed=seed)
     return found
 
 
@@ -125,7 +126,8 @@ def run_from_directories(
     **options: Any,
 ) -> None:
     """Run a scenario whose machines are all stopped, and of which the last is empty."""
-    saved = directories(voters, tokens)
+    # With the same seed in both runs, a node that needs a new ID would draw its old one again.
+    saved = directories(voters, tokens, seed=other_seed())
 
     async def restored(cluster: Cluster) -> None:
         for machine, files in zip(cluster.machines, saved, strict=False):

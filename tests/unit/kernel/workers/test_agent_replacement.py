@@ -64,7 +64,7 @@ class BusySite(Site):
         self._echo, self._ship, self._quote = echo, ship, quote
         services = {1: [front], 2: [shop]}
         workers = [0, 0, *range(hosts)]
-        super().__init__(workers, settings, 0, services=lambda n: services.get(n, []), **options)
+        super().__init__(workers, settings, services=lambda n: services.get(n, []), **options)
         self._workers = range(len(workers))
         self.directories[0].agent_start_time = 2.0
         self.cluster.machines[1].has_data_path = True

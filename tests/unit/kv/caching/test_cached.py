@@ -109,7 +109,7 @@ def test_one_caller_in_the_cluster_loads_a_value_at_a_time() -> None:
         with pytest.raises(microos.MicroosError):
             await cluster[number].call(GET, city, node=cluster[number].name, timeout=20.0)
 
-    cluster = Cluster(5, seed=7, services=services)
+    cluster = Cluster(5, services=services)
     cluster.run(scenario)
 
 
@@ -160,7 +160,7 @@ def test_no_claim_is_left_behind_by_cancelled_callers_or_dead_owners() -> None:
         cluster.crash(4)
 
     found: list[str] = []
-    cluster = Cluster(5, seed=7, services=services)
+    cluster = Cluster(5, services=services)
     cluster.run(scenario, within=30.0)
 
 
@@ -384,7 +384,7 @@ def test_callers_do_not_queue_behind_loads_that_store_nothing(
                     nursery.start_soon(lambda o: cluster[0].call(GET, o, timeout=60.0), outcome)
             assert cluster.now - started_at < limit
 
-    cluster = Cluster(1, seed=7, services=services)
+    cluster = Cluster(1, services=services)
     cluster.run(scenario)
     assert caplog.text.count("failed to cache the result of weather") == 1
 

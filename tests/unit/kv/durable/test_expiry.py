@@ -14,6 +14,7 @@ from microos.kv._bucket import Bucket
 from microos.kv._durable.ttl_clock import RecordWallClock, ResumeTtlClock, TtlClock
 from microos.raft.entry import CommandStamp
 from tests.support.scenarios.clients import start_client
+from tests.support.seeds import other_seed
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -240,7 +241,7 @@ def test_the_age_of_a_backup_counts() -> None:
         assert await time_left(cluster[0], "session") == pytest.approx(HOUR, abs=5.0)
 
     run_cluster(original, 1)
-    run_cluster(replacement, 1, seed=1)
+    run_cluster(replacement, 1, seed=other_seed())
 
 
 def test_the_ttl_clock_never_goes_backward() -> None:

@@ -30,6 +30,7 @@ from microos.settings._settings import tune
 from microos.testing._sim.simulation import SECOND
 from tests.support.log_events import logged_fields
 from tests.support.scenarios.clients import start_client
+from tests.support.seeds import other_seed
 from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.support.simulator.workloads.node_durable import KEYS, DurableHistory
 
@@ -123,7 +124,7 @@ def test_updates_and_increments_are_linearizable_although_replicas_lag(data_path
             cluster.heal()
         history.check()
 
-    run_cluster(scenario, 4, first=3, seed=1, data_paths=data_paths)
+    run_cluster(scenario, 4, first=3, data_paths=data_paths)
 
 
 @pytest.mark.guarantee("durable-buckets", "Clients and observers")
@@ -241,7 +242,7 @@ def test_an_uncontended_update_calls_its_function_once_on_every_node() -> None:
 
         assert seen == [*range(5)] * 4
 
-    run_cluster(scenario, 4, first=3, seed=1, data_paths=True)
+    run_cluster(scenario, 4, first=3, data_paths=True)
 
 
 @pytest.mark.slow
@@ -267,7 +268,7 @@ def test_a_busy_counter_starves_no_update() -> None:
 
         assert sorted(counts) == list(range(1, len(counts) + 1))
 
-    run_cluster(scenario, 4, first=3, seed=1, data_paths=True)
+    run_cluster(scenario, 4, first=3, data_paths=True)
 
 
 def test_a_key_stays_contended_across_a_snapshot_but_not_forever() -> None:
@@ -427,7 +428,7 @@ def test_a_restore_brings_back_keys_and_ttls_but_never_a_version() -> None:
         assert await cluster[0].kv.buckets() == []
 
     run_cluster(original, 1)
-    run_cluster(replacement, 1, seed=1)
+    run_cluster(replacement, 1, seed=other_seed())
 
 
 @pytest.mark.slow
@@ -475,7 +476,7 @@ def test_the_last_node_warns_if_it_drops_restored_buckets(has_data_dir: bool) ->
         assert dropped == ([] if has_data_dir else ["durable buckets"])
 
     run_cluster(original, 1)
-    run_cluster(replacement, 1, seed=1, first=0)
+    run_cluster(replacement, 1, seed=other_seed(), first=0)
 
 
 @pytest.mark.slow

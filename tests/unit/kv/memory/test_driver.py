@@ -42,7 +42,7 @@ def test_all_tasks_waiting_for_readiness_resume() -> None:
                 nursery.start_soon(wait, cluster, number)
                 await cluster.sleep(0.05)
 
-    run_cluster(scenario, 3, seed=1, within=60.0)
+    run_cluster(scenario, 3, within=60.0)
 
     assert sorted(went) == [0, 1, 2]
 
@@ -71,7 +71,7 @@ def test_a_cancelled_operation_leaves_nothing_waiting() -> None:
         assert await things.get("k") == 2
         driver(cluster, 0).core.check()
 
-    run_cluster(scenario, 3, seed=2)
+    run_cluster(scenario, 3)
 
 
 @pytest.mark.slow
@@ -111,7 +111,7 @@ def test_an_exception_while_sending_fails_only_one_request(monkeypatch: pytest.M
             await things.put(f"k{value}", value)
             assert await things.get(f"k{value}") == value
 
-    run_cluster(scenario, 3, seed=5)
+    run_cluster(scenario, 3)
 
 
 @pytest.mark.slow
@@ -145,7 +145,7 @@ def test_a_request_that_cannot_be_encoded_does_not_affect_others(
         await cluster.sleep(1.0)
         assert driver(cluster, 0).core._outstanding == {}
 
-    run_cluster(scenario, 5, seed=5)
+    run_cluster(scenario, 5)
 
 
 @pytest.mark.slow
@@ -160,7 +160,7 @@ def test_a_conditional_write_may_wait_forever(timeout: float) -> None:
                 await things.update("k", lambda value: value + 1, initial=0, timeout=timeout)
         assert await things.get("k") == 5
 
-    run_cluster(scenario, 5, seed=5)
+    run_cluster(scenario, 5)
 
 
 @pytest.mark.slow
@@ -189,7 +189,7 @@ def test_background_work_continues_after_exceptions_while_sending(
             assert driver(cluster, number).core._outstanding == {}
 
     brief = Settings.local(kv={"tombstone_window": 1.0})
-    run_cluster(scenario, 3, seed=5, settings=brief)
+    run_cluster(scenario, 3, settings=brief)
 
 
 def test_operations_that_complete_immediately_still_yield_to_other_tasks() -> None:
@@ -215,7 +215,7 @@ def test_operations_that_complete_immediately_still_yield_to_other_tasks() -> No
             nursery.cancel_scope.cancel()
         assert turns >= 90
 
-    run_cluster(scenario, 1, seed=8, seeds=1)
+    run_cluster(scenario, 1, seeds=1)
 
 
 def test_an_operation_before_the_start_is_rejected() -> None:
@@ -229,7 +229,7 @@ def test_an_operation_before_the_start_is_rejected() -> None:
             node.kv.statistics()
         driver(cluster, 0)._core = started
 
-    run_cluster(scenario, 1, seed=3, seeds=1)
+    run_cluster(scenario, 1, seeds=1)
 
 
 @pytest.mark.slow
@@ -253,7 +253,7 @@ def test_the_store_reports_what_it_holds() -> None:
         names = [queue.name for queue in cluster[0].statistics().queues]
         assert "kv.operations" in names
 
-    run_cluster(scenario, 3, seed=4)
+    run_cluster(scenario, 3)
 
 
 @pytest.mark.slow
@@ -285,7 +285,7 @@ def test_a_write_on_a_leaving_node_is_not_lost() -> None:
         assert len(put) > 50
         assert {key: await things.get(key) for key in put} == put
 
-    run_cluster(scenario, 4, seed=5)
+    run_cluster(scenario, 4)
 
 
 @pytest.mark.slow
@@ -337,7 +337,7 @@ def test_concurrent_operations_are_batched_and_large_values_are_sent_separately(
             lambda: not any(generation for _, _, generation in owed), 5.0, "nothing is owed"
         )
 
-    run_cluster(scenario, 3, seed=6)
+    run_cluster(scenario, 3)
 
 
 @pytest.mark.slow
@@ -368,6 +368,6 @@ def test_a_rejected_write_during_an_ownership_change_preserves_the_version() -> 
             await things.put(key, "next", if_version=versions[key])
             assert await things.get(key) == "next"
 
-    run_cluster(scenario, 2, seed=7, first=1, seeds=1)
+    run_cluster(scenario, 2, first=1, seeds=1)
 
     assert renewed, "no rejected write repaired a value to a quorum"

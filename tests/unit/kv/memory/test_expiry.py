@@ -60,7 +60,7 @@ def test_a_write_that_reaches_an_owner_late_expires_on_time(pause: float) -> Non
             await cluster.sleep(max(written + 2.02, started_at + pause + 0.02) - cluster.now)
             assert await visible(cluster, name, keys) == 0
 
-    Cluster(3, seed=1, settings=microos.Settings.lan()).run(scenario)
+    Cluster(3, settings=microos.Settings.lan()).run(scenario)
 
 
 @pytest.mark.guarantee("ttls-durability-and-memory", "TTLs")
@@ -74,7 +74,7 @@ def test_an_owner_whose_first_messages_are_all_late_does_not_restart_ttls() -> N
         await cluster.sleep(4.1)
         assert await visible(cluster, "b", keys) == 0
 
-    Cluster(3, seed=1, settings=microos.Settings.lan()).run(scenario)
+    Cluster(3, settings=microos.Settings.lan()).run(scenario)
 
 
 @pytest.mark.guarantee("ttls-durability-and-memory", "TTLs")
@@ -91,7 +91,7 @@ def test_a_node_with_a_wrong_wall_clock_does_not_expire_values() -> None:
         await ready(cluster)
         assert len(await bucket.get_many(keys, consistency="one")) == len(keys)
 
-    Cluster(4, seed=1).run(scenario)
+    Cluster(4).run(scenario)
 
 
 @pytest.mark.parametrize("members", [1, 3])
@@ -116,4 +116,4 @@ def test_a_client_that_outlives_all_members_does_not_expire_values(members: int)
         assert await visible(cluster, "b", keys) == 0
 
     settings = microos.Settings.lan()
-    Cluster(members + 1, seed=1, settings=settings, seeds=members, first=members).run(scenario)
+    Cluster(members + 1, settings=settings, seeds=members, first=members).run(scenario)

@@ -30,8 +30,8 @@ AGENT = 0
 class MirroredSite(Site):
     """Worker 0 writes, and worker 1 reads."""
 
-    def __init__(self, hosts: int = 1, seed: int = 0, **kv: object) -> None:
-        super().__init__([0, *range(hosts)], Settings.local(kv=kv, secret=SECRET), seed)
+    def __init__(self, hosts: int = 1, **kv: object) -> None:
+        super().__init__([0, *range(hosts)], Settings.local(kv=kv, secret=SECRET))
         self.starts_alone = True
         self.disk = self.directories[AGENT].disk
         self._values = map(str, count())
@@ -242,7 +242,7 @@ def test_a_draft_gets_the_changes_to_keys_that_it_has_copied_already() -> None:
 @pytest.mark.seeds(2)
 @pytest.mark.guarantee("restarting-one-machine", "Reads in place")
 def test_reads_are_fresh_while_the_cluster_grows_to_three_machines(seed: int) -> None:
-    site = MirroredSite(hosts=3, seed=seed)
+    site = MirroredSite(hosts=3)
 
     async def steps() -> None:
         site.deafen_the_reader()

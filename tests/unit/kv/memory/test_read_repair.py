@@ -40,4 +40,4 @@ def test_a_stale_replica_is_fixed_by_read_repair_and_by_anti_entropy() -> None:
             lambda: len({*replicas(cluster, unread)}) == 1, 30 * cluster.bounds.T, "it is repaired"
         )
 
-    run_cluster(scenario, seed=110, settings=settings_with(kv={"compare_interval": 5.0}))
+    run_cluster(scenario, settings=settings_with(kv={"compare_interval": 5.0}))

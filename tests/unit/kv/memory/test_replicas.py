@@ -37,9 +37,9 @@ def test_all_replicas_are_restored_after_a_crash(seed: int) -> None:
         keys = [f"key {n}" for n in range(500)]
         for number in range(5):
             await fill(cluster, number, keys)
-        victim = seed
+        victim = seed % 3
         watcher = 4
-        cluster.crash(victim, silent=seed == 1)
+        cluster.crash(victim, silent=victim == 1)
         epoch = core_of(cluster, watcher).ring.number
         await cluster.wait_until(
             lambda: core_of(cluster, watcher).ring.number > epoch, 60.0, "the ring has a new epoch"
@@ -59,7 +59,7 @@ def test_all_replicas_are_restored_after_a_crash(seed: int) -> None:
         for n in range(0, 500, 7):
             assert await bucket(cluster, watcher).get(keys[n]) == n
 
-    run_cluster(scenario, seed=50 + seed)
+    run_cluster(scenario, seed=seed)
 
 
 @pytest.mark.parametrize("ttl", [0.05, 1.0])
@@ -89,7 +89,7 @@ def test_value_expires_on_every_node_within_a_tick(ttl: float) -> None:
         assert all(entry is not None and is_tombstone(entry) for entry in replicas(cluster, "k"))
         assert not await bucket(cluster, 3).exists("k")
 
-    run_cluster(scenario, seed=60)
+    run_cluster(scenario)
 
 
 def check_replicas(cluster: Cluster, keys: list[str], end: float, *, slack: float = 0.0) -> None:
@@ -113,8 +113,8 @@ def test_expiry_time_survives_slot_transfer_and_repair(seed: int) -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
-        cluster.shift_wall_clock(seed, 3600.0)
-        cluster.shift_wall_clock(3 - seed, -3600.0)
+        cluster.shift_wall_clock(seed % 4, 3600.0)
+        cluster.shift_wall_clock(3 - seed % 4, -3600.0)
         # Node 4 misses the writes and receives the values through repair. Node 5 joins later and
         # receives them through slot transfer.
         cluster.partition([4], [0, 1, 2, 3, 5])
@@ -138,7 +138,7 @@ def test_expiry_time_survives_slot_transfer_and_repair(seed: int) -> None:
             await cluster.sleep(0.05)
             if started + ttl - 2.0 < cluster.now < started + ttl - 1.0:
                 assert core_of(cluster, 5).ring.slots_of(core_of(cluster, 5).me)
-                assert await bucket(cluster, 4).get(keys[seed]) == seed
+                assert await bucket(cluster, 4).get(keys[7]) == 7
                 for key in keys:
                     assert all(entry is not None for entry in replicas(cluster, key))
         for number in range(6):
@@ -146,7 +146,7 @@ def test_expiry_time_survives_slot_transfer_and_repair(seed: int) -> None:
             assert [await things.get(key) for key in keys] == [None] * len(keys)
 
     settings = settings_with(kv={"compare_interval": 1.0}, replace_after=60.0)
-    run_cluster(scenario, 6, first=5, seed=62 + seed, settings=settings)
+    run_cluster(scenario, 6, first=5, seed=seed, settings=settings)
 
 
 async def put_with(things: Bucket[int], key: str, value: int, ttl: float) -> None:
@@ -182,7 +182,7 @@ def test_ttl_does_not_depend_on_wall_clocks() -> None:
         ] * 3
         assert all(entry is None or is_tombstone(entry) for entry in replicas(cluster, "k"))
 
-    run_cluster(scenario, 3, first=2, seeds=1, seed=64, settings=settings, within=2 * hour)
+    run_cluster(scenario, 3, first=2, seeds=1, settings=settings, within=2 * hour)
 
 
 @pytest.mark.parametrize("away", [1.5, 15.0])
@@ -220,7 +220,7 @@ def test_replica_that_missed_a_delete_does_not_restore_the_value(away: float) ->
             assert len({version_of(entry) for entry in found}) == 1
             assert all(entry is not None and is_tombstone(entry) for entry in found)
 
-    run_cluster(scenario, seed=70)
+    run_cluster(scenario)
 
 
 def test_delete_during_a_slot_transfer_is_not_undone() -> None:
@@ -252,7 +252,7 @@ def test_delete_during_a_slot_transfer_is_not_undone() -> None:
             assert [await things.get(key) for key in joint] == [None] * len(joint)
 
     settings = settings_with(kv={"transfer_rate": 64 * 1024})
-    run_cluster(scenario, 6, first=5, seed=71, settings=settings)
+    run_cluster(scenario, 6, first=5, settings=settings)
 
 
 @pytest.mark.guarantee("consistency-level-one", "Writes and convergence")
@@ -298,4 +298,4 @@ def test_replicas_converge_to_the_highest_version_after_a_partition(duration: fl
                 value = {**found, **uncertain[key]}[highest]
                 assert (item.version, item.value) == (highest, value)
 
-    run_cluster(scenario, seed=80)
+    run_cluster(scenario)

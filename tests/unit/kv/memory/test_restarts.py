@@ -43,7 +43,7 @@ def test_killing_a_node_after_wait_ready_returned_loses_no_data(seed: int) -> No
         reader = cluster[first].kv.bucket("things", str)
         assert [await reader.get(key) for key in KEYS] == KEYS
 
-    cluster = run_cluster(scenario, seed=700 + seed)
+    cluster = run_cluster(scenario, seed=seed)
 
     assert not any(isinstance(diagnostic.what, ReplicasLost) for diagnostic in cluster.notes)
 
@@ -159,4 +159,4 @@ def test_a_full_restart_is_logged_as_a_loss_only_if_data_was_in_memory(
             if (line := record_of("ring", diagnostic))
         } == levels
 
-    run_cluster(scenario, 3, seed=1)
+    run_cluster(scenario, 3)

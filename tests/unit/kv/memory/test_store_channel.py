@@ -53,7 +53,7 @@ def test_a_paused_owner_does_not_execute_requests_that_have_timed_out(data_paths
         await cluster.sleep(2.0)
         assert await hits.get(key) == 1
 
-    run_cluster(scenario, 3, seed=1, settings=Settings.lan(), data_paths=data_paths)
+    run_cluster(scenario, 3, settings=Settings.lan(), data_paths=data_paths)
 
 
 @pytest.mark.slow
@@ -76,7 +76,7 @@ def test_the_requests_that_pile_up_for_a_replica_show_in_the_statistics(data_pat
         await cluster.wait_until(lambda: backlog().size == 0, 30.0)
         assert backlog().drops > 0
 
-    run_cluster(scenario, 3, seed=1, seeds=1, settings=Settings.lan(), data_paths=data_paths)
+    run_cluster(scenario, 3, seeds=1, settings=Settings.lan(), data_paths=data_paths)
 
 
 def test_a_late_response_does_not_reach_the_next_process_of_its_requester() -> None:
@@ -127,7 +127,7 @@ def test_a_data_path_reads_its_own_replica_without_a_request_and_keeps_its_keys_
         assert 20 <= frames["n0", "store"] < 23
 
     small = Settings.local(kv={"memory": 1 << 21})
-    run_cluster(scenario, 3, seed=1, settings=small, data_paths=True)
+    run_cluster(scenario, 3, settings=small, data_paths=True)
 
 
 def test_a_replica_abstains_while_another_thread_changes_its_ring() -> None:

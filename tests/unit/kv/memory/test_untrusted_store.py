@@ -59,7 +59,9 @@ from tests.support.simulator.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 
-def run(scenario: Callable[[Cluster], Awaitable[None]], clients: int = 1, seed: int = 0) -> None:
+def run(
+    scenario: Callable[[Cluster], Awaitable[None]], clients: int = 1, seed: int | None = None
+) -> None:
     """Run a scenario with three owners, and untrusted clients from n3 on. n3 has a data path."""
 
     async def main(cluster: Cluster) -> None:

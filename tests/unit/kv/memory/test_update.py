@@ -49,7 +49,7 @@ def test_a_burst_delays_other_updates_of_the_key_only_briefly(callers: list[int]
         assert max(latency for _, latency in latencies) < 0.1
         assert max(latency for started, latency in latencies if started > burst + 0.1) < 0.05
 
-    run_cluster(scenario, 3, seed=1)
+    run_cluster(scenario, 3)
 
 
 @pytest.mark.parametrize("caller", range(4))
@@ -66,7 +66,7 @@ def test_updates_do_not_extend_the_ttl_of_a_value(caller: int) -> None:
             assert cluster.now - started < 2.2
         assert cluster.now - started > 1.9
 
-    run_cluster(scenario, 4, seed=1)
+    run_cluster(scenario, 4)
 
 
 def test_incr_reports_values_that_it_cannot_add_to_or_store() -> None:
@@ -85,7 +85,7 @@ def test_incr_reports_values_that_it_cannot_add_to_or_store() -> None:
                 await node.kv.bucket("n", Annotated[int, msgspec.Meta(ge=0)]).incr("stock", -1)
         assert await counters.incr("largest", -(1 << 64)) == -1
 
-    run_cluster(scenario, 3, seed=1)
+    run_cluster(scenario, 3)
 
 
 Ids = tuple[int, ...]

@@ -113,7 +113,7 @@ def test_neither_a_member_nor_a_client_can_reach_an_operation_with_an_ordinary_c
                 assert caught.value.reason == "unknown_endpoint"
         assert cluster[0].config.paths() == ()
 
-    run_cluster(scenario, 4, seed=31, first=3)
+    run_cluster(scenario, 4, first=3)
 
 
 def test_a_name_cannot_be_declared_twice() -> None:

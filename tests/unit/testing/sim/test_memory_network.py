@@ -15,6 +15,7 @@ from microos.testing._sim.loop import simulate
 from microos.testing._sim.memory_network import WINDOW, MemoryHost, MemoryNetwork, MemoryStream
 from microos.testing._sim.network import FaultProfile, SimulatedNetwork
 from microos.testing._sim.simulation import SECOND, Simulation
+from tests.support.seeds import current_seed
 
 ADDRESS = Address("10.0.0.2", 7000)
 
@@ -22,8 +23,8 @@ ADDRESS = Address("10.0.0.2", 7000)
 class Pair:
     """Two hosts, connected by a simulated network."""
 
-    def __init__(self, seed: int = 1, fault_profile: FaultProfile | None = None) -> None:
-        self.sim = Simulation(seed)
+    def __init__(self, seed: int | None = None, fault_profile: FaultProfile | None = None) -> None:
+        self.sim = Simulation(current_seed() if seed is None else seed)
         self.rules = SimulatedNetwork(self.sim, fault_profile or FaultProfile())
         hub = MemoryNetwork(self.rules)
         self.a: MemoryHost = hub.host("a", ip="10.0.0.1")
@@ -203,7 +204,7 @@ def test_loss_and_duplication_depend_only_on_the_seed() -> None:
 
 def test_traffic_on_one_link_does_not_affect_the_packets_of_another() -> None:
     def fates(*, has_neighbor: bool) -> list[object]:
-        rules = SimulatedNetwork(Simulation(1), FaultProfile(loss_ppm=200_000))
+        rules = SimulatedNetwork(Simulation(current_seed()), FaultProfile(loss_ppm=200_000))
         outcomes: list[object] = []
         for _ in range(20):
             if has_neighbor:

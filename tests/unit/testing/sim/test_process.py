@@ -17,6 +17,7 @@ from microos.testing._sim.memory_network import MemoryNetwork
 from microos.testing._sim.network import FaultProfile, SimulatedNetwork
 from microos.testing._sim.process import SimulatedProcess
 from microos.testing._sim.simulation import SECOND, Simulation
+from tests.support.seeds import current_seed
 
 Main = Callable[[SimulatedProcess], Awaitable[None]]
 
@@ -28,7 +29,7 @@ def simulated(
     ppm: int = 0,
 ) -> Simulation:
     """Run one process with any scheduled faults, and return the simulation."""
-    sim = Simulation(1)
+    sim = Simulation(current_seed())
     hub = MemoryNetwork(SimulatedNetwork(sim, FaultProfile()))
     process = SimulatedProcess(
         sim, "n0", 1, machine_clock=MachineClock(sim, ppm=ppm), hub=hub, ip="10.0.0.1"
@@ -126,7 +127,7 @@ def test_crashed_process_runs_its_cleanup_without_output() -> None:
 
 @pytest.mark.parametrize("state", ["dead", "paused", "slow"])
 def test_only_timers_wake_a_dead_process(state: str) -> None:
-    sim = Simulation(1)
+    sim = Simulation(current_seed())
     gate = Gate(sim)
     seen: list[str] = []
     if state == "dead":

@@ -18,13 +18,14 @@ from microos.testing._sim.simulation import (
     exponential,
     instant,
 )
+from tests.support.seeds import current_seed
 from tests.support.simulator.knobs import log_uniform
 
 BITS = st.integers(0, 2**64 - 1)
 
 
 def test_faults_run_first_in_their_instant_and_other_events_in_order() -> None:
-    sim, seen = Simulation(1), []
+    sim, seen = Simulation(current_seed()), []
     for name in ("a", "b"):
         sim.call_at(5, lambda name=name: seen.append(name))  # type: ignore[misc]
     sim.call_at(5, lambda: seen.append("fault"), FAULT)
@@ -36,7 +37,7 @@ def test_faults_run_first_in_their_instant_and_other_events_in_order() -> None:
 
 
 def test_cancelled_event_does_not_run() -> None:
-    sim, seen = Simulation(1), []
+    sim, seen = Simulation(current_seed()), []
     timer = sim.call_at(5, lambda: seen.append(1))
 
     timer.cancel()
@@ -46,7 +47,7 @@ def test_cancelled_event_does_not_run() -> None:
 
 
 def test_too_many_events_per_second_fail_the_run() -> None:
-    sim = Simulation(1, events_per_second=100)
+    sim = Simulation(current_seed(), events_per_second=100)
 
     def again() -> None:
         sim.after(MILLISECOND, again)
@@ -60,7 +61,7 @@ def test_too_many_events_per_second_fail_the_run() -> None:
 
 
 def test_first_failure_is_kept_and_ends_the_run() -> None:
-    sim = Simulation(1)
+    sim = Simulation(current_seed())
     sim.call_at(3, lambda: sim.fail("safety", "first", ""))
     sim.call_at(4, lambda: sim.fail("liveness", "second", ""))
 
@@ -71,7 +72,7 @@ def test_first_failure_is_kept_and_ends_the_run() -> None:
 
 
 def test_trace_hash_depends_on_time_and_content() -> None:
-    a, b, c = Simulation(1), Simulation(1), Simulation(1)
+    a, b, c = Simulation(current_seed()), Simulation(current_seed()), Simulation(current_seed())
     a.trace("sent", "n1", "n2", b"x")
     b.trace("sent", "n1", "n2", b"y")
     c.advance(1)
@@ -108,7 +109,7 @@ def test_instant_returns_the_first_nanosecond_of_a_deadline(at: float) -> None:
 def test_drifting_clock_fires_in_the_first_nanosecond_of_a_deadline(
     ppm: int, offset: int, at: float
 ) -> None:
-    machine_clock = MachineClock(Simulation(1), offset=offset, ppm=ppm)
+    machine_clock = MachineClock(Simulation(current_seed()), offset=offset, ppm=ppm)
 
     t = machine_clock.to_simulated_time(at)
 

@@ -16,6 +16,7 @@ import trio._core._run as internals
 from microos.testing._sim.clock import SimulationClock
 from microos.testing._sim.loop import simulate
 from microos.testing._sim.simulation import SECOND, Simulation
+from tests.support.seeds import current_seed
 
 ROOT = Path(__file__).parents[4]
 
@@ -112,7 +113,7 @@ def test_waits_are_aborted_in_an_order_that_ignores_memory_addresses(cause: str)
             await trio.sleep(1.0)
             nursery.cancel_scope.cancel()
 
-    simulate(Simulation(1), main)
+    simulate(Simulation(current_seed()), main)
 
     expected = {
         "shared scope": sorted(started),
@@ -124,7 +125,7 @@ def test_waits_are_aborted_in_an_order_that_ignores_memory_addresses(cause: str)
 
 
 def test_clock_is_queried_only_when_no_task_is_runnable() -> None:
-    sim = Simulation(1)
+    sim = Simulation(current_seed())
     clock = SimulationClock(sim)
     asked: list[int] = []
 

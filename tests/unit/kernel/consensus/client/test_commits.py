@@ -103,7 +103,7 @@ def test_sequential_commands_bypass_the_stream(monkeypatch: pytest.MonkeyPatch) 
 
         assert len(messages) < 10
 
-    run_cluster(scenario, 4, seed=1, first=3)
+    run_cluster(scenario, 4, first=3)
 
 
 @pytest.mark.seeds(1)
@@ -202,7 +202,7 @@ def test_uncontended_locks_reach_an_idle_client_in_batches(monkeypatch: pytest.M
             await cluster.sleep(streamer.BATCH_INTERVAL + 0.03)
             assert idle.sync.owner("split") is not None
 
-    run_cluster(scenario, 5, seed=1, first=3)
+    run_cluster(scenario, 5, first=3)
 
 
 @pytest.mark.guarantee("config-and-locks", "Batching")

@@ -70,7 +70,7 @@ def test_a_client_survives_a_faulty_member(kind: str, monkeypatch: pytest.Monkey
         assert client.config.get("count") == 1
         assert await client.config.set("count", 2) == 2
 
-    run_cluster(scenario, 4, seed=39, first=3)
+    run_cluster(scenario, 4, first=3)
     assert faulty
 
 
@@ -97,7 +97,7 @@ def test_client_feeds_share_one_snapshot(monkeypatch: pytest.MonkeyPatch) -> Non
             for number in range(1, 9):
                 nursery.start_soon(start_client, cluster, number)
 
-    run_cluster(scenario, 9, seed=40, seeds=1, first=1)
+    run_cluster(scenario, 9, seeds=1, first=1)
     assert len(snapshots) == 1
 
 
@@ -118,5 +118,5 @@ def test_a_client_keeps_up_with_large_events_without_snapshots(
         assert await cluster[0].config.set("count", 1) == 1
         await cluster.wait_until(lambda: client.config.get("count") == 1, 5.0)
 
-    run_cluster(scenario, 2, seed=44, first=1, seeds=1, settings=settings)
+    run_cluster(scenario, 2, first=1, seeds=1, settings=settings)
     assert snapshots == []

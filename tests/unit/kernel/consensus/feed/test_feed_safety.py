@@ -30,7 +30,7 @@ def test_a_member_needs_a_majority_to_declare_a_history_replaced() -> None:
         with pytest.raises(NoQuorumError):
             await kernel.calls.attempt(kernel.node_id, IS_REPLACED, encode(ahead), deadline)
 
-    run_cluster(scenario, 3, seed=1)
+    run_cluster(scenario, 3)
 
 
 def test_a_follower_receives_nothing_of_a_members_only_state_machine() -> None:

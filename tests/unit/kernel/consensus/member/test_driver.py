@@ -55,7 +55,7 @@ def test_the_next_command_carries_the_commit_index_to_followers(
             "the follower learns it immediately",
         )
 
-    run_cluster(scenario, 3, seed=1)
+    run_cluster(scenario, 3)
 
 
 @pytest.mark.slow
@@ -81,7 +81,7 @@ def test_pending_reads_fail_when_the_members_disk_fails() -> None:
                 await read()
         assert len(rejections) == 2
 
-    run_cluster(scenario, 3, seed=1)
+    run_cluster(scenario, 3)
 
 
 @pytest.mark.slow
@@ -99,7 +99,7 @@ def test_a_confirmed_read_fails_if_the_disk_fails_before_the_member_has_caught_u
         with pytest.raises(NoQuorumError):
             await cluster[follower].config.read_latest("orders", timeout=60.0)
 
-    run_cluster(scenario, 3, seed=1)
+    run_cluster(scenario, 3)
 
 
 def test_a_turn_reads_its_messages_before_it_checks_the_timers() -> None:

@@ -54,7 +54,7 @@ def test_each_command_of_a_batch_is_applied_once_and_gets_its_own_result() -> No
         for amount in totals:
             assert await counters.get(f"key {amount}") == amount
 
-    run_cluster(scenario, 4, seed=1, first=3, data_paths=True)
+    run_cluster(scenario, 4, first=3, data_paths=True)
 
 
 def test_a_client_reads_its_own_concurrent_writes() -> None:
@@ -71,7 +71,7 @@ def test_a_client_reads_its_own_concurrent_writes() -> None:
             for number in range(CALLERS):
                 nursery.start_soon(write_and_read, f"value{number}")
 
-    run_cluster(scenario, 4, seed=1, first=3, data_paths=True)
+    run_cluster(scenario, 4, first=3, data_paths=True)
 
 
 def test_commands_that_may_have_committed_fail_as_uncertain_in_every_role() -> None:
@@ -96,7 +96,7 @@ def test_commands_that_may_have_committed_fail_as_uncertain_in_every_role() -> N
         assert await counters.list_keys("client")
         assert await counters.list_keys("member")
 
-    run_cluster(scenario, 4, seed=1, first=3, data_paths=True)
+    run_cluster(scenario, 4, first=3, data_paths=True)
 
 
 def test_an_error_while_applying_entries_stops_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -115,7 +115,7 @@ def test_an_error_while_applying_entries_stops_the_node(monkeypatch: pytest.Monk
         await cluster.sleep(1.0)
 
     with pytest.raises(BaseException, match="half applied"):
-        run_cluster(scenario, 3, seed=1)
+        run_cluster(scenario, 3)
 
 
 def test_a_first_command_on_a_path_that_has_just_closed_is_not_sent() -> None:

@@ -1,0 +1,109 @@
+# Everything that the gate leaves out, every night and before a release (see tests/README.md).
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+  workflow_call:
+
+permissions:
+  contents: read
+
+env:
+  # Each run has a new ID, which it keeps when you rerun its jobs.
+  SEED: ${{ github.run_id }}
+  SCALE: 2
+
+jobs:
+  # The gate runs these tests too, but always with the same seed.
+  quick:
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"]
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # tests/support/previous_release.py takes the last release from the history.
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: make test SEED="$SEED" SCALE="$SCALE"
+
+  # These tests unpack Debian's servers and Chromium, and create network namespaces.
+  all:
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"]
+        part: [kernel, features, hosting, servers, operations, planted-bugs]
+    runs-on: ubuntu-latest
+    container:
+      image: python:${{ matrix.python }}-bookworm
+      options: --privileged --init
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.25"
+          cache: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - name: Install the system packages
+        run: |
+          apt-get update
+          apt-get install --yes --no-install-recommends iproute2 maven openjdk-17-jdk-headless
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: make test-all PART=${{ matrix.part }} SEED="$SEED" SCALE="$SCALE"
+
+  # The tests that need only Python.
+  macos:
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"]
+    runs-on: macos-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      # With the slow tests and those that start processes, which differ most between systems.
+      - run: make test REST='$(HEAVY)' SEED="$SEED" SCALE=1
+
+  dist:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-latest, macos-latest]
+        python: ["3.11", "3.14"]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: make dist ONLY=${{ matrix.python }}
+      - if: matrix.os == 'ubuntu-latest' && matrix.python == '3.11'
+        uses: actions/upload-artifact@v5
+        with:
+          name: dist
+          path: dist/microos-*
+          if-no-files-found: error

@@ -1,0 +1,113 @@
+"""Simulated tests take their seed from `--seed`, and a failure says how to replay it."""
+
+from __future__ import annotations
+
+import ast
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+
+# The planted bugs remember the seeds that found them.
+EXEMPT = ("canaries.py", "canary_scenarios.py")
+
+
+def is_number(node: ast.expr | None) -> bool:
+    return isinstance(node, ast.Constant) and isinstance(node.value, int)
+
+
+def ignores_the_option(call: ast.Call) -> bool:
+    """Return whether a call hard-codes a seed, or falls back on the default that users get."""
+    function = ast.unparse(call.func)
+    seed = next((each.value for each in call.keywords if each.arg == "seed"), None)
+    first = call.args[0] if call.args else None
+
+    if function.endswith("testing.cluster") and seed is None:
+        return True
+    if function.endswith(("Simulation", "run_seed")) and is_number(first):
+        return True
+    if function.endswith("parametrize") and first is not None:
+        return re.search(r"\bseed\b", ast.unparse(first)) is not None
+    return is_number(seed)
+
+
+def lines_with_fixed_seeds(source: str) -> list[int]:
+    calls = (node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Call))
+    return sorted(call.lineno for call in calls if ignores_the_option(call))
+
+
+def test_no_test_chooses_its_own_seed() -> None:
+    sources = {
+        path.relative_to(ROOT): path.read_text(encoding="utf-8")
+        for path in (ROOT / "tests").rglob("*.py")
+        if path.name not in EXEMPT
+    }
+
+    found = [
+        f"{path}:{line}"
+        for path, source in sources.items()
+        if re.search(r"seed|Simulation|testing\.cluster", source)
+        for line in lines_with_fixed_seeds(source)
+    ]
+
+    assert found == [], "use the fixture `seed` or `current_seed()`, and arrange the order you need"
+
+
+@pytest.mark.parametrize(
+    ("source", "is_fixed"),
+    [
+        ("run_cluster(scenario, 3, seed=7)", True),
+        ("microos.testing.cluster(3)", True),
+        ("Simulation(1)", True),
+        ("pytest.mark.parametrize(('seed', 'nodes'), [(7, 3)])", True),
+        ("run_cluster(scenario, 3, seeds=1)", False),
+        ("testing.cluster(3, seed=current_seed())", False),
+    ],
+)
+def test_fixed_seeds_are_recognized(source: str, is_fixed: bool) -> None:
+    assert bool(lines_with_fixed_seeds(source)) == is_fixed
+
+
+FAILING_TEST = """
+import pytest
+from tests.support.simulator.scenario import run_cluster
+
+@pytest.mark.xdist_group("group")
+@pytest.mark.parametrize("case", ["ann@example.com's"])
+def test_fails(case):
+    async def scenario(cluster):
+        await cluster.ready()
+        raise AssertionError(f"outcome: {cluster.seed} {cluster[0].id} {cluster.now}")
+
+    run_cluster(scenario, 1)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.proc
+def test_a_failure_prints_the_command_that_replays_it(tmp_path: Path, seed: int) -> None:
+    (tmp_path / "conftest.py").write_text('pytest_plugins = ["tests.conftest"]')
+    (tmp_path / "pytest.ini").write_text(f"[pytest]\npythonpath = {shlex.quote(str(ROOT))}")
+    (tmp_path / "test_failing.py").write_text(FAILING_TEST)
+
+    def output_of(*command: str) -> str:
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+        assert done.returncode == pytest.ExitCode.TESTS_FAILED, done.stdout + done.stderr
+        return done.stdout
+
+    def outcomes(output: str) -> list[str]:
+        return re.findall(r"(?m)^E +AssertionError: outcome: (.*)", output)
+
+    options = ["-n", "1", "--dist", "loadgroup", "--seed", str(seed + 1)]
+    first = output_of(sys.executable, "-m", "pytest", *options)
+    (command,) = re.findall(r"to replay the failures =+\n(.*)", first)
+    replayed = output_of(*shlex.split(command))
+
+    (outcome,) = outcomes(first)
+    assert outcome.startswith(f"{seed + 1} ")
+    assert outcomes(replayed) == [outcome]

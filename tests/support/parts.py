@@ -1,0 +1,41 @@
+"""The parts of `make test-all`, which `tests/README.md` describes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+TESTS = Path(__file__).parents[1]
+
+PARTS = {
+    "kernel": (
+        *("unit/base", "unit/settings", "unit/kernel", "unit/testing"),
+        *("unit/gossip", "unit/raft", "unit/ring", "unit/rpc"),
+        "simulation",
+    ),
+    "features": ("unit", "api/behavior", "security"),
+    "hosting": (
+        *("unit/node", "unit/cli", "unit/http"),
+        *("api/integrations", "api/examples", "system/proc", "system/mirror", "project"),
+    ),
+    "servers": (
+        *("unit/db", "unit/kv/engines", "unit/event/kafka", "unit/metrics"),
+        *("api/behavior/test_kv_engines.py", "api/behavior/test_event_on_kafka.py"),
+        *("system/test_database_servers.py", "system/test_outages.py"),
+    ),
+    "operations": (
+        *("system/console", "system/incidents", "system/network", "system/deploy"),
+        *("system/chaos", "system/soak"),
+    ),
+    "planted-bugs": ("simulation/sim/test_canaries.py",),
+}
+"""The folders and modules of each part. If several contain a module, the innermost one counts."""
+
+_PART_BY_PATH = {TESTS / path: name for name, paths in PARTS.items() for path in paths}
+
+
+def part_of(module: Path) -> str | None:
+    """Return the name of the part that runs a test module, or None if there is none."""
+    for path in (module, *module.parents):
+        if path in _PART_BY_PATH:
+            return _PART_BY_PATH[path]
+    return None
