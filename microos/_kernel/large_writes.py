@@ -49,6 +49,13 @@ QUEUEING_DELAY_MAX = 0.5
 Small writes share the links and disks, so this is also about how long a burst delays them.
 """
 
+BASELINE_MAX = 0.5
+"""A write that takes longer than this many seconds counts as delayed, even if none was faster.
+
+A burst's first writes already wait for each other. If their time counted as normal, the window
+would grow from there until it delayed Raft's heartbeats, and writes ran out of time.
+"""
+
 
 class _Permit(msgspec.Struct, eq=False):
     """One write's place in the queue, and then in the window."""
@@ -90,7 +97,7 @@ class LargeWriteQueue:
         self._portal = portal
         self._paths = paths
 
-        self._window = TransferWindow(window_max, QUEUEING_DELAY_MAX)
+        self._window = TransferWindow(window_max, QUEUEING_DELAY_MAX, BASELINE_MAX)
         self._window_min = window_min
         self._admitted: dict[_Permit, int] = {}
         """The writes in flight, and how many bytes of the window each one takes."""

@@ -190,6 +190,7 @@ LARGE_WRITES: dict[str, LargeWrite] = {
 
 
 @pytest.mark.guarantee("backpressure", "Large writes")
+@pytest.mark.seeds(3)
 @pytest.mark.parametrize("kinds", ["publish,publish_many", "enqueue,durable put", "put,put_many"])
 def test_bursts_of_large_writes_wait_their_turn_on_slow_links_and_disks(kinds: str) -> None:
     writes = [LARGE_WRITES[kind] for kind in kinds.split(",")]
@@ -205,7 +206,7 @@ def test_bursts_of_large_writes_wait_their_turn_on_slow_links_and_disks(kinds: s
         async def write_small_values() -> None:
             for _ in range(5):
                 await cluster.sleep(1.0)
-                with trio.fail_after(3.0):
+                with trio.fail_after(5.0):  # Waiting in the queue would take more than 10 s.
                     await callers[0].events.topic("files", bytes).publish(b"small")
                     await callers[0].config.set("a.b", 1)
 

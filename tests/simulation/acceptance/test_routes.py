@@ -82,7 +82,9 @@ def test_a_split_applies_on_all_nodes_and_a_failing_version_is_rolled_back() -> 
         assert len(keyed) == 1
 
         shop.failing["2"] = None
-        assert (await versions_of(cluster, 0, 60))["failed"] > 10
+        # A caller may eject the canary before it has enough evidence for a rollback, so all call.
+        for caller in range(4):
+            assert (await versions_of(cluster, caller, 40))["failed"] > 0
         await cluster.wait_until(
             lambda: all(node.routes.all() == {"shop": {"2": 0.0}} for node in cluster.nodes), 3.0
         )

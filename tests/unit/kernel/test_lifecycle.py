@@ -597,6 +597,8 @@ def test_a_duplicate_session_command_from_a_member_is_rejected() -> None:
             except MicroosError as error:
                 outcomes.append(type(error).__name__)
 
+        for number in range(3):
+            cluster.disk(number, sync=0.1)  # The first is still pending when the others arrive.
         async with trio.open_nursery() as nursery:
             for _ in range(3):
                 nursery.start_soon(send)

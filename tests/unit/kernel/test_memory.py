@@ -13,6 +13,7 @@ from microos import ConflictError, Node, Service, Settings, UncertainError
 from microos._base.telemetry import span_recorder
 from microos.auth import generate_secret
 from microos.ring import coordination, transit
+from microos.router import Policy
 from tests.support import heap
 from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.support.tuning import set_limits, tune
@@ -157,11 +158,13 @@ def test_everyday_work_leaves_no_reference_cycles() -> None:
             await node.call(hang)
         with suppress(UncertainError):
             await node.call(hang, timeout=0.05)
-        await node.call(echo, number)  # This keeps the circuits closed.
+        await node.call(echo, number)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         follower = cluster[(cluster.leader() + 1) % 3]
+        # The calls that time out would otherwise open the circuits.
+        follower.router.apply("shop.hang", Policy(breaker=None))
         await work(follower, 0)
         with heap.without_collections():
             for number in range(repetitions):

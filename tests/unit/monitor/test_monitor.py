@@ -160,7 +160,7 @@ def test_a_hung_check_delays_no_other_and_never_overlaps_itself() -> None:
     def pauses(name: str) -> list[float]:
         return [b - a for a, b in zip(starts[name], starts[name][1:], strict=False)]
 
-    assert min(pauses("hangs")) >= 5.0
+    assert min(pauses("hangs")) > 4.999
     assert 1.79 < min(pauses("quick")) < 1.9
     assert 2.1 < max(pauses("quick")) < 2.21
 
@@ -190,10 +190,13 @@ def test_check_results_become_states_diagnostics_and_log_events() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        while len(found["shared"]) < len(outcomes):
+        # The intervals are jittered, so either check may be the first to get through the outcomes.
+        while min(map(len, found.values())) < len(outcomes):
             for result in (await cluster[0].monitor.checks(service="shop")).checks:
-                if not found[result.name] or found[result.name][-1] != (result.state, result.note):
-                    found[result.name].append((result.state, result.note))
+                history = found[result.name]
+                is_new = history[-1:] != [(result.state, result.note)]
+                if is_new and len(history) < len(outcomes):
+                    history.append((result.state, result.note))
             await cluster.sleep(1.0)
 
     cluster = run_cluster(scenario, 1, services=services)

@@ -244,8 +244,13 @@ def test_each_call_ends_once_with_its_response_or_an_accurate_error(
     monkeypatch.setattr(limits, "RPC_CALLS_MAX", 4)
     seen: Counter[str] = Counter()
 
-    for seed in range(current_seed(), current_seed() + 10):
-        walk = Walk(seed)
+    endings = ENDS.split("\n")[1:-1]
+
+    for number in range(200):
+        # Some endings are rare, so go on until the walks have reached all of them.
+        if number >= 10 and len(seen) >= len(endings):
+            break
+        walk = Walk(current_seed() + number)
         for _ in range(400):
             walk.step()
         walk.finish()
@@ -261,4 +266,4 @@ def test_each_call_ends_once_with_its_response_or_an_accurate_error(
             assert end.side.core.deadline == inf
         seen += walk.seen
 
-    assert sorted(seen) == ENDS.split("\n")[1:-1]
+    assert sorted(seen) == endings

@@ -93,6 +93,12 @@ from microos.raft.sessions import CLUSTER_VERSION
 RETRY_DELAY = 0.1
 """Seconds to wait before retrying with another member."""
 
+LARGE_BATCH_PATIENCE = 2
+"""How many times as long as usual a member gets to commit a large batch.
+
+With the default settings, that still leaves a second of a write's timeout for another member.
+"""
+
 FRESHNESS_INTERVAL = 2.0
 """Seconds from the start of one freshness check to the start of the next."""
 
@@ -928,7 +934,10 @@ class ClientGroup:
             applied = self.state_machines.applied  # The response brings the entries after this.
         body = encode(CommitRequest([encode(each) for each in batch.commands], applied))
 
-        commit.give_up_at = self._clock.now() + self.stream.timeout
+        # A large batch is more likely to be slow than lost, and repeating it adds to the congestion
+        # that is delaying it. Each repetition would then be late too.
+        patience = LARGE_BATCH_PATIENCE if len(body) > limits.SMALL_WRITE_MAX else 1
+        commit.give_up_at = self._clock.now() + patience * self.stream.timeout
         until = min(batch.deadline, commit.give_up_at)
         self._in_flight[commit] = None
         done = partial(self._attempt_ended, commit)

@@ -101,7 +101,7 @@ def test_sequential_commands_bypass_the_stream(monkeypatch: pytest.MonkeyPatch) 
         for count in range(30):
             await client.config.set("count", count)
 
-        assert len(messages) < 10
+        assert len(messages) < 15  # Otherwise, there would be at least one for each command.
 
     run_cluster(scenario, 4, first=3)
 
@@ -216,6 +216,8 @@ def test_batching_delays_nothing_that_a_client_is_waiting_for(
         await cluster.ready()
         client, source = await following(cluster, 3)
         other = cluster[source]
+        # The client's freshness checks would also bring the entries. They run on the full second.
+        await cluster.sleep(1.1 - cluster.now % 1.0)
         for node in (client, other):  # Open the sessions.
             await lock_and_unlock(node)
             await node.config.set("count", 0)
