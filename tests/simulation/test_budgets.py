@@ -225,6 +225,8 @@ async def measure_all(cluster: Cluster, meter: Meter, caller: int) -> Table:
     trio.lowlevel.add_instrument(meter)
     table = {}
     for name, operation in operations.items():
+        # Periodic work, such as saving metrics, runs on the full second. Measure between two.
+        await cluster.sleep(1.1 - cluster.now % 1.0)
         await burst(operation)  # This opens the connections and sessions that it needs.
         await cluster.sleep(0.2)
         table[name] = await meter.measure(operation, 1) + await meter.measure(operation, BURST)

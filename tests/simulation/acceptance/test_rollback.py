@@ -104,10 +104,12 @@ def test_a_node_drops_its_leases_and_resynchronizes(role: str, voters: int, new_
         await cluster.sleep(0.5)
         leader = cluster.leader()
         term = cluster[leader].statistics().raft_term
-        cluster.crash(leader)
-        if voters > 1:  # A quick return could cause a second election.
-            await cluster[(leader + 1) % voters].config.set("elected", True, timeout=10.0)
-        cluster.restart(leader)
+        if voters > 1:  # After a crash, the vote could split and cause a second election.
+            await cluster.stop(leader)
+            cluster.start(leader)
+        else:
+            cluster.crash(leader)
+            cluster.restart(leader)
         await cluster.sleep(3.0)
         for _ in range(10):
             await node.config.set("price", 0)

@@ -20,6 +20,7 @@ CALLER = 4
 
 
 @pytest.mark.slow
+@pytest.mark.seeds(3)
 def test_no_call_crosses_the_departure_of_an_idle_instance() -> None:
     shop = Service("shop")
     uncertain_delays = set()
@@ -41,6 +42,8 @@ def test_no_call_crosses_the_departure_of_an_idle_instance() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await start_client(cluster, CALLER)
+        # TCP may deliver the end of the handshake and the first call separately.
+        cluster.rules.chunk = lambda sender, receiver, size: min(size, 32)  # type: ignore[method-assign]
 
         # The first call opens the link, so the delay decides which stage of the shutdown that hits.
         for delay in range(6):
@@ -58,8 +61,9 @@ def test_no_call_crosses_the_departure_of_an_idle_instance() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.seeds(3)
 def test_no_call_crosses_the_departure_of_an_instance_with_many_callers() -> None:
-    """Gossip takes longer to reach all of the callers than the instance takes to exit."""
+    """Each caller already has a link, and may send a call just before it hears of the departure."""
     shop = Service("shop")
     callers = range(CALLER, CALLER + 10)
 

@@ -22,12 +22,12 @@ DEFAULT_TIMEOUT = 5.0
 
 
 class Writes:
-    """Starts writes through a queue that has room for two, and records what becomes of them."""
+    """Starts writes through a queue, and records what becomes of them."""
 
-    def __init__(self, scheduler: TrioScheduler, nursery: trio.Nursery) -> None:
+    def __init__(self, scheduler: TrioScheduler, nursery: trio.Nursery, window_max: int) -> None:
         portal: Any = SimpleNamespace(marshal=lambda function: function)
         paths: Any = SimpleNamespace(run=lambda wait, *rest, needs_loop: wait(None, *rest))
-        self.queue = LargeWriteQueue("test", scheduler, portal, paths, window_max=2 * 16_384)
+        self.queue = LargeWriteQueue("test", scheduler, portal, paths, window_max=window_max)
         self._nursery = nursery
         self.sent: dict[object, tuple[Any, float]] = {}
         """Each write's value and timeout, in the order in which they were sent."""
@@ -63,12 +63,13 @@ class Writes:
 
 
 @asynccontextmanager
-async def open_writes() -> AsyncIterator[Writes]:
+async def open_writes(window_max: int = 2 * 16_384) -> AsyncIterator[Writes]:
+    """By default, the queue has room for two writes."""
     scheduler = TrioScheduler(SystemClock())
     async with trio.open_nursery() as background:
         background.start_soon(scheduler.run)
         async with trio.open_nursery() as nursery:
-            yield Writes(scheduler, nursery)
+            yield Writes(scheduler, nursery, window_max)
         background.cancel_scope.cancel()
 
 
@@ -161,6 +162,20 @@ async def test_writes_of_one_key_that_have_room_at_the_same_time_stay_in_order(
             await writes.start(number, partial(bytes, value), key="k")
 
     assert list(writes.sent) == list(range(100))
+
+
+@pytest.mark.parametrize(("takes", "should_grow"), [(0.3, True), (1.0, False)])
+async def test_the_window_grows_only_while_writes_are_quick(
+    autojump_clock: MockClock, takes: float, should_grow: bool
+) -> None:
+    """Slow writes may have been waiting for each other from the start, though none gets slower."""
+    async with open_writes(window_max=100 * len(LARGE)) as writes:
+        for number in range(30):
+            await writes.start(number, takes=takes)
+
+        await trio.sleep(3.5 * takes)
+
+        assert (len(writes.sent) > 4 * 2) == should_grow
 
 
 async def test_a_cancelled_write_gives_up_its_place(autojump_clock: MockClock) -> None:

@@ -99,7 +99,7 @@ def test_only_one_conditional_put_over_a_version_succeeds() -> None:
 @pytest.mark.slow
 @pytest.mark.seeds(1)
 def test_counting_by_compare_and_set_loses_nothing_and_no_read_fails(seed: int) -> None:
-    """Found by seed 3: readers and the writer rejected each other's ballots until the deadline."""
+    """Readers and the writer once rejected each other's ballots until the deadline."""
     sim = formed()
     count = [0]
 

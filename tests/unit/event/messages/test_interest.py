@@ -24,13 +24,14 @@ from microos.event._messages.interest import (
     _SubscriptionBacklog,
 )
 from microos.event._messages.sender import FORWARD_ENDPOINT, RECIPIENTS_MAX, MessageEnvelope
+from microos.testing._sim.simulation import MILLISECOND
 from tests.support.log_events import is_logged
 from tests.support.scenarios.admission import SETTINGS, form_cluster
 from tests.support.scenarios.messages import Order, Subscribers, wait_until_subscribed
 from tests.support.scenarios.subscriptions import WAIT_MAX, check_delivery, unconfirmed
 from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.scenarios.work import running_handlers
-from tests.support.simulator.scenario import Cluster, run_cluster
+from tests.support.simulator.scenario import Cluster, FaultProfile, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -111,7 +112,8 @@ def test_a_subscribers_own_delay_does_not_use_up_the_wait(
         started = cluster.now
         async with trio.open_nursery() as nursery:
             if delay == "long backlog":
-                cluster.set_fault_profile(latency=0.05)
+                constant_latency = FaultProfile(60 * MILLISECOND, 0, rare=False, bias=False)
+                cluster.rules.fault_profile = constant_latency
             else:
                 cluster.pause(1, WAIT_MAX + 0.5)
             for reader in readers:

@@ -97,6 +97,42 @@ async def test_a_replacement_that_is_dropped_before_its_commit_arrives_is_replac
     assert a.losses == b.losses == []
 
 
+async def test_a_link_survives_an_acknowledgment_that_overtakes_the_request_to_replace_it(
+    sim: Simulation, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This happens when a pause ends, because both connections then carry on together."""
+    a, b = await linked(sim)
+    sim.network.rejected.add(("b", "a"))
+    [link] = a.open_links
+    receive_some = link.stream.receive_some
+    accept = ConnectionWatchdog.accept
+    request_arrived = trio.Event()
+
+    async def receive_late(size: int) -> bytes:
+        await request_arrived.wait()
+        return await receive_some(size)
+
+    async def accept_late(
+        watchdog: ConnectionWatchdog, new: HandshakeConnection, request: ResumeRequest
+    ) -> bytes | None:
+        request_arrived.set()
+        await until(lambda: watchdog.connection.replay.acknowledged > request.received)
+        return await accept(watchdog, new, request)
+
+    monkeypatch.setattr(link.stream, "receive_some", receive_late)
+    monkeypatch.setattr(ConnectionWatchdog, "accept", accept_late)
+    b.send(a, b"ends the read that is under way")
+    await until(lambda: bool(a.bodies))
+
+    assert a.links.send(b.node, Channel.SESSION, b"ping")
+    assert b.links.send(a.node, Channel.SESSION, b"pong")
+    await trio.sleep(KEEPALIVE_WAIT)
+
+    assert request_arrived.is_set()
+    assert (b.bodies[-1], a.bodies[-1]) == (b"ping", b"pong")
+    assert a.losses == b.losses == []
+
+
 @pytest.mark.slow
 async def test_a_silent_link_stays_open_while_the_host_acknowledges_its_data(
     sim: Simulation, autojump_clock: MockClock

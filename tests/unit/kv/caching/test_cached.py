@@ -26,6 +26,7 @@ import trio
 import microos
 from microos.errors import RejectedError
 from microos.kv._caching.fingerprint import fingerprint, qualified_name
+from microos.router import Policy
 from tests.support.scenarios.kv import ready
 from tests.support.scripts import run
 from tests.support.simulator.scenario import Cluster
@@ -177,6 +178,8 @@ def weather_service(load: Callable[[], Awaitable[int]]) -> microos.Service:
 async def call_steadily(cluster: Cluster, per_second: int, seconds: int) -> float:
     """Call the nodes in turn, and return after how many seconds the last call failed."""
     started_at = failed_at = cluster.now
+    for each in cluster.nodes:  # An open circuit would fail calls after the cache has recovered.
+        each.router.apply("weather.*", Policy(breaker=None))
 
     async def ask(number: int) -> None:
         nonlocal failed_at

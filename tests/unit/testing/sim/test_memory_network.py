@@ -190,16 +190,16 @@ def test_address_in_use_raises_os_error_and_port_0_selects_a_free_port() -> None
     Pair().run(main)
 
 
-def test_loss_and_duplication_depend_only_on_the_seed() -> None:
+def test_loss_and_duplication_depend_only_on_the_seed(seed: int) -> None:
     def copies(seed: int) -> list[int]:
         rules = SimulatedNetwork(
             Simulation(seed), FaultProfile(loss_ppm=200_000, duplication_ppm=200_000)
         )
         return [len(rules.datagram("a", "b", b"x")) for _ in range(1000)]
 
-    assert copies(1) == copies(1) != copies(2)
-    assert {0, 1, 2} == set(copies(1))
-    assert 700 < sum(copies(1)) < 1200
+    assert copies(seed) == copies(seed) != copies(seed + 1)
+    assert {0, 1, 2} == set(copies(seed))
+    assert 700 < sum(copies(seed)) < 1200
 
 
 def test_traffic_on_one_link_does_not_affect_the_packets_of_another() -> None:

@@ -56,10 +56,10 @@ def test_trio_has_both_scheduling_internals() -> None:
 
 
 @pytest.mark.slow
-def test_reference_program_replays_in_other_processes() -> None:
+def test_reference_program_replays_in_other_processes(seed: int) -> None:
     def in_a_new_process(hash_seed: str) -> str:
         return subprocess.run(
-            [sys.executable, "-m", "tests.unit.testing.sim.test_trio_contract", "5"],
+            [sys.executable, "-m", "tests.unit.testing.sim.test_trio_contract", str(seed)],
             cwd=ROOT,
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             capture_output=True,
@@ -67,11 +67,11 @@ def test_reference_program_replays_in_other_processes() -> None:
             check=True,
         ).stdout
 
-    assert in_a_new_process("1") == in_a_new_process("2") == digest(5)
+    assert in_a_new_process("1") == in_a_new_process("2") == digest(seed)
 
 
-def test_another_seed_changes_the_order_of_tasks() -> None:
-    assert digest(1) != digest(2)
+def test_another_seed_changes_the_order_of_tasks(seed: int) -> None:
+    assert digest(seed) != digest(seed + 1)
 
 
 def test_task_order_varies_without_the_seeded_shuffle() -> None:

@@ -60,6 +60,29 @@ def test_a_busy_client_moves_to_the_leader_without_interruption(
     run_cluster(scenario, 4, seed=seed, first=3)
 
 
+@pytest.mark.guarantee("backpressure", "Large writes")
+def test_a_large_command_is_not_uploaded_again_just_because_it_is_slow() -> None:
+    value = bytes(300_000)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        client, source = await following(cluster, 3)
+        files = client.kv.bucket("files", bytes, durable=True)
+        await files.put("small", b"")
+        cluster.throttle(source, 250_000 if source != cluster.leader() else 125_000)
+        packets = cluster.capture()
+
+        started_at = cluster.now
+        await files.put("large", value)
+
+        assert cluster.now - started_at > 2.0, "a small command would have been repeated by now"
+        await cluster.sleep(3.0)
+        uploaded = sum(len(packet.data) for packet in packets if packet.sender == "n3")
+        assert uploaded < 1.1 * len(value)
+
+    run_cluster(scenario, 4, first=3, settings=microos.Settings.lan())
+
+
 def test_a_consumers_progress_does_not_wake_every_client(monkeypatch: pytest.MonkeyPatch) -> None:
     service = microos.Service("mail")
 
