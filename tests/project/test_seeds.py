@@ -13,8 +13,8 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 
-# The planted bugs remember the seeds that found them.
-EXEMPT = ("canaries.py", "canary_scenarios.py")
+# conftest.py implements the option, and the planted bugs remember the seeds that found them.
+EXEMPT = ("tests/conftest.py", "sim/canaries.py", "sim/canary_scenarios.py")
 
 
 def is_number(node: ast.expr | None) -> bool:
@@ -45,7 +45,7 @@ def test_no_test_chooses_its_own_seed() -> None:
     sources = {
         path.relative_to(ROOT): path.read_text(encoding="utf-8")
         for path in (ROOT / "tests").rglob("*.py")
-        if path.name not in EXEMPT
+        if not path.as_posix().endswith(EXEMPT)
     }
 
     found = [

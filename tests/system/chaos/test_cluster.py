@@ -9,6 +9,7 @@ from unittest.mock import Mock, create_autospec
 import trio
 import trio.testing
 
+from tests.support.seeds import current_seed
 from tests.system.chaos.cluster import RECOVERY, Cluster
 from tests.system.chaos.history import Recorder
 from tests.system.chaos.machine import Machine, Run, Worker
@@ -51,7 +52,12 @@ def wiped_machines(
     with (folder / "history.jsonl").open("ab", buffering=0) as file:
         recorder = Recorder(file, "chaos")
         run = Run(
-            topology=DEDICATED, seed=0, secret="", folder=folder, recorder=recorder, nursery=Mock()
+            topology=DEDICATED,
+            seed=current_seed(),
+            secret="",
+            folder=folder,
+            recorder=recorder,
+            nursery=Mock(),
         )
         cluster = Cluster(run, Mock(), [machine(number) for number in range(3)])
         clock = trio.testing.MockClock(autojump_threshold=0)
