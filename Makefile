@@ -3,7 +3,7 @@
 #   make help                         prints this list, as does a bare `make`
 #   make demo [KEEP=1]                runs a cluster and a shop on loopback while nodes fail and join
 #   make install                      installs everything that the tests, the linters and the site need
-#   make test [TESTS=paths]           the quick tests, which need only Python
+#   make test [TESTS=paths SEEDS=n]   the quick tests, which need only Python; SEEDS repeats each with n seeds
 #   make test-real                    the gate's few tests against real web servers, daemons, databases and a browser
 #   make test-all [PART=name]         all but the quick tests, or one of the parts in tests/README.md; fetches the servers
 #   make test test-all SEED=n SCALE=2    as in the nightly run: another seed, and more cases
@@ -36,7 +36,6 @@ BIN := $(VENV)/bin
 BASE := $(VENV)/base
 READY := $(VENV)/ready
 
-SEEDS ?= 100
 START ?= 0
 LAYER ?=
 # One more than the number of cores, because tests with real processes mostly wait.
@@ -107,7 +106,7 @@ REST := $(HEAVY) or slow or proc
 # The tests that never look at the real clock, so that they can wait for the CPU.
 VIRTUAL := sim and not (proc or srv or browser or alone)
 PYTEST := $(BIN)/python -m pytest -n $(JOBS) --dist loadgroup --durations=20 -rsfE \
-	$(if $(SEED),--seed $(SEED)) $(if $(SCALE),--scale $(SCALE))
+	$(if $(SEED),--seed $(SEED)) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SCALE),--scale $(SCALE))
 
 test: $(READY)
 	$(PYTEST) -m "not ($(REST))" $(TESTS)
@@ -124,6 +123,7 @@ test-real: $(READY) $(VENV)/group-test-all
 test-all: export REQUIRE_SERVERS := 1
 test-all: PYTEST += $(if $(PART),--part $(PART))
 test-all: $(READY) $(VENV)/group-test-all
+	@$(BIN)/python -m pytest $(if $(PART),--part $(PART)) --help >/dev/null # Rejects an unknown part.
 	@mkdir -p build; status=0; \
 	nice -n 19 $(PYTEST) -m "($(REST)) and $(VIRTUAL)" -n 2 -o faulthandler_timeout=7200 \
 		>build/simulations.log 2>&1 & simulations=$$!; \
@@ -171,7 +171,7 @@ upgrade-pins: $(BASE)
 sim: $(READY)
 	$(BIN)/python -m tests.simulation.sim $(if $(LAYER),--layer $(LAYER)) \
 		$(if $(FAULT),--fault $(FAULT)) $(if $(SECONDS),--seconds $(SECONDS)) \
-		$(if $(SEED),--seed $(SEED),--seeds $(START):$(shell expr $(START) + $(SEEDS)))
+		$(if $(SEED),--seed $(SEED),--seeds $(START):$(shell expr $(START) + $(or $(SEEDS),100)))
 
 chaos: $(READY)
 	-tests/support/servers/fetch nftables

@@ -60,12 +60,15 @@ settings.register_profile("explore", deadline=None)
 settings.load_profile("suite")
 
 
+WORKER_CRASHED = pytest.StashKey[bool]()
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Keep nodes' Unix sockets in a per-run directory, and enable Ctrl-C."""
     # Shells start background jobs with SIGINT ignored, which child processes would inherit.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     raise_descriptor_limit()
-    use_seed(config.getoption("seed"))  # Decorators read it while their modules are imported.
+    use_seed(config.getoption("seed"))  # For the fixtures that several tests share.
     if sys.platform == "darwin":  # Its default leaves too little room for the paths of sockets.
         os.environ["TMPDIR"] = tempfile.tempdir = os.path.realpath("/tmp")
     folder = tempfile.TemporaryDirectory(prefix="microos-run-", ignore_cleanup_errors=True)
@@ -117,8 +120,23 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
     """Let `make test-all` ask a part for a kind of test that it doesn't have, such as `java`."""
-    if session.config.getoption("part") and exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
+    options = session.config.option
+    is_empty = exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED
+    # xdist reports the same status if its workers have crashed while they were collecting.
+    has_crashed = session.config.stash.get(WORKER_CRASHED, False)
+    if options.part and options.markexpr and is_empty and not has_crashed:
         session.exitstatus = pytest.ExitCode.OK
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_testnodedown(node: Any, error: object) -> None:
+    if error is not None:
+        node.config.stash[WORKER_CRASHED] = True
+
+
+def pytest_report_header(config: pytest.Config) -> str:
+    """Show the seed first, in case the run is killed before its summary."""
+    return f"seed: {config.getoption('seed')}"
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
@@ -134,12 +152,16 @@ def replay_command(test: str, config: pytest.Config) -> str:
     """Return the shell command that runs one test with the options of this run."""
     if test.rfind("@") > test.rfind("]"):
         test = test.rpartition("@")[0]  # xdist has appended the name of the test's group.
-    command = [os.path.relpath(sys.executable), "-m", "pytest", config.cwd_relative_nodeid(test)]
+    module, separator, function = test.partition("::")
+    target = os.path.relpath(config.rootpath / module) + separator + function
+    command = [sys.executable, "-m", "pytest", target]
     command += ["--seed", str(config.getoption("seed"))]
     # These decide which of a test's cases exist.
     for name in ("seeds", "scale"):
         if config.getoption(name) != 1:
             command += [f"--{name}", str(config.getoption(name))]
+    if os.environ.get("REQUIRE_SERVERS"):
+        command = ["env", "REQUIRE_SERVERS=1", *command]  # Or a missing server would be skipped.
     return shlex.join(command)
 
 
@@ -261,12 +283,14 @@ def kafka(kafka_server: KafkaServer) -> str:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Leave all but the first case of a repetitive test to `make test-all`, unless SCALE is set."""
-    if not isinstance(item, pytest.Function) or item.config.getoption("scale") > 1:
+    """Leave all but the first case of a repetitive test to `make test-all`."""
+    if not isinstance(item, pytest.Function) or not hasattr(item, "callspec"):
         return
-    first_seed = item.config.getoption("seed")
-    is_later_seed = item.get_closest_marker("seeds") and item.callspec.params["seed"] != first_seed
-    is_later_case = item.get_closest_marker("repetitive") and any(item.callspec.indices.values())
+    indices = dict(item.callspec.indices)
+    indices.pop("seed", None)
+    is_later_case = item.get_closest_marker("repetitive") and any(indices.values())
+    options = item.config.option
+    is_later_seed = item.callspec.params.get("seed", 0) >= options.seed + options.seeds
     if is_later_seed or is_later_case:
         item.add_marker(pytest.mark.slow)
 

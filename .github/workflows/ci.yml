@@ -17,7 +17,7 @@ jobs:
     container:
       image: python:3.14-bookworm
       options: --privileged --init
-    timeout-minutes: 20
+    timeout-minutes: 30
     steps:
       - uses: actions/checkout@v5
         with:

@@ -65,6 +65,10 @@ jobs:
           apt-get install --yes --no-install-recommends iproute2 maven openjdk-17-jdk-headless
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: make test-all PART=${{ matrix.part }} SEED="$SEED" SCALE="$SCALE"
+        timeout-minutes: 80
+      - name: Show how far the simulations got
+        if: failure()
+        run: cat build/simulations.log
 
   # The tests that need only Python.
   macos:
@@ -107,3 +111,4 @@ jobs:
           name: dist
           path: dist/microos-*
           if-no-files-found: error
+          overwrite: true

@@ -41,7 +41,7 @@ from microos._kernel.formation.epochs import EpochMonitor
 from microos._kernel.formation.join import ClusterFinder
 from microos._kernel.free_memory import keep_releasing_free_memory
 from microos._kernel.gateway import ClientGateway
-from microos._kernel.large_writes import LargeWriteQueue
+from microos._kernel.large_writes import LOG_BASELINE_MAX, LargeWriteQueue
 from microos._kernel.local_node import LocalNode
 from microos._kernel.membership.ring import RingOwnership
 from microos._kernel.membership.roster import MEMBERS, ClientRoster, MemberTableServer
@@ -138,6 +138,7 @@ class Kernel:
             self.tasks.portal,
             self.paths,
             window_max=limits.LOG_WRITE_WINDOW,
+            baseline_max=LOG_BASELINE_MAX * self.transport.links.timeouts.latency_factor,
         )
         self.telemetry.add_queues(large_writes.statistics)
         self.log = ReplicatedLog(

@@ -46,11 +46,12 @@ R = TypeVar("R")
 QUEUEING_DELAY_MAX = 0.5
 """The window shrinks if a write takes this many seconds longer than the fastest one did.
 
-Small writes share the links and disks, so this is also about how long a burst delays them.
+Small writes share the links and disks, so a burst delays them by about this long. On a slow link it
+can be longer, because even the smallest window admits two writes.
 """
 
-BASELINE_MAX = 0.5
-"""A write that takes longer than this many seconds counts as delayed, even if none was faster.
+LOG_BASELINE_MAX = 0.5
+"""The `baseline_max` of writes to the Raft log on a local network, in seconds.
 
 A burst's first writes already wait for each other. If their time counted as normal, the window
 would grow from there until it delayed Raft's heartbeats, and writes ran out of time.
@@ -79,6 +80,7 @@ class LargeWriteQueue:
         name: The queue's name in the node's statistics and in error messages.
         scheduler: That of the node's thread.
         window_min, window_max: The range of the window, in bytes.
+        baseline_max: A write that takes more seconds counts as delayed, even if none was faster.
     """
 
     def __init__(
@@ -90,6 +92,7 @@ class LargeWriteQueue:
         *,
         window_min: int = 0,
         window_max: int,
+        baseline_max: float = inf,
     ) -> None:
         self._name = name
         self._scheduler = scheduler
@@ -97,7 +100,7 @@ class LargeWriteQueue:
         self._portal = portal
         self._paths = paths
 
-        self._window = TransferWindow(window_max, QUEUEING_DELAY_MAX, BASELINE_MAX)
+        self._window = TransferWindow(window_max, QUEUEING_DELAY_MAX, baseline_max)
         self._window_min = window_min
         self._admitted: dict[_Permit, int] = {}
         """The writes in flight, and how many bytes of the window each one takes."""

@@ -32,6 +32,13 @@ def selections_of(target: str) -> list[str]:
     return [quoted or bare for quoted, bare in found]
 
 
+def collect(*options: str) -> list[str]:
+    """Return the tests that pytest would run."""
+    command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", *options]
+    lines = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
+    return [line for line in lines if line.startswith("tests/")]
+
+
 def workflow(name: str) -> Any:
     return yaml.safe_load((ROOT / ".github/workflows" / name).read_text(encoding="utf-8"))
 
@@ -69,13 +76,27 @@ def test_every_run_of_a_part_gets_the_part_and_the_seed() -> None:
     assert all("--seed 7" in run and "--part kernel" in run for run in runs)
 
 
+def test_the_gate_runs_the_readmes_commands_and_the_real_tests() -> None:
+    script = (ROOT / ".ci/run").read_text(encoding="utf-8")
+
+    targets = set(re.findall(r'(?m)^ *phase ".*" make_on \S+ ([\w-]+)$', script))
+
+    assert targets >= {"demo", "test", "lint", "site", "test-real"}
+    assert selections_of("test-real") == ["gate"]
+
+
+@pytest.mark.browser  # Without Playwright, the console's tests aren't collected.
+def test_the_gate_meets_every_real_thing() -> None:
+    tests = " ".join(collect("-m", "gate"))
+
+    for server in ("gunicorn", "uvicorn", "granian", "uWSGI", "daphne"):
+        assert f"[{server}]" in tests
+    for subject in ("three_daemons", "redis", "postgresql", "console"):
+        assert subject in tests
+
+
 @pytest.mark.slow
 def test_the_parts_add_up_to_the_whole_suite() -> None:
-    def collect(*options: str) -> list[str]:
-        command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", *options]
-        lines = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
-        return [line for line in lines if line.startswith("tests/")]
-
     in_parts = [test for name in PARTS for test in collect("--part", name)]
 
     assert sorted(in_parts) == sorted(collect())
@@ -87,6 +108,9 @@ def test_all_parts_run_every_night_and_before_a_release() -> None:
 
     assert "schedule" in nightly[True]  # YAML reads the key `on` as a Boolean.
     assert nightly["jobs"]["all"]["strategy"]["matrix"]["part"] == list(PARTS)
+    commands = [step.get("run", "") for step in nightly["jobs"]["all"]["steps"]]
+    assert 'make test-all PART=${{ matrix.part }} SEED="$SEED" SCALE="$SCALE"' in commands
+    assert nightly["env"] == {"SEED": "${{ github.run_id }}", "SCALE": 2}
     assert release["nightly"]["uses"].endswith("/nightly.yml")
     assert "nightly" in release["publish"]["needs"]
 

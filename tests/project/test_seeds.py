@@ -17,8 +17,13 @@ ROOT = Path(__file__).parents[2]
 EXEMPT = ("tests/conftest.py", "sim/canaries.py", "sim/canary_scenarios.py")
 
 
-def is_number(node: ast.expr | None) -> bool:
-    return isinstance(node, ast.Constant) and isinstance(node.value, int)
+TAKE_A_SEED_FIRST = ("Simulation", "run_seed", "Fleet", "Model", "Walk")
+
+
+def is_fixed(node: ast.expr | None) -> bool:
+    """Return whether an expression starts with a number or a constant, and mentions no seed."""
+    code = "" if node is None else ast.unparse(node)
+    return "seed" not in code and re.match(r"\d|SEED\b", code) is not None
 
 
 def ignores_the_option(call: ast.Call) -> bool:
@@ -27,13 +32,15 @@ def ignores_the_option(call: ast.Call) -> bool:
     seed = next((each.value for each in call.keywords if each.arg == "seed"), None)
     first = call.args[0] if call.args else None
 
+    if function == "given":
+        return False  # Hypothesis chooses these, like its other examples.
     if function.endswith("testing.cluster") and seed is None:
         return True
-    if function.endswith(("Simulation", "run_seed")) and is_number(first):
+    if function.endswith(TAKE_A_SEED_FIRST) and is_fixed(first):
         return True
     if function.endswith("parametrize") and first is not None:
         return re.search(r"\bseed\b", ast.unparse(first)) is not None
-    return is_number(seed)
+    return is_fixed(seed)
 
 
 def lines_with_fixed_seeds(source: str) -> list[int]:
@@ -51,7 +58,7 @@ def test_no_test_chooses_its_own_seed() -> None:
     found = [
         f"{path}:{line}"
         for path, source in sources.items()
-        if re.search(r"seed|Simulation|testing\.cluster", source)
+        if re.search(r"seed|testing\.cluster|" + "|".join(TAKE_A_SEED_FIRST), source)
         for line in lines_with_fixed_seeds(source)
     ]
 
@@ -59,9 +66,11 @@ def test_no_test_chooses_its_own_seed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("source", "is_fixed"),
+    ("source", "is_reported"),
     [
         ("run_cluster(scenario, 3, seed=7)", True),
+        ("run_cluster(scenario, 3, seed=20 + victim)", True),
+        ("run_cluster(scenario, 3, seed=SEED)", True),
         ("microos.testing.cluster(3)", True),
         ("Simulation(1)", True),
         ("pytest.mark.parametrize(('seed', 'nodes'), [(7, 3)])", True),
@@ -69,8 +78,8 @@ def test_no_test_chooses_its_own_seed() -> None:
         ("testing.cluster(3, seed=current_seed())", False),
     ],
 )
-def test_fixed_seeds_are_recognized(source: str, is_fixed: bool) -> None:
-    assert bool(lines_with_fixed_seeds(source)) == is_fixed
+def test_fixed_seeds_are_recognized(source: str, is_reported: bool) -> None:
+    assert bool(lines_with_fixed_seeds(source)) == is_reported
 
 
 FAILING_TEST = """
@@ -93,10 +102,12 @@ def test_fails(case):
 def test_a_failure_prints_the_command_that_replays_it(tmp_path: Path, seed: int) -> None:
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["tests.conftest"]')
     (tmp_path / "pytest.ini").write_text(f"[pytest]\npythonpath = {shlex.quote(str(ROOT))}")
-    (tmp_path / "test_failing.py").write_text(FAILING_TEST)
+    folder = tmp_path / "folder"  # pytest names tests relative to its root, not to where it runs.
+    folder.mkdir()
+    (folder / "test_failing.py").write_text(FAILING_TEST)
 
     def output_of(*command: str) -> str:
-        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+        done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
         assert done.returncode == pytest.ExitCode.TESTS_FAILED, done.stdout + done.stderr
         return done.stdout
 

@@ -28,7 +28,7 @@ from tests.support.scenarios.backpressure import (
 )
 from tests.support.scenarios.backpressure import low_limits as low_limits
 from tests.support.scenarios.clients import start_client
-from tests.support.simulator.scenario import Cluster, run_cluster
+from tests.support.simulator.scenario import Cluster, FaultProfile, run_cluster
 from tests.support.tuning import set_limits
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -223,6 +223,23 @@ def test_bursts_of_large_writes_wait_their_turn_on_slow_links_and_disks(kinds: s
         assert cluster.leader() == leader
 
     run_cluster(scenario, 4, first=3, settings=microos.Settings.lan(), data_paths=True)
+
+
+def test_large_writes_do_not_mistake_distance_for_congestion() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready(90.0)
+        client = await start_client(cluster, CLIENT)
+        files = client.kv.bucket("files", bytes, durable=True)
+        await files.put("small", b"")
+        cluster.rules.fault_profile = FaultProfile(150_000_000, 0, rare=False, bias=False)
+
+        # Two at a time, which is the smallest window, these would take at least 30 s.
+        puts = [partial(files.put, str(n), bytes(20_000), timeout=30.0) for n in range(100)]
+        results = await gather(puts)
+
+        assert [result for result in results if isinstance(result, Exception)] == []
+
+    run_cluster(scenario, 4, first=3, settings=microos.Settings.wan())
 
 
 @pytest.mark.guarantee("backpressure", "Large writes")

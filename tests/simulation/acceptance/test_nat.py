@@ -67,7 +67,8 @@ def test_changes_spread_without_udp_and_gossip_returns_to_it(
 
         cluster.hub.udp_blocked.clear()
         # A node whose indirect probes have always answered first has never noticed the outage.
-        warned = noted(cluster, "gossip.udp_blocked").keys() - {"n3", "n5"}
+        running = {node.name for node in cluster.nodes}
+        warned = noted(cluster, "gossip.udp_blocked").keys() & running
         await cluster.wait_until(lambda: warned <= noted(cluster, "gossip.udp_restored").keys(), 60)
         assert set(noted(cluster, "gossip.udp_blocked").values()) == {1}
         await cluster.sleep(1.0)  # A probe that is under way may still be answered over TCP.

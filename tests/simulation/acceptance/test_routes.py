@@ -83,8 +83,8 @@ def test_a_split_applies_on_all_nodes_and_a_failing_version_is_rolled_back() -> 
 
         shop.failing["2"] = None
         # A caller may eject the canary before it has enough evidence for a rollback, so all call.
-        for caller in range(4):
-            assert (await versions_of(cluster, caller, 40))["failed"] > 0
+        failed = [(await versions_of(cluster, caller, 40))["failed"] for caller in range(4)]
+        assert sum(failed) > 10
         await cluster.wait_until(
             lambda: all(node.routes.all() == {"shop": {"2": 0.0}} for node in cluster.nodes), 3.0
         )

@@ -1157,7 +1157,7 @@ CANARIES = (
         text="if increment.name in self.contended:",
         replacement="if False:",
         scenario="tests/unit/kv/durable/test_store.py::test_a_busy_counter_starves_no_update",
-        violates=("test UnavailableError",),
+        violates=("test UnavailableError", "test UncertainError"),  # It times out at either step.
     ),
     Canary(
         name="increments-without-permission-to-read",
@@ -1378,8 +1378,8 @@ CANARIES = (
         name="ends-the-agent-between-two-workers",
         breaks="The agent stops while its server is slow to replace the workers.",
         module="microos._kernel.workers.lifetime",
-        text="if active or self._servers:",
-        replacement="if active:",
+        text="list(filter(self._registry.is_server_running, self._servers))",
+        replacement="[]",
         scenario="tests/unit/kv/memory/test_worker_restarts.py::"
         "test_the_agent_outlives_all_workers_of_a_running_server",
     ),

@@ -57,6 +57,8 @@ class EchoSimulation:
                 process.gate.pause()
                 self.sim.after(SECOND, process.gate.resume)
             elif at % 3 == 1:
+                if process.gate.dead:
+                    return  # It is already due to restart, and must not start twice.
                 process.crash(silent=at % 2 == 0)
                 self.sim.after(SECOND, lambda: self._boot(nursery, node))
             else:

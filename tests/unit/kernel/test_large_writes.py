@@ -13,7 +13,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from microos._base import limits
 from microos._base.clock import SystemClock
 from microos._kernel.execution.scheduler import TrioScheduler
-from microos._kernel.large_writes import LargeWriteQueue
+from microos._kernel.large_writes import LOG_BASELINE_MAX, LargeWriteQueue
 from microos.errors import LimitError, MicroosError, OverloadedError
 from tests.support.tuning import set_limits
 
@@ -27,7 +27,9 @@ class Writes:
     def __init__(self, scheduler: TrioScheduler, nursery: trio.Nursery, window_max: int) -> None:
         portal: Any = SimpleNamespace(marshal=lambda function: function)
         paths: Any = SimpleNamespace(run=lambda wait, *rest, needs_loop: wait(None, *rest))
-        self.queue = LargeWriteQueue("test", scheduler, portal, paths, window_max=window_max)
+        self.queue = LargeWriteQueue(
+            "test", scheduler, portal, paths, window_max=window_max, baseline_max=LOG_BASELINE_MAX
+        )
         self._nursery = nursery
         self.sent: dict[object, tuple[Any, float]] = {}
         """Each write's value and timeout, in the order in which they were sent."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import product
 from math import comb
 
 import pytest
@@ -109,12 +110,38 @@ def test_rejections_by_the_application_are_not_failures() -> None:
 
 
 @pytest.mark.parametrize("is_embedded", [False, True])
-def test_outages_of_a_common_dependency_eject_nothing(is_embedded: bool) -> None:
+@pytest.mark.parametrize("seconds", [0.02, 0.1, 0.5])
+def test_an_outage_of_a_common_dependency_ejects_nothing(seconds: float, is_embedded: bool) -> None:
     fleet = Fleet(current_seed(), instances=3, is_embedded=is_embedded)
-    for seconds in (0.02, 0.1, 0.5):
-        fleet.run(0.5, 1000)  # A hundred of these calls succeed after the outage has begun.
-        fleet.run(seconds, 1000, all_fail)
+    fleet.run(0.5, 1000)  # A hundred of these calls succeed after the outage has begun.
+    fleet.run(seconds, 1000, all_fail)
     assert not fleet.reported
+
+
+def twenty_fleets(*, is_embedded: bool = False) -> list[Fleet]:
+    """Return fleets with different luck, for a mistake that about one in 12 makes.
+
+    The chance that half of them make it is a few in a million.
+    """
+    seeds = range(20 * current_seed(), 20 * current_seed() + 20)
+    return [Fleet(seed, instances=3, is_embedded=is_embedded) for seed in seeds]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_embedded", [False, True])
+def test_a_flapping_dependency_rarely_ejects_an_instance_and_never_for_long(
+    is_embedded: bool,
+) -> None:
+    fleets = twenty_fleets(is_embedded=is_embedded)
+    for fleet, seconds in product(fleets, (0.02, 0.1, 0.5)):
+        fleet.run(0.5, 1000)
+        fleet.run(seconds, 1000, all_fail)
+
+    mistaken = [fleet for fleet in fleets if fleet.reported]
+    assert len(mistaken) < len(fleets) / 2
+    for fleet in mistaken:
+        fleet.run(20, 50)
+        assert not list(fleet.callers[0].outliers.ejections("shop.buy", fleet.now))
 
 
 def test_a_caller_whose_requests_all_time_out_reports_nobody() -> None:
@@ -126,9 +153,8 @@ def test_a_caller_whose_requests_all_time_out_reports_nobody() -> None:
     assert not reported
 
 
-@pytest.mark.parametrize("rate", [0.5, 0.8, 1.0])
-def test_a_poisonous_key_ejects_nothing_and_moves_no_other_key(rate: float) -> None:
-    fleet = Fleet(current_seed(), instances=3)
+def call_with_a_poisonous_key(fleet: Fleet, rate: float) -> bool:
+    """Make calls whose most common key fails at `rate`, and return whether another key moved."""
     fleet.keys = [*"abcdefghij", *["poison"] * 5]
     placements = set()
 
@@ -137,8 +163,25 @@ def test_a_poisonous_key_ejects_nothing_and_moves_no_other_key(rate: float) -> N
         return key == "poison" and fleet.random.random() < rate
 
     fleet.run(30, 30, fault)
+    return sorted(str(key) for key, _ in placements if key != "poison") != [*"abcdefghij"]
+
+
+def test_a_poisonous_key_ejects_nothing_and_moves_no_other_key() -> None:
+    fleet = Fleet(current_seed(), instances=3)
+    assert not call_with_a_poisonous_key(fleet, 1.0)
     assert not fleet.reported
-    assert sorted(str(key) for key, _ in placements if key != "poison") == [*"abcdefghij"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rate", [0.5, 0.8])
+def test_a_key_that_fails_only_sometimes_rarely_ejects_an_instance(rate: float) -> None:
+    """By chance, it may fail three times on its instance, and then succeed as often elsewhere."""
+    fleets = twenty_fleets()
+    for fleet in fleets:
+        has_moved_others = call_with_a_poisonous_key(fleet, rate)
+        assert fleet.reported or not has_moved_others
+
+    assert sum(bool(fleet.reported) for fleet in fleets) < len(fleets) / 2
 
 
 def test_a_single_key_leaves_a_broken_instance() -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from microos import RejectedError, RemoteError, Service, current_node, testing
 from tests.support.log_events import logged_fields
-from tests.support.seeds import current_seed
+from tests.support.simulator.decorator import seeded_cluster
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -78,7 +78,7 @@ def test_the_last_node_warns_about_the_tasks_that_it_drops(has_data_dir: bool) -
 
 
 @pytest.mark.slow
-@testing.cluster(3, mailer, policy={"task.*": ""}, seed=current_seed())
+@seeded_cluster(3, mailer, policy={"task.*": ""})
 async def test_delays_can_be_skipped_on_any_voter(nodes: testing.Cluster) -> None:
     node: Any = nodes[(nodes.leader() + 1) % 3]
     with nodes.as_operator():
@@ -94,7 +94,7 @@ async def test_delays_can_be_skipped_on_any_voter(nodes: testing.Cluster) -> Non
         assert [event.value for event in await node.events.search("reminder")] == ["call Ann"]
 
 
-@testing.cluster(1, mailer, seed=current_seed())
+@seeded_cluster(1, mailer)
 async def test_fastapi_can_encode_a_status(nodes: testing.Cluster) -> None:
     encoders = pytest.importorskip("fastapi.encoders")
     handle = await nodes[0].tasks.enqueue(send, 1, delay=60)
@@ -137,7 +137,7 @@ async def tick() -> None:
 
 
 @pytest.mark.slow
-@testing.cluster(2, pipeline, seed=current_seed())
+@seeded_cluster(2, pipeline)
 async def test_one_call_runs_what_is_due_and_schedules_stay_off(nodes: testing.Cluster) -> None:
     node: Any = nodes[1]
     await nodes.sleep(5.0)

@@ -6,12 +6,12 @@ import pytest
 
 import microos
 from microos import testing
-from tests.support.seeds import current_seed
+from tests.support.simulator.decorator import seeded_cluster
 
 pytestmark = [pytest.mark.sim]
 
 
-@testing.cluster(1, accounts={"ann": ["microos:node:read"]}, policy={}, seed=current_seed())
+@seeded_cluster(1, accounts={"ann": ["microos:node:read"]}, policy={})
 async def test_admin_operations_run_as_the_given_account(nodes: testing.Cluster) -> None:
     assert (await nodes.ask(0, "status"))["name"] == "n0"
     ring = await nodes.ask(0, "ring", token=nodes.token("microos-admin"), slots=True)
@@ -23,7 +23,7 @@ async def test_admin_operations_run_as_the_given_account(nodes: testing.Cluster)
         await nodes.ask(0, "stats")
 
 
-@testing.cluster(3, seed=current_seed())
+@seeded_cluster(3)
 async def test_the_log_outlives_a_node_and_shows_its_clock(nodes: testing.Cluster) -> None:
     await nodes.wait_until(lambda: sorted(nodes.replica_owners("carts", "ann")) == [0, 1, 2], 30.0)
     assert nodes.followed(0) is None
@@ -40,7 +40,7 @@ async def test_the_log_outlives_a_node_and_shows_its_clock(nodes: testing.Cluste
     assert "n2" in {line.node for line in nodes.logged()}
 
 
-@testing.cluster(1, seed=current_seed())
+@seeded_cluster(1)
 async def test_open_raises_the_error_that_keeps_a_node_from_starting(
     nodes: testing.Cluster,
 ) -> None:

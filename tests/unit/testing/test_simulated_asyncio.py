@@ -14,6 +14,7 @@ import trio
 import microos
 from microos import testing
 from tests.support.seeds import current_seed
+from tests.support.simulator.decorator import seeded_cluster
 
 pytestmark = pytest.mark.sim
 
@@ -120,7 +121,7 @@ def test_an_asyncio_application_replays_exactly() -> None:
 
 
 @pytest.mark.slow
-@testing.cluster(3, shop, seed=current_seed())
+@seeded_cluster(3, shop)
 async def test_tasks_share_the_fate_of_their_process(nodes: testing.Cluster) -> None:
     started = nodes.now
     with pytest.raises(TimeoutError):
@@ -151,7 +152,7 @@ async def test_tasks_share_the_fate_of_their_process(nodes: testing.Cluster) -> 
 
 
 @pytest.mark.slow
-@testing.cluster(3, shop, seed=current_seed())
+@seeded_cluster(3, shop)
 async def test_a_lost_lock_interrupts_its_block(nodes: testing.Cluster) -> None:
     with pytest.raises(microos.LeaseLostError):
         async with nodes[0].sync.lock("ledger"):
@@ -188,7 +189,7 @@ def test_lifespans_and_tasks_run_on_virtual_time() -> None:
     assert log == ["closed"]
 
 
-@testing.cluster(1, seed=current_seed())
+@seeded_cluster(1)
 async def test_the_loop_has_virtual_time_and_no_real_io(nodes: testing.Cluster) -> None:
     assert sniffio.current_async_library() == "asyncio"
     nodes.start_soon(lambda: asyncio.sleep(3600))
@@ -200,13 +201,7 @@ async def test_the_loop_has_virtual_time_and_no_real_io(nodes: testing.Cluster) 
 
 
 @pytest.mark.slow
-@testing.cluster(
-    2,
-    shop,
-    accounts={"ann": ["orders:read"]},
-    policy={"shop.*": "orders:read"},
-    seed=current_seed(),
-)
+@seeded_cluster(2, shop, accounts={"ann": ["orders:read"]}, policy={"shop.*": "orders:read"})
 async def test_accounts_and_policy(nodes: testing.Cluster) -> None:
     with nodes.acting_as("ann"):
         assert await nodes[1].call(whoami) == "ann"
@@ -214,7 +209,7 @@ async def test_accounts_and_policy(nodes: testing.Cluster) -> None:
         await nodes[0].call(place, Order(item="pen", count=1))
 
 
-@testing.cluster(1, shop, seed=current_seed())
+@seeded_cluster(1, shop)
 async def test_a_trio_test_can_call_asyncio_handlers(nodes: testing.Cluster) -> None:
     await trio.sleep(1)
     assert await nodes[0].call(place, Order(item="pen", count=1)) == 3

@@ -93,11 +93,11 @@ from microos.raft.sessions import CLUSTER_VERSION
 RETRY_DELAY = 0.1
 """Seconds to wait before retrying with another member."""
 
-LARGE_BATCH_PATIENCE = 2
-"""How many times as long as usual a member gets to commit a large batch.
+LARGE_BATCH_BYTES = 64 * limits.KIB
+"""A batch above this size gets up to twice as long before it is sent again."""
 
-With the default settings, that still leaves a second of a write's timeout for another member.
-"""
+LAST_ATTEMPT_TIME = 1.0
+"""The seconds before its deadline by which a large batch must still be sent to another member."""
 
 FRESHNESS_INTERVAL = 2.0
 """Seconds from the start of one freshness check to the start of the next."""
@@ -934,10 +934,7 @@ class ClientGroup:
             applied = self.state_machines.applied  # The response brings the entries after this.
         body = encode(CommitRequest([encode(each) for each in batch.commands], applied))
 
-        # A large batch is more likely to be slow than lost, and repeating it adds to the congestion
-        # that is delaying it. Each repetition would then be late too.
-        patience = LARGE_BATCH_PATIENCE if len(body) > limits.SMALL_WRITE_MAX else 1
-        commit.give_up_at = self._clock.now() + patience * self.stream.timeout
+        commit.give_up_at = self._give_up_at(len(body), batch.deadline)
         until = min(batch.deadline, commit.give_up_at)
         self._in_flight[commit] = None
         done = partial(self._attempt_ended, commit)
@@ -951,6 +948,16 @@ class ClientGroup:
         # If the call has already failed, `cancel_step` may belong to the timer for its retry.
         if commit in self._in_flight:
             commit.cancel_step = cancel
+
+    def _give_up_at(self, size: int, deadline: float) -> float:
+        """Return when a member that hasn't committed a batch of `size` bytes counts as silent."""
+        usual = self._clock.now() + self.stream.timeout
+        if size <= LARGE_BATCH_BYTES:
+            return usual
+        # A large batch is more likely to be slow than lost. Repeating it would add to the
+        # congestion that is delaying it, so that each repetition would be late too.
+        patient = min(usual + self.stream.timeout, deadline - LAST_ATTEMPT_TIME)
+        return max(usual, patient)
 
     def _cancel(self, commit: RemoteCommit) -> None:
         self._in_flight.pop(commit, None)

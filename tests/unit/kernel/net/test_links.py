@@ -496,6 +496,17 @@ async def test_bye_sends_queued_frames_and_is_clean(
     assert a.connections == 0
 
 
+async def test_stop_accepting_waits_for_the_frames_that_are_on_their_way(
+    sim: Simulation, autojump_clock: MockClock
+) -> None:
+    a, b = await _pair(sim)
+    b.send(a, b"a call")
+
+    await a.links.stop_accepting(2.0)
+
+    assert a.bodies[-1:] == [b"a call"]
+
+
 async def test_bye_times_out_without_a_response(sim: Simulation, autojump_clock: MockClock) -> None:
     a, b = await _pair(sim)
     sim.cut(a, b)

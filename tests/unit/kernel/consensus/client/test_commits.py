@@ -83,6 +83,28 @@ def test_a_large_command_is_not_uploaded_again_just_because_it_is_slow() -> None
     run_cluster(scenario, 4, first=3, settings=microos.Settings.lan())
 
 
+@pytest.mark.guarantee("one-broken-link", "Large writes")
+@pytest.mark.parametrize(
+    ("settings", "timeout"),
+    [(microos.Settings.lan(), None), (microos.Settings.lan(), 3.5), (microos.Settings.wan(), None)],
+    ids=["lan", "short timeout", "wan"],
+)
+def test_a_large_command_still_has_time_for_another_member_if_the_first_is_silent(
+    settings: microos.Settings, timeout: float | None
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready(90.0)
+        client, source = await following(cluster, 3)
+        files = client.kv.bucket("files", bytes, durable=True)
+        await files.put("small", b"")
+
+        cluster.break_link(3, source)
+
+        await files.put("large", bytes(100_000), timeout=timeout)
+
+    run_cluster(scenario, 4, first=3, settings=settings)
+
+
 def test_a_consumers_progress_does_not_wake_every_client(monkeypatch: pytest.MonkeyPatch) -> None:
     service = microos.Service("mail")
 
