@@ -168,8 +168,10 @@ def test_three_daemons_keep_serving_all_data_when_their_leader_is_killed() -> No
             persistently(partial(bucket.put, "new item", 1), "a write succeeds")
             found = bucket.get_many([*stock, "new item"], timeout=TIMEOUT)
             assert found == {**stock, "new item": 1}
+
         leader.start()
-        daemons.wait_until_formed()
+
+        eventually(lambda: leader.status()["ready"], "the killed daemon has rejoined")
 
 
 def test_the_command_line_uses_a_durable_bucket_after_a_kill() -> None:

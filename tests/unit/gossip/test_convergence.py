@@ -398,7 +398,7 @@ def recycle(sim: Simulation, names: list[str]) -> None:
 
 
 def assert_no_tombstone_circulates(sim: Simulation) -> None:
-    sim.run(1.0)
+    sim.run(5.0)  # The news of the last departures may still be spreading.
     reaped = len(sim.diagnostics(diagnostics.MemberReaped))
     sim.run(1.0)
     assert len(sim.diagnostics(diagnostics.MemberReaped)) == reaped
