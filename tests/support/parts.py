@@ -12,15 +12,13 @@ PARTS = {
         *("unit/gossip", "unit/raft", "unit/ring", "unit/rpc"),
         "simulation",
     ),
-    "features": ("unit", "api/behavior", "security"),
+    "features": (
+        *("unit", "api/behavior", "security"),
+        *("system/test_database_servers.py", "system/test_outages.py"),
+    ),
     "hosting": (
         *("unit/node", "unit/cli", "unit/http"),
         *("api/integrations", "api/examples", "system/proc", "system/mirror", "project"),
-    ),
-    "servers": (
-        *("unit/db", "unit/kv/engines", "unit/event/kafka", "unit/metrics"),
-        *("api/behavior/test_kv_engines.py", "api/behavior/test_event_on_kafka.py"),
-        *("system/test_database_servers.py", "system/test_outages.py"),
     ),
     "operations": (
         *("system/console", "system/incidents", "system/network", "system/deploy"),
