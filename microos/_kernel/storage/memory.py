@@ -354,6 +354,9 @@ class _Inode:
     def sync(self) -> None:
         for change in self.unsynced:
             self.durable.apply(change)
+            if change == _ResizeOp(0):
+                # The file starts over, so a power loss can't bring back what failed before.
+                self.sync_failed.clear()
         self.unsynced.clear()
 
     def fail_sync(self) -> None:

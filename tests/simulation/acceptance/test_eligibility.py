@@ -109,8 +109,9 @@ def test_a_canary_gets_about_its_share() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster[0].routes.split("orders", {"1": 0.1})
         await cluster.sleep(2.0)
-        assert 10 <= (await orders.place(cluster, 200))[1] <= 35
-        assert 10 <= orders.messages[1] <= 35
+        # It gets whole partitions, over which only many keys spread evenly.
+        assert 50 <= (await orders.place(cluster, 1000))[1] <= 175
+        assert 50 <= orders.messages[1] <= 175
 
     run_pair(scenario, orders)
 

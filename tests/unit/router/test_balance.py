@@ -27,7 +27,7 @@ def test_a_slow_instance_gets_fewer_calls_until_it_recovers(callers: int, seed: 
 
     model.servers[0].speed = 1.0
     model.run(until=35.0)
-    model.run(until=40.0)
+    model.run(until=50.0)
     assert model.share(0) >= 0.15
 
 

@@ -423,11 +423,13 @@ def test_a_step_is_not_retried_after_a_rejection_or_an_unusable_result(nodes: in
     run_cluster(scenario, nodes, services=lambda number: [shop, bank][number::nodes])
 
 
+class ProvidersError(RejectedError, name="OutOfStamps"): ...
+
+
+class ChosenError(RejectedError, name="OutOfStamps"): ...
+
+
 def test_a_result_raises_the_class_that_the_stub_of_a_step_has_chosen() -> None:
-    class ProvidersError(RejectedError, name="OutOfStamps"): ...
-
-    class ChosenError(RejectedError, name="OutOfStamps"): ...
-
     service = Service("mailer")
 
     @service.rpc

@@ -67,6 +67,30 @@ async def test_every_outcome_of_an_unsynced_write_occurs() -> None:
     assert sorted(outcomes) == ["all", "none", "sectors False", "sectors True"]
 
 
+async def test_a_file_that_starts_over_after_a_failed_sync_is_durable_again(seed: int) -> None:
+    """This happens to a temporary file whose removal has failed too."""
+
+    async def fail(operation: str, name: str) -> None:
+        raise OSError(errno.EIO, "bad sector")
+
+    chance = random.Random(seed)
+    for _ in range(20):
+        memory_disk = MemoryDisk()
+        await write_file(memory_disk, b"old")
+        file = await memory_disk.attach().open("a")
+        await file.resize(0)
+        memory_disk.before = fail
+        with pytest.raises(OSError, match="bad sector"):
+            await file.sync()
+        memory_disk.before = None
+        await file.resize(0)
+        await file.write([b"new"], 0, sync=True)
+
+        memory_disk.crash(chance)
+
+        assert memory_disk.durable() == {"a": b"new"}
+
+
 async def test_renames_are_durable_only_after_a_directory_sync() -> None:
     outcomes: dict[tuple[str, ...], None] = {}
     for seed in range(50):
