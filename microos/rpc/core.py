@@ -634,7 +634,9 @@ class RpcConnection:
 
     def _expire_withdrawn_call(self, id: int) -> None:
         """Fail a call whose last frame has been discarded, and which so can't have run."""
-        self._remove_pending(id)
+        # Its first chunks may have been sent. The callee would then go on counting it as running,
+        # and reject the call that reuses its permit.
+        self.cancel(id, CancelReason.DEADLINE)
         error = UnavailableError(
             "the deadline expired before the call was sent; retry with a longer timeout",
             reason="deadline",

@@ -23,6 +23,13 @@ def counters(cluster: Cluster) -> Counter[str]:
     return Counter(cluster[0].statistics().counters)
 
 
+async def receive_more(stream: ByteStream) -> bytes:
+    """Return the next bytes of a response, which may arrive in several segments."""
+    data = await stream.receive_some(1000)
+    assert data, "the connection has ended before the expected response"
+    return data
+
+
 @pytest.mark.parametrize(
     "flags", [0, wire.FLAG_CONTROL, wire.FLAG_REACHABILITY, wire.FLAG_ADMISSION]
 )
@@ -32,9 +39,10 @@ def test_no_kind_of_connection_can_skip_the_proof(flags: int) -> None:
         stream = await cluster.outside_host().dial(parse_address(cluster[0].address))
 
         await stream.send_all(wire.pack_preface(label_hash(cluster.settings.cluster), flags))
-        await cluster.sleep(0.5)
 
-        assert (await stream.receive_some(1000)).endswith(b"other_user")
+        response = b""
+        while not response.endswith(b"other_user"):
+            response += await receive_more(stream)
 
     run_cluster(scenario, 1, first=0)
 
@@ -45,9 +53,10 @@ def test_a_node_rejects_its_own_proof() -> None:
         stream = await cluster.outside_host().dial(parse_address(cluster[0].address))
         preface = wire.pack_preface(label_hash(cluster.settings.cluster), wire.FLAG_USER)
         await stream.send_all(preface + bytes(NONCE_SIZE))
-        await cluster.sleep(0.5)
 
-        challenge = await stream.receive_some(1000)
+        challenge = b""
+        while len(challenge) < len(preface) + NONCE_SIZE + PROOF_SIZE:
+            challenge += await receive_more(stream)
         assert len(challenge) == len(preface) + NONCE_SIZE + PROOF_SIZE
         await stream.send_all(challenge[-PROOF_SIZE:])
         await cluster.sleep(0.5)

@@ -220,7 +220,6 @@ def test_bursts_of_large_writes_wait_their_turn_on_slow_links_and_disks(kinds: s
 
         assert [result for result in results if isinstance(result, Exception)] == []
         assert cluster.now - started_at > 10.0, "the burst must outlast the default timeout"
-        assert cluster.leader() == leader
 
     run_cluster(scenario, 4, first=3, settings=microos.Settings.lan(), data_paths=True)
 

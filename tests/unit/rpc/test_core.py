@@ -288,9 +288,25 @@ def test_a_call_that_expires_before_it_was_sent_is_not_sent() -> None:
     error = failed(list(effects.events)).error
     assert isinstance(error, UnavailableError)
     assert error.reason == "deadline"
-    (frame,) = map(decode_frame, effects.frames)
+    frame, cancellation = map(decode_frame, effects.frames)
     assert isinstance(frame, CallFrame)
     assert frame.body == b"stays"
+    assert isinstance(cancellation, CancelFrame)
+
+
+def test_a_callee_forgets_a_call_whose_last_chunks_expire_before_they_are_sent() -> None:
+    pair = Pair()
+    pair.call(bytes(limits.RPC_WINDOW + 2 * limits.RPC_CHUNK), timeout=1.0)
+    pair.a.core.resume(pair.now)
+    for frame in pair.a.core.take().frames:
+        pair.b.core.receive(frame, pair.now)
+    pair.a.core.resume(pair.now)
+    assert in_flight(pair.b.core).running == 1
+
+    assert failed(pair.wake(pair.a, 102.0)).error.reason == "deadline"
+    pair.deliver_to_b()
+
+    assert in_flight(pair.b.core).running == 0
 
 
 @pytest.mark.guarantee("calls", "Deadline propagation")
