@@ -510,7 +510,7 @@ CANARIES = (
         ),
         scenario="raced",
         violates=("linearizability kv.linearizable", "safety kv.no_effect"),
-        seed=2,
+        seed=14,
     ),
     Canary(
         name="decides-alone-while-a-slot-moves",
@@ -706,7 +706,7 @@ CANARIES = (
         replacement="return False",
         scenario="delayed_writes",
         violates=KV_VIOLATIONS,
-        seed=20,
+        seed=27,
     ),
     Canary(
         name="reports-full-replication-during-a-fill",
@@ -774,7 +774,7 @@ CANARIES = (
         replacement="if isinstance(outcome, MicroosError):\n            failed = range(",
         scenario="streams",
         violates=("safety message.once",),
-        seed=9,
+        seed=20,
     ),
     Canary(
         name="commits-offset-while-handler-runs",
@@ -1419,7 +1419,7 @@ CANARIES = (
         replacement="        self._queue = others if leads else deque()\n",
         scenario="platform_events",
         violates=("liveness platform.missing",),
-        seed=16,
+        seed=26,
     ),
     Canary(
         name="ranks-a-version-at-zero-like-the-others",

@@ -79,7 +79,7 @@ def test_a_lost_service_stays_down_until_it_is_forgotten(way: str) -> None:
         await cluster.sleep(SETTLE)
         ((name, since),) = down = outages(cluster, 0, 1, 2)
         assert name == "payments"
-        assert abs(since - lost_at) < 2.0
+        assert abs(since - lost_at) < 4.0  # The leader's wall clock may be 2 s ahead of this one.
 
         for number in range(3):
             cluster.crash(number)

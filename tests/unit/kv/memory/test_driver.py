@@ -134,8 +134,11 @@ def test_a_request_that_cannot_be_encoded_does_not_affect_others(
         monkeypatch.setattr("microos._kernel.calls.store_connection.encode", fail)
 
         async def bad(number: int) -> None:
+            # A request for a key that this node coordinates wouldn't need to be encoded.
+            keys = (f"{number} {attempt} bad" for attempt in range(100))
+            key = next(key for key in keys if 0 not in cluster.replica_owners("things", key))
             with pytest.raises(MicroosError):
-                await things.put(f"{number} bad", 0, if_absent=True, timeout=1.0)
+                await things.put(key, 0, if_absent=True, timeout=1.0)
 
         async with trio.open_nursery() as nursery:
             for number in range(200):
