@@ -211,7 +211,8 @@ def test_every_feature_works_behind_a_nat_that_keeps_forgetting(kind: str) -> No
         await cluster.sleep(4.0)
         assert "job" in {span.name for span in (await cluster[0].traces.read(traces[-1])).spans}
         assert handled == [0, 1, 2, 3]
-        assert not noted(cluster, *ACCUSATIONS)
+        # A probe that falls into the replacement of a connection causes a brief suspicion.
+        assert not noted(cluster, "gossip.died")
         assert [each.node_id for each in cluster[0].members() if each.is_leaf] == [client.id]
 
     def services(number: int) -> list[Service]:

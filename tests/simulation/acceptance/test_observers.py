@@ -191,9 +191,10 @@ def test_an_observer_with_a_full_disk_keeps_working_until_there_is_room_for_a_lo
             for value in range(30):
                 await observer.config.set("limits", value)
                 await cluster.sleep(1.0)
+            await cluster.sleep(70.0)  # From here on, no write prompts the observer to try again.
             assert observer.statistics().role == "observer"
             cluster.disk(number, full=False)
-            await cluster.wait_until(lambda: "observer" not in roles(cluster), 30.0, "a log")
+            await cluster.wait_until(lambda: "observer" not in roles(cluster), 15.0, "a log")
             await cluster.wait_until(lambda: not observer.statistics().reason, 5.0, "a leader")
             lease.check()
 

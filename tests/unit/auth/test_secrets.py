@@ -72,6 +72,9 @@ def test_every_route_limits_guesses_but_accepts_a_generated_secret(
                 assert set(outcomes) == {"invalid_client", "rate_limit"}
                 assert outcomes["invalid_client"] < FAILURE_BURST + HASHES_MAX
 
+            # At the very same instant, rounding may have rejected the last guess of the burst.
+            await cluster.sleep(0.01)
+            await attempts(ann, "wrong")
             assert await attempts(billing, generated) == {"ok": 1}
             assert await attempts(ann, PASSWORD) == {"rate_limit": 1}
             await auth.issue("ann", PASSWORD, address="10.0.0.1")

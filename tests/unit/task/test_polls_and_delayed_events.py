@@ -68,8 +68,9 @@ def test_a_run_continues_the_trace_and_clients_neither_hold_nor_poll_for_tasks()
         state_machines = [node.tasks._store.state_machine for node in cluster.nodes]
         assert [len(state_machine.tasks) for state_machine in state_machines] == [1, 0, 0]
 
+        await cluster.sleep(1.0)  # The worker may not have announced itself yet.
         due, changed_at = (await handle.status()).due, member.tasks._store._changed_at
-        await cluster.sleep(43.0)
+        await cluster.sleep(42.0)
         assert member.tasks._store._changed_at == changed_at
         assert await handle.result() == 2
         # Polling would delay the task or its result by up to one interval.

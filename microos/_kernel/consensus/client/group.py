@@ -514,6 +514,11 @@ class ClientGroup:
             except MicroosError as error:
                 messages.end(UnavailableError(str(error)))
                 return
+            if self._must_begin_log:
+                # It is time to retry after a full disk. In an idle cluster, no entry would arrive
+                # to make `_apply_feed` notice that.
+                self._stream_scope.cancel()
+                return
             await self._move_to_leader_if_busy(member)
             await self._return_to_region(member)
 

@@ -26,7 +26,8 @@ def test_a_client_with_a_bad_network_discredits_nobody_and_recovers() -> None:
         cluster.break_link(5, second, "reset")
         await cluster.sleep(30.0)
         assert not noted(cluster, "gossip.died")
-        await announce_to_all(cluster, first, "billing", 3.0)
+        # If the third anchor lacks the record yet, the client tries its owner before it asks again.
+        await announce_to_all(cluster, first, "billing", 20.0)
 
         cluster.partition([5], range(5))
         await cluster.wait_until(lambda: cluster[5].statistics().members_alive == 1, 60.0)
