@@ -13,7 +13,7 @@
 | `rpc.echo.sequential` | sequential calls, compared with gRPC |
 | `rpc.echo.64` | 64 concurrent calls, compared with gRPC |
 | `rpc.echo.64.floor` | 64 concurrent calls, compared with plain trio |
-| `rpc.echo.64.tls` | 64 concurrent calls with join tokens, compared with no encryption |
+| `rpc.echo.64.tls` | 64 concurrent calls with a cluster secret, compared with no encryption |
 | `rpc.echo.64.asyncio` | 64 concurrent calls from an asyncio application, compared with gRPC |
 | `rpc.echo.blocking` | sequential calls from a thread, compared with gRPC's blocking API |
 | `rpc.stream.items` | the items of one stream, read by one task, compared with gRPC |
@@ -30,6 +30,7 @@ import random
 import shutil
 import sys
 import tempfile
+from base64 import b64encode
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager
@@ -73,13 +74,10 @@ CLAIMS = (
 
 # microos.
 
-
-def token_file(port: str) -> Path:
-    """Return the file in which the server leaves a join token for its client."""
-    return Path(tempfile.gettempdir()) / f"microos-bench-token-{port}"
+SECRET = b64encode(bytes(range(32))).decode()
 
 
-def ours_server(port: str, *, tokens: bool = False) -> None:
+def ours_server(port: str, *, secret: str | None = None) -> None:
     import trio
 
     import microos
@@ -100,19 +98,18 @@ def ours_server(port: str, *, tokens: bool = False) -> None:
             name="server",
             bind=f"127.0.0.1:{port}",
             preset="lan",
-            bootstrap="tokens" if tokens else "solo",
+            bootstrap="solo",
+            secret=secret,
         )
         async with microos.open(echo, settings=settings) as node:
             await node.wait_ready(60.0)
-            if tokens:
-                token_file(port).write_text(await node.auth.cluster.create_join_token())
             print("ready", flush=True)
             await trio.sleep_forever()
 
     trio.run(main)
 
 
-def ours(port: str, *, streams: bool = False, tokens: bool = False) -> None:
+def ours(port: str, *, streams: bool = False, secret: str | None = None) -> None:
     import trio
 
     import microos
@@ -126,9 +123,8 @@ def ours(port: str, *, streams: bool = False, tokens: bool = False) -> None:
             seeds=(f"127.0.0.1:{port}",),
             bootstrap="join",
             preset="lan",
-            join_token=token_file(port).read_text() if tokens else None,
+            secret=secret,
         )
-        token_file(port).unlink(missing_ok=True)
         async with microos.open(settings=settings) as node:
             await node.wait_ready(60.0)
 
@@ -350,8 +346,8 @@ WORKERS: dict[str, Callable[[str], None]] = {
     "ours-server": ours_server,
     "ours": ours,
     "ours-stream": partial(ours, streams=True),
-    "ours-tls-server": partial(ours_server, tokens=True),
-    "ours-tls": partial(ours, tokens=True),
+    "ours-tls-server": partial(ours_server, secret=SECRET),
+    "ours-tls": partial(ours, secret=SECRET),
     "ours-asyncio": ours_asyncio,
     "ours-blocking": ours_blocking,
     "grpc-server": grpc_server,

@@ -17,7 +17,6 @@ import pytest
 from microos import Settings
 from microos._base import limits
 from microos._base.duration import DerivedTimeouts
-from microos._kernel.admission.admission import REMOVE_AFTER
 from microos._kernel.consensus.client.group import FRESHNESS_INTERVAL
 from microos._kernel.consensus.feed.protocol import CONFIRMATION_AGE
 from microos._kernel.consensus.feed.streamer import BATCH_INTERVAL
@@ -176,9 +175,7 @@ def test_the_numbers_in_the_guarantees_match_the_code() -> None:
         for each in (lan, wan)
     )
     phrases = [
-        f"unresponsive for {WORDS[REMOVE_AFTER / 60]} minutes",
-        f"more than {limits.REPLAY_BYTES // 2 // mib} MiB were lost in transit "
-        f"({limits.UNTRUSTED_REPLAY_BYTES // 2 // mib} MiB",
+        f"more than {limits.REPLAY_BYTES // 2 // mib} MiB were lost in transit",
         f"plus {peer_clock.TOLERANCE * 1000:g} ms plus {peer_clock.TOLERANCE_SHARE:.0%} of the "
         f"timeout; a congested link can add up to {peer_clock.ROUND_TRIP_MAX} s",
         f"are limited to {limits.RPC_BODY_MAX // mib} MiB",

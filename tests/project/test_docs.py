@@ -186,7 +186,7 @@ NOT_AN_ARGUMENT = r"""echo "[^"]*"|(?<!\S)[A-Z_]+=("?\$\(|"[^"]*"|\S*)|\s#.*"""
 
 SECRET_ARGUMENT = re.compile(
     r"\$\{?(\w*(SECRET|TOKEN|PASSWORD)|AUTH|API)\b|\$\((microos (keygen|token|console)|openssl)"
-    r"|://\w*:PASSWORD@|--join-token|--secret VALUE"
+    r"|://\w*:PASSWORD@|--secret VALUE"
 )
 
 

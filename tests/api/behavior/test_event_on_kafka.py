@@ -1,4 +1,4 @@
-"""Events on Kafka work in every front end, and for an untrusted client under an enforced policy."""
+"""Events on Kafka work in every front end, and obey an enforced policy."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ class Order(BaseModel):
     id: int
 
 
-async def test_events_work_with_a_join_token(app: App, kafka: str) -> None:
+async def test_events_work_under_an_enforced_policy(app: App, kafka: str) -> None:
     mails, app.seeds, event = Service("mails"), [], {"backend": kafka}
     attempts: list[Event[Order]] = []
     notified: list[Order] = []
@@ -28,15 +28,15 @@ async def test_events_work_with_a_join_token(app: App, kafka: str) -> None:
     async def notify(order: Order) -> None:
         notified.append(order)
 
-    member = await app.open(secret=None, bootstrap="tokens", client=False, event=event)
+    member = await app.open(client=False, event=event)
     await member.events.topic("order.secret", Order).publish(Order(id=0))
     await member.auth.accounts.create("admin", scopes=["microos:admin"])
     await member.auth.policy.allow("*/*", scope="")
     for action in ("read", "write"):
         await member.auth.policy.deny(f"event.{action}/order.secret", scope="", priority=1)
     await member.auth.policy.set_mode("enforce")
-    token = await member.auth.cluster.create_join_token(client=app.role == "client")
-    node = await app.open(mails, secret=None, join_token=token, event=event)
+    app.seeds = [member.address]
+    node = await app.open(mails, event=event)
 
     with pytest.raises(UnauthorizedError):
         await node.events.topic("order.secret", Order).publish(Order(id=1))

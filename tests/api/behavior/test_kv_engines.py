@@ -1,4 +1,4 @@
-"""Buckets on an external engine behave the same for every front end, role and kind of client."""
+"""Buckets on an external engine behave the same for every front end and role."""
 
 from __future__ import annotations
 
@@ -15,21 +15,14 @@ class Cart(BaseModel):
     items: list[str]
 
 
-@pytest.mark.parametrize("is_trusted", [pytest.param(True, marks=pytest.mark.gate), False])
-async def test_application_code_runs_on_redis(app: App, redis_url: str, is_trusted: bool) -> None:
+@pytest.mark.gate
+async def test_application_code_runs_on_redis(app: App, redis_url: str) -> None:
     kv = {"backend": private(redis_url), "backends": {"local-*": "cluster"}}
     app.seeds = []
-    if is_trusted:
-        member = await app.open(kv=kv, client=False)
-        app.seeds = [member.address]
-        forget_open_nodes()
-        node = await app.open(kv=kv)
-    else:
-        member = await app.open(kv=kv, secret=None, bootstrap="tokens", client=False)
-        token = await member.auth.cluster.create_join_token(client=True)
-        forget_open_nodes()
-        kv["backend"] = "member"
-        node = await app.open(kv=kv, secret=None, join_token=token, client=True)
+    member = await app.open(kv=kv, client=False)
+    app.seeds = [member.address]
+    forget_open_nodes()
+    node = await app.open(kv=kv)
     carts = node.kv.bucket("carts", Cart, ttl=3600.0, durable=True)
     hits = node.kv.bucket("hits", int)
 

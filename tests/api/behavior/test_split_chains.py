@@ -143,13 +143,13 @@ async def test_a_public_request_can_neither_choose_nor_evade_a_split(app: App) -
 
 
 @pytest.mark.app(front_ends=["asyncio"], roles=["client"])
-async def test_an_untrusted_client_accepts_the_tenant_of_a_members_request(app: App) -> None:
+async def test_a_client_accepts_the_tenant_of_a_members_request(app: App) -> None:
     app.seeds = []
-    member = await app.open(payment("1"), secret=None, bootstrap="tokens", client=False)
+    member = await app.open(payment("1"), client=False)
     await member.routes.split("payment", {"1": 0.0})
     await member.routes.split(f"payment@tenant={TENANT}", {"1": 1.0})
-    token = await member.auth.cluster.create_join_token(client=True)
-    client = await app.open(payment("2"), secret=None, join_token=token)
+    app.seeds = [member.address]
+    client = await app.open(payment("2"))
     with member.routes.matching({"tenant": TENANT}):
         headers = microos.trace.headers()
 

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 
 import pytest
 import trio
 
-from microos.errors import NoQuorumError, UnauthorizedError
-from tests.support.scenarios.admission import form_cluster
+from microos.errors import MicroosError, NoQuorumError, UnauthorizedError
+from microos.service import Service
+from microos.settings import AuthSettings
+from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
 from tests.support.scenarios.service_accounts import denials, run, start
-from tests.support.scenarios.untrusted_clients import join_client
-from tests.support.simulator.scenario import Cluster
+from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]
 
@@ -46,7 +48,7 @@ def test_a_client_finds_the_services_of_machines_that_joined_while_it_was_stoppe
     async def scenario(cluster: Cluster) -> None:
         await start(cluster)
         await cluster.stop(3)
-        await join_client(cluster, 4, "web")
+        await join_client(cluster, 4)
         cluster.start(3)
 
         assert not await denials(cluster)
@@ -80,13 +82,45 @@ def test_an_outage_does_not_make_a_valid_token_invalid() -> None:
 
 
 @pytest.mark.slow
-def test_serving_a_database_names_what_is_missing_and_starts_nothing() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster, 1, 2)
-        await join_client(cluster, 4, "web", "db.shop")
-        with pytest.raises(UnauthorizedError, match=r"--service db\.other"):
-            await cluster[4].db.serve("other", "sqlite://")
-        with pytest.raises(UnauthorizedError, match=r"register the database .*microos:db:write"):
-            await cluster[4].db.serve("shop", "sqlite://")
+def test_a_client_with_an_account_misses_nothing_while_it_obtains_its_token() -> None:
+    handled: list[int] = []
+    service = Service("orders")
 
-    run(scenario)
+    @service.on("order.*", group="shipping", durable=True)
+    async def ship(number: int) -> None:
+        handled.append(number)
+
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster, 1)
+        member = cluster[0]
+        await member.config.set("shop.password", "swordfish", secret=True)
+        await member.events.topic("order.paid").publish(1)
+        await member.auth.accounts.create("admin", scopes=["microos:admin"])
+        secret = await member.auth.accounts.create("orders", scopes=["shop"])
+        await member.auth.policy.allow("*/*", scope="shop")
+        await member.auth.policy.allow("*/*", scope="", source="")
+        await member.auth.policy.set_mode("enforce")
+        auth = AuthSettings(client_id="orders", client_secret=secret)
+        await join_client(cluster, 2, auth=auth)
+        await cluster[2].wait_ready()
+
+        assert cluster[2].config.get("shop.password") == "swordfish"
+        await cluster.wait_until(lambda: handled == [1], 5.0)
+
+        # The lock passes to the client when its holder's session expires.
+        held = trio.Event()
+
+        async def hold() -> None:
+            with suppress(MicroosError):
+                async with cluster[3].sync.lock("ledger", ttl=2.0):
+                    held.set()
+                    await trio.sleep_forever()
+
+        await join_client(cluster, 3)
+        cluster.start_soon(hold)
+        await held.wait()
+        cluster.crash(3)
+        async with cluster[2].sync.lock("ledger", wait=10.0) as lease:
+            assert getattr(cluster[2].sync.owner("ledger"), "token", None) == lease.token
+
+    run_cluster(scenario, 4, settings=SETTINGS, services=lambda n: [service] * (n == 2), first=0)

@@ -11,8 +11,8 @@ import trio
 from microos.config import ConfigItem
 from microos.errors import NoQuorumError, RejectedError, UnauthorizedError
 from microos.settings import ConfigSettings
-from tests.support.scenarios import admission, untrusted_clients
 from tests.support.scenarios.config import follow
+from tests.support.scenarios.joining import SETTINGS, form_cluster, join, join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -265,9 +265,9 @@ def test_reads_without_a_majority_are_marked_as_stale() -> None:
 def test_a_namespace_merges_secrets_and_never_falls_back_because_of_a_denial() -> None:
     async def scenario(cluster: Cluster) -> None:
         staging = ConfigSettings(namespace="staging")
-        await admission.form_cluster(cluster)
-        await admission.join(cluster, 1, config=staging)
-        await untrusted_clients.join_client(cluster, 3, "thumbnails", config=staging)
+        await form_cluster(cluster)
+        await join(cluster, 1, config=staging)
+        await join_client(cluster, 3, config=staging)
         live, member, client = (cluster[number].config for number in (0, 1, 3))
         policy = cluster[0].auth.policy
         await live.set("bank.user", "shop", secret=True)
@@ -299,4 +299,4 @@ def test_a_namespace_merges_secrets_and_never_falls_back_because_of_a_denial() -
                 await config.read_latest("bank.key")
             assert config.namespaces() == ("default",)
 
-    untrusted_clients.run(scenario)
+    run_cluster(scenario, 4, first=0, settings=SETTINGS)

@@ -6,10 +6,10 @@ from itertools import permutations
 
 import pytest
 
+from microos.service import Service
 from microos.settings import Settings
-from tests.support.scenarios.admission import SETTINGS, form_cluster
 from tests.support.scenarios.clients import start_client
-from tests.support.scenarios.untrusted_clients import instances, join_client, thumbnails
+from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
 from tests.support.simulator.scenario import Cluster, FaultProfile, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -50,21 +50,24 @@ def test_the_shortest_lease_survives(preset: str, dialer: str, seed: int) -> Non
     run_cluster(scenario, 4, first=3, settings=settings, seed=seed, data_paths=True)
 
 
-def test_an_untrusted_client_stays_present_and_keeps_following_the_state() -> None:
+def test_a_client_stays_discoverable_and_keeps_following_the_state() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster, 1, 2)
-        await join_client(cluster, CLIENT, "thumbnails")
-        await cluster.wait_until(lambda: bool(instances(cluster, 0)), 1.0)
+        await join_client(cluster, CLIENT)
+        await cluster.wait_until(lambda: bool(cluster[0].discovery.instances("thumbnails")), 1.0)
         lost_before = cluster.lost_links()
         for which in ("from client", "to client", "all"):
             drop(cluster, which)
             for _ in range(28):
                 await cluster.sleep(0.25)
-                assert instances(cluster, 0)
+                assert cluster[0].discovery.instances("thumbnails")
             assert cluster.followed(CLIENT) is not None
         assert cluster.lost_links() == lost_before
 
-    run_cluster(scenario, 4, settings=SETTINGS, services=thumbnails, first=0)
+    def services(number: int) -> list[Service]:
+        return [Service("thumbnails")] * (number == CLIENT)
+
+    run_cluster(scenario, 4, settings=SETTINGS, services=services, first=0)
 
 
 def test_a_distant_client_does_not_fail_over_while_its_link_is_replaced() -> None:

@@ -69,7 +69,7 @@ async def last_resort(cluster: Cluster) -> list[str]:
     return [each.problem for each in findings if each.check == "no_better_instance"]
 
 
-@pytest.mark.parametrize("role", ["client", "observer", "untrusted"])
+@pytest.mark.parametrize("role", ["client", "observer"])
 def test_work_moves_to_the_best_instance_and_never_stops(role: str) -> None:
     orders = Orders()
 
@@ -79,8 +79,6 @@ def test_work_moves_to_the_best_instance_and_never_stops(role: str) -> None:
             assert await orders.place(cluster) == orders.messages == {machine: 100}
             assert orders.leaders[-1] == machine
 
-        if role == "untrusted":
-            await cluster[0].auth.policy.allow("lock.read/*", scope="operators")
         await cluster[0].routes.split("orders", {"1": 1.0})
         await expect_only(1)
         assert not await last_resort(cluster)

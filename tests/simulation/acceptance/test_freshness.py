@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 import microos
-from tests.support.scenarios.roles import start_cluster, with_role
+from tests.support.scenarios.roles import start_cluster, with_three_voters
 from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.support.tuning import tune
 
 pytestmark = [pytest.mark.sim]
 
-ROLES = ["voter", "learner", "observer", "client", "untrusted"]
+ROLES = ["voter", "learner", "observer", "client"]
 FAULTS = ["partition", "pause", "restart", "snapshot"]
 
 
@@ -54,7 +54,7 @@ def test_a_node_is_stale_until_it_has_caught_up(role: str, fault: str) -> None:
     settings = microos.Settings.lan()
     if fault == "snapshot":
         settings = tune(settings, raft={"snapshot_after_entries": 5, "trailing_bytes": 1024})
-    run_cluster(scenario, 4, first=0, settings=with_role(settings, role))
+    run_cluster(scenario, 4, first=0, settings=with_three_voters(settings))
 
 
 @pytest.mark.slow

@@ -6,10 +6,9 @@ import pytest
 import trio
 
 import microos
-from microos.settings import Settings
-from tests.support.scenarios.admission import SETTINGS, is_ready, rejection_reason
 from tests.support.scenarios.incidents import CALLER, ONE, OTHER, Shop
-from tests.support.scenarios.reachability import SHARED_SECRET
+from tests.support.scenarios.joining import is_ready
+from tests.support.scenarios.keys import B
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
@@ -17,10 +16,7 @@ STRANGER = 6
 PRICE, REFUND = (microos.remote(f"shop.{name}", returns=int) for name in ("price", "refund"))
 
 
-@pytest.mark.sampled(
-    "settings", [pytest.param(SETTINGS, id="tokens"), pytest.param(SHARED_SECRET, id="secret")], 2
-)
-def test_failing_and_slow_calls_are_found_and_cleared(settings: Settings) -> None:
+def test_failing_and_slow_calls_are_found_and_cleared() -> None:
     shop = Shop()
 
     async def scenario(cluster: Cluster) -> None:
@@ -51,7 +47,7 @@ def test_failing_and_slow_calls_are_found_and_cleared(settings: Settings) -> Non
             shop.delays.clear()
             await shop.expect(within=62.0)
 
-    shop.run(scenario, settings)
+    shop.run(scenario)
 
 
 def test_a_stuck_consumer_is_reported_but_one_that_is_catching_up_is_not() -> None:
@@ -89,15 +85,13 @@ def test_slow_disks_and_rejected_joins_are_found_and_cleared() -> None:
         await write()
         await shop.expect(within=0.0)
 
-        token = await cluster[0].auth.cluster.create_join_token(client=True)
-        assert await rejection_reason(cluster, STRANGER, token) == "client_only"
+        cluster.start(STRANGER, secret=B)
         [found] = await shop.expect("rejected_join")
         assert cluster.machines[STRANGER].ip in found.problem
-        with cluster.as_operator(), pytest.raises(microos.UnauthorizedError):
-            await cluster[CALLER].monitor.findings()  # An untrusted client needs the scope.
+        cluster.crash(STRANGER)
         await shop.expect(within=62.0)
 
-    shop.run(scenario, SETTINGS)
+    shop.run(scenario)
 
 
 @pytest.mark.guarantee("monitoring", "The same findings everywhere")

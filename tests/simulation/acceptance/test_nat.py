@@ -12,11 +12,9 @@ import microos
 from microos.discovery import MemberState
 from microos.service import Service
 from microos.settings import Settings
-from tests.support.scenarios.admission import SETTINGS, form_cluster
 from tests.support.scenarios.keys import A
 from tests.support.scenarios.nat import ACCUSATIONS, announce_to_all, noted, start_client
 from tests.support.scenarios.streams import Feed, numbers
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.scenarios.work import AGAIN, Work
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -81,14 +79,8 @@ def test_changes_spread_without_udp_and_gossip_returns_to_it(
     run_cluster(scenario, 7, first=6)
 
 
-@pytest.mark.sampled(
-    ("kind", "how"),
-    [("shared secret", "reject"), ("shared secret", "drop"), ("join token", "drop")],
-    2,
-)
-def test_clients_that_serve_nothing_work_behind_nat(
-    kind: str, how: Literal["drop", "reject"]
-) -> None:
+@pytest.mark.parametrize("how", ["reject", "drop"])
+def test_clients_that_serve_nothing_work_behind_nat(how: Literal["drop", "reject"]) -> None:
     members, clients = range(4), (4, 5)
     received: Counter[int] = Counter()
     work = Work(*members)
@@ -103,20 +95,14 @@ def test_clients_that_serve_nothing_work_behind_nat(
         return [watcher] if number in clients else [*work(number)]
 
     async def scenario(cluster: Cluster) -> None:
-        if kind == "join token":
-            await form_cluster(cluster, *members[1:])
-        else:
-            for number in members:
-                cluster.start(number)
+        for number in members:
+            cluster.start(number)
         await cluster.ready()
         for number in clients:
             cluster.deny_inbound(number, how)
             cluster.block_udp([number], members)
             taken = cluster.address_of(3)
-            if kind == "join token":
-                await join_client(cluster, number, "watcher", advertise=taken)
-            else:
-                await start_client(cluster, number, advertise=taken)
+            await start_client(cluster, number, advertise=taken)
         await cluster.ready(3.0)
 
         # Nobody may rely on a link that happens to exist.
@@ -127,8 +113,7 @@ def test_clients_that_serve_nothing_work_behind_nat(
                 await cluster.sleep(1.0)
         size = 512 * 1024
         for number in (*members, *clients):
-            if kind == "shared secret" or number in members:
-                assert not (await cluster[number].logs.read()).missing
+            assert not (await cluster[number].logs.read()).missing
             await cluster[number].publish("news", "x" * size)
         await cluster.wait_until(lambda: received == dict.fromkeys(clients, 6 * size), 3.0)
         assert (await cluster[4].call(AGAIN, 7))[1] == 7
@@ -152,12 +137,11 @@ def test_clients_that_serve_nothing_work_behind_nat(
         await wait_for_state(cluster, leaving, MemberState.LEFT, 1.0)
         assert not noted(cluster, "gossip.accused")
 
-    settings = SETTINGS if kind == "join token" else Settings.local(secret=A)
+    settings = Settings.local(secret=A)
     run_cluster(scenario, 6, first=0, settings=settings, services=services)
 
 
-@pytest.mark.sampled("kind", ["join token", "shared secret"], 2)
-def test_every_feature_works_behind_a_nat_that_keeps_forgetting(kind: str) -> None:
+def test_every_feature_works_behind_a_nat_that_keeps_forgetting() -> None:
     feed, handled = Feed(), list[int]()
     traces: list[str] = []
     mailer = Service("mailer")
@@ -171,13 +155,9 @@ def test_every_feature_works_behind_a_nat_that_keeps_forgetting(kind: str) -> No
 
     async def scenario(cluster: Cluster) -> None:
         cluster.deny_inbound(4)
-        if kind == "join token":
-            await form_cluster(cluster, 1, 2, 3)
-            await join_client(cluster, 4, "mailer")
-        else:
-            for number in range(4):
-                cluster.start(number)
-            await start_client(cluster, 4)
+        for number in range(4):
+            cluster.start(number)
+        await start_client(cluster, 4)
         await cluster.ready()
         client = cluster[4]
         prices = client.kv.bucket("prices", int, near_cache=True)
@@ -218,7 +198,7 @@ def test_every_feature_works_behind_a_nat_that_keeps_forgetting(kind: str) -> No
     def services(number: int) -> list[Service]:
         return {1: [feed.service], 4: [mailer]}.get(number, [])
 
-    settings = SETTINGS if kind == "join token" else Settings.local(secret=A)
+    settings = Settings.local(secret=A)
     run_cluster(scenario, 5, first=0, settings=settings, services=services)
 
 

@@ -9,13 +9,10 @@ import pytest
 import microos
 from microos.discovery import Address
 from microos.errors import NoMemberError, NoQuorumError
-from microos.settings import Settings
-from tests.support.scenarios.admission import SETTINGS
 from tests.support.scenarios.reachability import (
     CALLER,
     INSTANCE,
     NEWCOMER,
-    SHARED_SECRET,
     reported,
     run,
     start_client,
@@ -41,8 +38,7 @@ def address_of(cluster: Cluster, number: int) -> Address:
     return Address(host, int(port))
 
 
-@pytest.mark.parametrize("settings", [SHARED_SECRET, SETTINGS], ids=["secret", "tokens"])
-def test_doctor_names_the_pair_the_port_and_the_cause(settings: Settings) -> None:
+def test_doctor_names_the_pair_the_port_and_the_cause() -> None:
     async def scenario(cluster: Cluster) -> None:
         hub = cluster.hub
 
@@ -84,11 +80,10 @@ def test_doctor_names_the_pair_the_port_and_the_cause(settings: Settings) -> Non
         assert await cluster[CALLER].call(PRICE) == 7
         assert reported(cluster) == []
 
-    run(scenario, settings)
+    run(scenario)
 
 
-@pytest.mark.parametrize("settings", [SHARED_SECRET, SETTINGS], ids=["secret", "tokens"])
-def test_doctor_reports_calls_to_a_service_that_is_cut_off(settings: Settings) -> None:
+def test_doctor_reports_calls_to_a_service_that_is_cut_off() -> None:
     async def scenario(cluster: Cluster) -> None:
         async def problems_after_a_failed_call() -> list[str]:
             with pytest.raises(NoMemberError):
@@ -114,7 +109,7 @@ def test_doctor_reports_calls_to_a_service_that_is_cut_off(settings: Settings) -
         address = address_of(cluster, INSTANCE)
         assert f"{cluster[INSTANCE].name} at {address} is down or cut off" in down.advice
 
-    run(scenario, settings)
+    run(scenario)
 
 
 def test_a_process_with_a_wrong_secret_is_reported_while_it_keeps_trying() -> None:
@@ -133,7 +128,7 @@ def test_a_process_with_a_wrong_secret_is_reported_while_it_keeps_trying() -> No
     run(scenario)
 
 
-@pytest.mark.parametrize("role", ["member", "client", "untrusted"])
+@pytest.mark.parametrize("role", ["member", "client"])
 def test_a_node_with_an_unroutable_address_says_so_once(role: str) -> None:
     async def scenario(cluster: Cluster) -> None:
         await start_members(cluster)
@@ -163,7 +158,7 @@ def test_a_node_with_an_unroutable_address_says_so_once(role: str) -> None:
         assert (reachable.text, reachable.fields) == ("node.reachable", {"address": str(advertise)})
         assert await network_problems(cluster) == []
 
-    run(scenario, SETTINGS if role == "untrusted" else SHARED_SECRET)
+    run(scenario)
 
 
 def test_an_unroutable_address_is_reported_before_the_node_has_a_cluster() -> None:

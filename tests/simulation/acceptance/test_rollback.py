@@ -12,7 +12,7 @@ import trio
 import microos
 from microos.service import Service
 from tests.support.log_events import is_logged
-from tests.support.scenarios.roles import start_cluster, with_role
+from tests.support.scenarios.roles import start_cluster, with_three_voters
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]
@@ -41,14 +41,14 @@ def notices(cluster: Cluster) -> list[int]:
     return [note.node for note in cluster.notes if is_logged(note.what, "node.history_replaced")]
 
 
-def run(scenario: Any, role: str, voters: int, **options: Any) -> None:
-    settings = with_role(microos.Settings.lan(), role)
+def run(scenario: Any, voters: int, **options: Any) -> None:
+    settings = with_three_voters(microos.Settings.lan())
     run_cluster(scenario, voters + 1, first=0, seeds=voters, settings=settings, **options)
 
 
 CASES = [
     (role, voters, length)
-    for role in ["client", "observer", "untrusted", "learner"]
+    for role in ["client", "observer", "learner"]
     for voters in [1, 3]
     for length in ["shorter", "longer"]
 ]
@@ -137,15 +137,10 @@ def test_a_node_drops_its_leases_and_resynchronizes(role: str, voters: int, new_
                 with suppress(microos.NoQuorumError):
                     assert (await node.config.read_latest("price", timeout=0.1)).value == 10
                 await cluster.sleep(0.01)
-        elif role == "untrusted":  # A command that it sends before it notices is uncertain.
-            await cluster.wait_until(lambda: bool(notices(cluster)), 5.0)
         assert await node.config.set("after", 1, timeout=10.0) == 1
         assert (await node.config.read_latest("price")).value == 10
         assert not node.config.read("price").is_stale
         carts = node.kv.bucket("carts", int)
-        if role == "untrusted":  # Only a request reveals that a link leads to a crashed owner.
-            with suppress(microos.UncertainError):
-                await carts.put_many({"ann": 0, "bob": 0}, timeout=10.0)
         await carts.put_many({"ann": 1, "bob": 2}, timeout=10.0)
         assert await cluster[0].kv.bucket("carts", int).get("ann") == 1
         await cluster.wait_until(lambda: seen["key"] == [10, 0, 10], 5.0)
@@ -168,7 +163,7 @@ def test_a_node_drops_its_leases_and_resynchronizes(role: str, voters: int, new_
             assert (cluster[voters].id, cluster[voters].config.get("price")) == (node.id, 10)
             assert (events, notices(cluster)) == (["current"], [voters])
 
-    run(scenario, role, voters, services=services, data_paths=role == "client")
+    run(scenario, voters, services=services, data_paths=role == "client")
 
 
 @pytest.mark.slow
@@ -194,7 +189,7 @@ def test_a_watch_yields_a_value_whose_version_the_abandoned_history_used() -> No
                 assert item is not None and item.value == value
         assert len(versions) == 1
 
-    run(scenario, "client", 1, within=60.0)
+    run(scenario, 1, within=60.0)
 
 
 @pytest.mark.slow
@@ -220,7 +215,7 @@ def test_restarts_elections_and_lagging_members_are_not_mistaken_for_a_rollback(
                 await client.config.set("count", len(crashed), timeout=20.0)
         assert notices(cluster) == []
 
-    run(scenario, "client", 3)
+    run(scenario, 3)
 
 
 @pytest.mark.slow
@@ -248,4 +243,4 @@ def test_a_replaced_history_is_a_finding_until_it_is_acknowledged(role: str) -> 
         await cluster.ask(0, "forget.history")
         assert not await is_reported(cluster)
 
-    run(scenario, role, 1)
+    run(scenario, 1)

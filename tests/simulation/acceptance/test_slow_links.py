@@ -9,38 +9,19 @@ import pytest
 import microos
 from microos.service import Service
 from tests.support.log_events import logged_fields
-from tests.support.scenarios.admission import SETTINGS as TOKEN_SETTINGS
-from tests.support.scenarios.admission import form_cluster, is_ready
+from tests.support.scenarios.joining import is_ready
 from tests.support.scenarios.slow_links import (
     NO_REPLICAS,
     RATE,
     ROLES,
     SETTINGS,
-    SNAPSHOT_TIME,
-    assert_stays_current,
     count_bytes,
-    fill_config,
     is_current,
     keep_writing,
 )
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
-
-
-def test_an_untrusted_client_catches_up_with_its_projections() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster)
-        await fill_config(cluster)
-        cluster.start_soon(partial(keep_writing, cluster, RATE // 4))
-        token = await cluster[0].auth.cluster.create_join_token(client=True)
-        cluster.throttle(1, RATE)
-        cluster.start(1, seeds=(), join_token=token, client=True, ring=NO_REPLICAS)
-
-        await cluster.wait_until(lambda: is_current(cluster, 1), 3 * SNAPSHOT_TIME)
-        await assert_stays_current(cluster, 1)
-
-    run_cluster(scenario, 2, first=0, settings=TOKEN_SETTINGS)
 
 
 def test_an_entry_that_takes_longer_than_every_timeout_is_streamed_once() -> None:

@@ -10,7 +10,7 @@ import trio
 from msgspec.structs import replace
 
 from microos import Service, UnavailableError, UncertainError
-from tests.support.scenarios.admission import is_ready
+from tests.support.scenarios.joining import is_ready
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim

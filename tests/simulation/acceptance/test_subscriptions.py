@@ -11,7 +11,7 @@ import trio
 from microos import Node, Settings
 from microos.discovery import MemberState
 from microos.service import Service
-from tests.support.scenarios.admission import SETTINGS, form_cluster
+from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
 from tests.support.scenarios.subscriptions import (
     check_delivery,
     opened,
@@ -19,7 +19,6 @@ from tests.support.scenarios.subscriptions import (
     start_client,
     unconfirmed,
 )
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.scenarios.work import counted
 from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.support.tuning import set_limits
@@ -32,18 +31,12 @@ def is_listed(node: Node, other: Node, state: MemberState) -> bool:
 
 
 @pytest.mark.guarantee("messages", "New subscriptions")
-@pytest.mark.parametrize("kind", ["trusted", "untrusted"])
-def test_a_message_published_right_after_entering_arrives(kind: str) -> None:
+def test_a_message_published_right_after_entering_arrives() -> None:
     async def scenario(cluster: Cluster) -> None:
-        if kind == "untrusted":
-            await form_cluster(cluster, 1)
-            for number in (2, 3, 4):
-                await join_client(cluster, number)
-        else:
-            await cluster.ready()
-            for number in (2, 3, 4):
-                start_client(cluster, number)
-                await (await opened(cluster, number)).wait_ready()
+        await cluster.ready()
+        for number in (2, 3, 4):
+            start_client(cluster, number)
+            await (await opened(cluster, number)).wait_ready()
 
         # Start with the clients, which have neither published nor subscribed before.
         await check_delivery(cluster, cluster[2], cluster[3])
@@ -53,10 +46,7 @@ def test_a_message_published_right_after_entering_arrives(kind: str) -> None:
         for subscriber, publisher in permutations(cluster.nodes, 2):
             await check_delivery(cluster, subscriber, publisher)
 
-    if kind == "untrusted":
-        run_cluster(scenario, 5, first=0, settings=SETTINGS)
-    else:
-        run_cluster(scenario, 5, first=2, seeds=2)
+    run_cluster(scenario, 5, first=2, seeds=2)
 
 
 @pytest.mark.guarantee("messages", "New subscriptions")

@@ -14,9 +14,8 @@ from microos import MicroosError, RejectedError, Service, Settings
 from microos.errors import UnauthorizedError, UncertainError
 from microos.settings import ShutdownSettings
 from tests.support.log_events import is_logged
-from tests.support.scenarios.admission import SETTINGS, form_cluster
+from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
 from tests.support.scenarios.tasks import mailer, on_machine, send
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.seeds import other_seed
 from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.support.tuning import set_limits
@@ -182,7 +181,7 @@ def test_a_backup_without_events_restores_scheduled_and_queued_tasks() -> None:
 
 
 @pytest.mark.slow
-def test_untrusted_workers_need_no_rule_and_hand_their_tasks_over_on_shutdown() -> None:
+def test_workers_need_no_rule_and_hand_their_tasks_over_on_shutdown() -> None:
     runs: list[int] = []
 
     async def scenario(cluster: Cluster) -> None:
@@ -193,14 +192,14 @@ def test_untrusted_workers_need_no_rule_and_hand_their_tasks_over_on_shutdown() 
         await policy.allow("task.*/mailer.*", scope="microos:admin")
         await policy.allow("event.*/unrelated")
         await policy.set_mode("enforce")
-        await join_client(cluster, 1, "web")
-        await join_client(cluster, 2, "mailer", shutdown=ShutdownSettings(grace_period=1.0))
+        await join_client(cluster, 1)
+        await join_client(cluster, 2, shutdown=ShutdownSettings(grace_period=1.0))
         handle = await cluster[1].tasks.enqueue(send, 1)
         await cluster.wait_until(lambda: runs == [1], within=10.0)
         with pytest.raises(UnauthorizedError, match=r"task\.write/mailer\.send"):
             await cluster[2].tasks.enqueue(send, 2)
 
-        await join_client(cluster, 3, "mailer")
+        await join_client(cluster, 3)
         await cluster.stop(2)
 
         assert await handle.result(timeout=30.0) == 2
@@ -240,7 +239,7 @@ def test_a_full_deduplication_window_does_not_hold_back_tasks(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("worker", [0, 1], ids=["member", "untrusted"])
+@pytest.mark.parametrize("worker", [0, 1], ids=["member", "client"])
 def test_registering_a_compensation_takes_the_right_to_enqueue_it(worker: int) -> None:
     orders = Service("orders")
 
@@ -258,7 +257,7 @@ def test_registering_a_compensation_takes_the_right_to_enqueue_it(worker: int) -
         await policy.allow("task.*/orders.*", scope="")
         await policy.set_mode("enforce")
         if worker:
-            await join_client(cluster, worker, "orders")
+            await join_client(cluster, worker)
 
         with pytest.raises(MicroosError, match=r"task\.write/mailer\.send"):
             await (await cluster[0].tasks.enqueue(place)).result(timeout=30.0)

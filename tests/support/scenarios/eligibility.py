@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Sequence
 
 from microos import Event, Service, Settings
-from tests.support.scenarios.roles import start_cluster, with_role
+from tests.support.scenarios.roles import start_cluster, with_three_voters
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 
@@ -17,7 +17,7 @@ def run_pair(
         await cluster.sleep(2.0)
         await scenario(cluster)
 
-    settings = with_role(Settings.local(), role)
+    settings = with_three_voters(Settings.local())
     run_cluster(started, 2, seeds=1, first=0, settings=settings, services=services, within=900.0)
 
 

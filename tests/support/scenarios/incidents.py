@@ -5,19 +5,14 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
 
 import trio
-from msgspec.structs import replace
 
 from microos.errors import MicroosError
 from microos.monitor import Finding
 from microos.service import Service
-from microos.settings import Settings
 from tests.support.log_events import forget_recent_lines
-from tests.support.scenarios.admission import is_ready
-from tests.support.scenarios.reachability import SHARED_SECRET, start_members
-from tests.support.scenarios.untrusted_clients import join_client
+from tests.support.scenarios.reachability import SETTINGS, start_client, start_members
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 ONE, OTHER, CALLER = 3, 4, 5
@@ -51,26 +46,19 @@ class Shop:
 
         return [shop] * (number in (ONE, OTHER))
 
-    def run(
-        self, scenario: Callable[[Cluster], Awaitable[None]], settings: Settings = SHARED_SECRET
-    ) -> None:
+    def run(self, scenario: Callable[[Cluster], Awaitable[None]]) -> None:
         async def prepared(cluster: Cluster) -> None:
             self.cluster = cluster
             for number in range(6):
                 cluster.shift_wall_clock(number, -number)  # Their clocks start a second apart.
             await start_members(cluster)
-            ring = replace(settings.ring, participate=False)
             for number in (ONE, OTHER, CALLER):
-                if settings.secret is None:
-                    await join_client(cluster, number, "web" if number == CALLER else "shop")
-                else:
-                    cluster.start(number, client=True, ring=ring)
-                    await cluster.wait_until(partial(is_ready, cluster, number), 10.0)
+                await start_client(cluster, number)
             await cluster.sleep(2.0)
             await scenario(cluster)
 
         forget_recent_lines()
-        run_cluster(prepared, 7, settings=settings, services=self.services, first=0, within=600.0)
+        run_cluster(prepared, 7, settings=SETTINGS, services=self.services, first=0, within=600.0)
 
     @asynccontextmanager
     async def calling(self, endpoint: object, interval: float) -> AsyncIterator[None]:

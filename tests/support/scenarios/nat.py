@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from tests.support.scenarios.admission import is_ready
+from tests.support.scenarios.joining import is_ready
 from tests.support.simulator.scenario import Cluster
 
 ACCUSATIONS = ("gossip.suspected", "gossip.died", "gossip.accused")

@@ -11,12 +11,11 @@ from microos.log import LogLine
 from microos.service import Service
 from microos.settings import Settings
 from tests.support.log_events import forget_recent_lines
-from tests.support.scenarios.admission import form_cluster, is_ready
-from tests.support.scenarios.untrusted_clients import join_client
+from tests.support.scenarios.joining import is_ready
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 INSTANCE, CALLER, NEWCOMER = 3, 4, 5
-SHARED_SECRET = Settings.local(cluster="shop", secret=b64encode(bytes(range(32))).decode())
+SETTINGS = Settings.local(cluster="shop", secret=b64encode(bytes(range(32))).decode())
 
 
 def services(number: int) -> list[Service]:
@@ -29,24 +28,18 @@ def services(number: int) -> list[Service]:
     return [shop] * (number in (INSTANCE, NEWCOMER))
 
 
-def run(scenario: Any, settings: Settings = SHARED_SECRET) -> None:
+def run(scenario: Any) -> None:
     forget_recent_lines()
-    run_cluster(scenario, 6, settings=settings, services=services, first=0)
+    run_cluster(scenario, 6, settings=SETTINGS, services=services, first=0)
 
 
 async def start_members(cluster: Cluster) -> None:
-    if cluster.settings.secret is None:
-        await form_cluster(cluster, 1, 2)
-        return
     for number in range(3):
         cluster.start(number)
     await cluster.ready()
 
 
 async def start_client(cluster: Cluster, number: int, **settings: Any) -> None:
-    if cluster.settings.secret is None:
-        await join_client(cluster, number, *(s.name for s in services(number)), **settings)
-        return
     ring = replace(cluster.settings.ring, participate=False)
     cluster.start(number, client=True, ring=ring, **settings)
     await cluster.wait_until(lambda: is_ready(cluster, number), 10.0)

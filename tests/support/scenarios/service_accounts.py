@@ -9,8 +9,7 @@ import trio
 import microos
 from microos.service import Service
 from microos.settings import AuthSettings
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
+from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 TAKE = microos.remote("stock.take", returns=int)
@@ -42,9 +41,7 @@ async def start(cluster: Cluster) -> None:
     secret = await auth.accounts.create("stock", scopes=["stock"])
     await auth.policy.allow("*/*", scope="stock")
     await auth.policy.set_mode("enforce")
-    await join_client(
-        cluster, 3, "stock", auth=AuthSettings(client_id="stock", client_secret=secret)
-    )
+    await join_client(cluster, 3, auth=AuthSettings(client_id="stock", client_secret=secret))
     await cluster[3].wait_ready()
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import microos
-from tests.support.scenarios.admission import is_ready
+from tests.support.scenarios.joining import is_ready
 from tests.support.seeds import current_seed
 from tests.support.simulator.scenario import Cluster
 from tests.support.tuning import tune

@@ -1,9 +1,8 @@
-"""A cluster on the hosts of `hosts.py`, in one of three topologies.
+"""A cluster on the hosts of `hosts.py`, in one of two topologies.
 
                 hosts m1, m2 and m3        host api                     host web
     embedded    peers that serve `echo`    –                            a client that only calls
     dedicated   `microos-node` daemons     clients that serve `echo`    a client that only calls
-    untrusted   like `dedicated`, but all machines are admitted with join tokens
 
 Nodes use the default timeouts, and only the settings that `docs/operations/networking.md`
 describes.
@@ -28,7 +27,7 @@ from microos.errors import UnavailableError
 from tests.support import processes
 from tests.system.network.hosts import Host, Lan
 
-Topology = Literal["embedded", "dedicated", "untrusted"]
+Topology = Literal["embedded", "dedicated"]
 
 TIMEOUT = 60.0
 """Seconds to wait for a condition. It is far below the interval of gossip's anti-entropy."""
@@ -109,8 +108,6 @@ class Deployment:
         self.listeners = [host for host in lan.hosts if host is not self.web]
         """The hosts that need inbound ports."""
         self.settings = {host: {"bind": f"0.0.0.0:{PORTS}"} for host in self.listeners}
-        if topology == "untrusted":  # The first member has no seeds to choose an address by.
-            self.settings[self.members[0]]["advertise"] = self.members[0].ip
         self.seeds = [f"{host.ip}:7946" for host in self.members]
         self.servers: list[App] = []
         self.caller: App
@@ -227,15 +224,9 @@ class Deployment:
     def _environment(self, host: Host, **overrides: str) -> dict[str, str]:
         is_member = host in self.members
         settings = {"cluster": LABEL, "name": host.name, "client": str(not is_member).lower()}
-        if is_member or self.topology == "untrusted":
+        if is_member:
             settings["data_dir"] = f"{host.disk}/data"
-        if self.topology != "untrusted":
-            settings |= {"seeds": ",".join(self.seeds), "secret": self._secret}
-        elif host is self.members[0]:
-            settings["bootstrap"] = "tokens"
-        else:
-            create = partial(self._cli, "cluster", "token", *([] if is_member else ["--client"]))
-            settings["join_token"] = persistently(create, "a join token is created")["token"]
+        settings |= {"seeds": ",".join(self.seeds), "secret": self._secret}
         settings |= self.settings.get(host, {}) | overrides
         return {f"MICROOS_{name.upper()}": value for name, value in settings.items()}
 

@@ -20,9 +20,9 @@ from tests.system.network.hosts import KERNEL_TRIAL, Lan, open_lan
 pytestmark = pytest.mark.system
 
 
-def topologies(*names: Topology, step: int) -> pytest.MarkDecorator:
-    """Run a test in the first topology, and in every `step`th one after it."""
-    return pytest.mark.sampled("topology", names, step)
+def topologies(*names: Topology) -> pytest.MarkDecorator:
+    """Run a test in the first topology, and in the second too if the scale is at least 2."""
+    return pytest.mark.sampled("topology", names, 2)
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ def lan(tmp_path: Path) -> Iterator[Lan]:
         yield lan
 
 
-@topologies("embedded", "untrusted", "dedicated", step=3)
+@topologies("embedded", "dedicated")
 def test_a_default_deny_firewall_needs_only_the_documented_ports(
     lan: Lan, topology: Topology
 ) -> None:
@@ -56,7 +56,7 @@ def test_a_default_deny_firewall_needs_only_the_documented_ports(
     cluster.check_health()
 
 
-@topologies("untrusted", "embedded", "dedicated", step=3)
+@topologies("dedicated", "embedded")
 def test_nodes_behind_nat_use_their_published_ports(lan: Lan, topology: Topology) -> None:
     cluster = Deployment(lan, topology, nat=True)  # The caller's gateway publishes nothing.
     for host in cluster.listeners:
@@ -81,7 +81,7 @@ def test_nodes_behind_nat_use_their_published_ports(lan: Lan, topology: Topology
     cluster.check_health()
 
 
-@topologies("embedded", "dedicated", step=2)
+@topologies("embedded", "dedicated")
 def test_a_cluster_forms_from_dual_stack_names(lan: Lan, topology: Topology) -> None:
     cluster = Deployment(lan, topology, ipv6=True)
     a, b, c = cluster.members
@@ -105,7 +105,7 @@ def test_a_cluster_forms_from_dual_stack_names(lan: Lan, topology: Topology) -> 
         assert lan.dropped()
 
 
-@topologies("dedicated", "embedded", step=2)
+@topologies("dedicated", "embedded")
 def test_nodes_start_during_a_dns_outage(lan: Lan, topology: Topology) -> None:
     cluster = Deployment(lan, topology)
     a, _, c = cluster.members
@@ -134,7 +134,7 @@ def test_nodes_start_during_a_dns_outage(lan: Lan, topology: Topology) -> None:
 
 
 @pytest.mark.guarantee("calls", "Dropped connections")
-@topologies("embedded", "dedicated", "untrusted", step=3)
+@topologies("embedded", "dedicated")
 def test_locks_and_calls_survive_silently_dropped_connections(lan: Lan, topology: Topology) -> None:
     cluster = Deployment(lan, topology)
     cluster.start(workers=2)
@@ -154,7 +154,7 @@ def test_locks_and_calls_survive_silently_dropped_connections(lan: Lan, topology
     cluster.check_health()
 
 
-@topologies("embedded", "dedicated", step=2)
+@topologies("embedded", "dedicated")
 def test_changes_spread_although_udp_is_blocked(lan: Lan, topology: Topology) -> None:
     cluster = Deployment(lan, topology)
     a, b, _ = cluster.members
@@ -172,7 +172,7 @@ def test_changes_spread_although_udp_is_blocked(lan: Lan, topology: Topology) ->
     cluster.check_health()
 
 
-@topologies("dedicated", "embedded", step=2)
+@topologies("dedicated", "embedded")
 def test_doctor_finds_an_mtu_black_hole(lan: Lan, topology: Topology) -> None:
     cluster = Deployment(lan, topology)
     cluster.start()

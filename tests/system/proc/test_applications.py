@@ -15,7 +15,7 @@ import httpx
 import pytest
 
 from microos.auth import generate_secret
-from tests.support.processes import CLUSTER, TIMEOUT, Processes, eventually, free_port, persistently
+from tests.support.processes import CLUSTER, TIMEOUT, Processes, eventually
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system]
 
@@ -144,16 +144,13 @@ class Deployment:
             self._headers[name] = {"Authorization": f"Bearer {token}"}
         self._environments = {}
         for name in ("stock", "web"):
-            own = self._environments[name] = environment | {
+            self._environments[name] = environment | {
                 "MICROOS_CLIENT": "true",
                 "MICROOS_CLUSTER": CLUSTER,
                 "MICROOS_SEEDS": ",".join(nodes.seeds),
                 "MICROOS_AUTH__CLIENT_ID": name,
                 "MICROOS_AUTH__CLIENT_SECRET": secrets[name],
             }
-            if "MICROOS_SECRET" not in environment:
-                own["MICROOS_JOIN_TOKEN"] = ask("cluster.token", client=True)["token"]
-                own["MICROOS_DATA_DIR"] = f"{name}-data"
         ask("policy.allow", resource="stock.*")
         ask("policy.allow", resource="kv.*/shelves", scope="shelves")
         ask("policy.allow", resource="kv.*/django.*", scope="web")
@@ -195,35 +192,20 @@ class Deployment:
                 yield client
 
 
-@pytest.fixture(scope="module")
-def with_secret(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
+@pytest.fixture
+def deployment(tmp_path: Path) -> Iterator[Deployment]:
     environment = {"MICROOS_SECRET": generate_secret()}
-    with Processes(tmp_path_factory.mktemp("secret"), **environment) as nodes:
+    with Processes(tmp_path, **environment) as nodes:
         nodes.form(1)
         yield Deployment(nodes, environment)
 
 
-@pytest.fixture(scope="module")
-def with_tokens(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
-    with Processes(tmp_path_factory.mktemp("tokens")) as nodes:
-        first = nodes.add("a", free_port(), "", "--bootstrap", "tokens")
-        first.start()
-        token = persistently(partial(first.ask, "cluster.token", uses=2), "a token")["token"]
-        for name in "bc":
-            nodes.add(name, free_port(), "", "--join-token", token).start()
-        nodes.wait_until_formed()
-        yield Deployment(nodes, {})
-
-
 @pytest.mark.parametrize(
-    ("fixture", "server", "source"),
-    [("with_tokens", "uvicorn --workers 2 --fd {}", FASTAPI), ("with_secret", GUNICORN, FLASK)],
+    ("server", "source"),
+    [("uvicorn --workers 2 --fd {}", FASTAPI), (GUNICORN, FLASK)],
     ids=["fastapi", "flask"],
 )
-def test_calls_act_for_the_user(
-    request: pytest.FixtureRequest, fixture: str, server: str, source: str
-) -> None:
-    deployment: Deployment = request.getfixturevalue(fixture)
+def test_calls_act_for_the_user(deployment: Deployment, server: str, source: str) -> None:
     with (
         deployment.running("stock", "microos run stock:service --workers 1"),
         deployment.serving(server, f"web{len(source)}", source) as client,
@@ -239,8 +221,8 @@ def test_calls_act_for_the_user(
         assert status("ann", "/denied") == 403
 
 
-def test_django_uses_its_own_account_whoever_the_user_is(with_tokens: Deployment) -> None:
-    with with_tokens.serving(GUNICORN, "site_of_django", DJANGO) as client:
+def test_django_uses_its_own_account_whoever_the_user_is(deployment: Deployment) -> None:
+    with deployment.serving(GUNICORN, "site_of_django", DJANGO) as client:
         for number, user in enumerate(("", "ann", "bob"), 1):
-            response = with_tokens.get(client, user, "/visit")
+            response = deployment.get(client, user, "/visit")
             assert response.json() == [number, 1, True, True, {"a": 1}, None]

@@ -334,8 +334,6 @@ WITH_OWN_TESTS = {
     "event delete-group",  # Needs a group without consumers.
     *("event tail", "kv watch", "subscribe"),  # These run until Ctrl-C.
     *("account recover", "console"),  # These need a secret or HTTP.
-    # These need a cluster that uses join tokens.
-    *(f"cluster {operation}" for operation in ("list", "revoke", "rotate", "secret", "token")),
     *("completion", "run", "dev"),  # These don't connect to a node.
 }
 

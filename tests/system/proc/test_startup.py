@@ -38,7 +38,7 @@ print(json.dumps({"when_ready": when_ready, "in_node_thread": in_node_thread}))
 """
 
 NOT_FOR_CLIENTS = (
-    *("_kernel.admission.admission", "_kernel.admission.keys", "_kernel.workers"),
+    "_kernel.workers",
     *(
         "_kernel.consensus.member.driver",
         "_kernel.consensus.member.group",

@@ -227,19 +227,11 @@ def test_a_replaced_runner_waits_rather_than_load_newer_code_than_the_server(sit
     site.wait_for_finding("tasks such as shop.fees")
 
 
-@pytest.mark.parametrize("is_trusted", [True, False], ids=["trusted", "untrusted"])
-def test_clients_of_a_daemon_have_a_runner_too(site: Site, is_trusted: bool) -> None:
-    settings = Settings.local(
-        bootstrap="solo" if is_trusted else "tokens", data_dir=site.path / "d"
-    )
+def test_clients_of_a_daemon_have_a_runner_too(site: Site) -> None:
+    settings = Settings.local(bootstrap="solo", data_dir=site.path / "d")
     with blocking.open(settings=settings) as daemon:
         daemon.wait_ready(TIMEOUT)
-        if is_trusted:
-            way_in = {"seeds": daemon.address}
-        else:
-            token = daemon.auth.cluster.create_join_token(services=["shop"], client=True)
-            way_in = {"join_token": token, "data_dir": str(site.path / "data")}
-        site.start(client="true", cluster=settings.cluster, **way_in)
+        site.start(client="true", cluster=settings.cluster, seeds=daemon.address)
         runner, child = site.begin("task")
 
         worker = site.ask("os.getpid()")
@@ -249,9 +241,8 @@ def test_clients_of_a_daemon_have_a_runner_too(site: Site, is_trusted: bool) -> 
         assert site.finish("other") == "site one"
         assert site.attempts("task") == [[runner, child]]
 
-        if is_trusted:  # An untrusted client may not close another's sessions.
-            os.kill(runner, signal.SIGKILL)
-            wait_gone(child)
+        os.kill(runner, signal.SIGKILL)
+        wait_gone(child)
         assert site.finish("task") == "site one"
         site.server.terminate()
         assert site.server.wait(TIMEOUT) == 0

@@ -1,11 +1,10 @@
-"""Acceptance tests for rotating keys and retiring a shared secret."""
+"""Acceptance tests for retiring a cluster secret."""
 
 from __future__ import annotations
 
 import pytest
 
 from microos.settings import Settings
-from tests.support.scenarios.admission import SETTINGS, form_cluster
 from tests.support.scenarios.auth import is_valid
 from tests.support.scenarios.keys import A, B, key_ids
 from tests.support.simulator.scenario import Cluster, run_cluster
@@ -13,20 +12,7 @@ from tests.support.simulator.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 
-@pytest.mark.usefixtures("traced_clusters")
-def test_a_run_with_key_rotations_can_be_replayed() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster, 1)
-        await cluster[1].auth.cluster.rotate_keys()
-        await cluster.sleep(2.0)
-
-    def trace_hash() -> str:
-        return run_cluster(scenario, 2, first=0, settings=SETTINGS).sim.trace_hash()
-
-    assert trace_hash() == trace_hash()
-
-
-def test_removing_a_shared_secret_ends_the_signing_keys_that_it_protected() -> None:
+def test_removing_a_secret_ends_the_signing_keys_that_it_protected() -> None:
     old, new = A, B
 
     async def scenario(cluster: Cluster) -> None:

@@ -1,26 +1,71 @@
-"""`node.auth` on clients that joined with a token, which hold none of its secrets."""
+"""`node.auth` on a client that logs users in."""
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from functools import partial
+from typing import Any
 
 import pytest
+import trio
 
 import microos
 from microos.auth import acting_as
 from microos.errors import UnauthorizedError
-from tests.support.scenarios.auth import REDIRECT, VERIFIER, becomes_invalid, is_valid, reasons
-from tests.support.scenarios.untrusted_auth import LINK, PASSWORD, run, start
-from tests.support.simulator.scenario import Cluster
+from microos.service import Service
+from microos.settings import AuthSettings
+from tests.support.scenarios.auth import (
+    CHALLENGE,
+    REDIRECT,
+    VERIFIER,
+    becomes_invalid,
+    is_valid,
+    reasons,
+)
+from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
+from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]
 WHO = microos.remote("web.who", returns=str)
 TICKS = microos.remote("web.ticks", yields=int)
+PASSWORD = "correct horse"
+LINK: dict[str, Any] = {
+    "scopes": ["read"],
+    "redirect": REDIRECT,
+    "challenge": CHALLENGE,
+}
+
+
+def web(number: int) -> list[Service]:
+    service = Service("web")
+
+    @service.rpc(scope="read")
+    async def who() -> str:
+        identity = microos.current_call().identity
+        assert identity is not None
+        return identity.name
+
+    @service.rpc(scope="read")
+    async def ticks() -> AsyncIterator[int]:
+        while True:
+            yield 1
+            await trio.sleep(0.1)
+
+    return [service] * (number == 3)
+
+
+async def start(cluster: Cluster) -> None:
+    """Start three members, and n3 as a client whose account has no scopes."""
+    await form_cluster(cluster, 1, 2)
+    create = cluster[0].auth.accounts.create
+    await create("ann", secret=PASSWORD, scopes=["read"], user=True)
+    auth = AuthSettings(client_id="Site", client_secret=await create("site"))
+    await join_client(cluster, 3, auth=auth)
+    await cluster[3].wait_ready()
 
 
 @pytest.mark.slow
-@pytest.mark.guarantee("untrusted-clients", "Tokens, messages and telemetry")
-def test_a_client_logs_users_in_and_verifies_tokens_without_holding_a_secret() -> None:
+def test_a_client_logs_users_in_and_learns_of_revocations() -> None:
     async def scenario(cluster: Cluster) -> None:
         await start(cluster)
         member, client = cluster[0], cluster[3]
@@ -29,7 +74,12 @@ def test_a_client_logs_users_in_and_verifies_tokens_without_holding_a_secret() -
             "shop", redirects=[REDIRECT], login_scopes=["read"]
         )
 
-        # It can vouch for nobody, and must pass on the password and the client's secret.
+        await member.auth.accounts.create("admin", scopes=["microos:admin"])
+        await member.auth.policy.allow("web.*")
+        await member.auth.policy.set_mode("enforce")
+        await cluster.sleep(1.0)
+
+        # It may impersonate nobody, so it must pass on the password and the client's secret.
         assert await reasons(partial(logins.authorize, "shop", "ann", **LINK)) == ["forbidden"]
         code = await logins.authorize("shop", "Ann", password=PASSWORD, **LINK)
         exchange = partial(logins.exchange, "Shop", code, redirect=REDIRECT, verifier=VERIFIER)
@@ -73,4 +123,4 @@ def test_a_client_logs_users_in_and_verifies_tokens_without_holding_a_secret() -
         await cluster.sleep(2.0)
         assert await is_valid(client, (await auth.issue("ann", PASSWORD)).access_token)
 
-    run(scenario)
+    run_cluster(scenario, 4, settings=SETTINGS, services=web, first=0)

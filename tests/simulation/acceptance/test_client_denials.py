@@ -1,19 +1,16 @@
-"""What operators see of untrusted clients."""
+"""What operators see of clients that have an account, under an enforced policy."""
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
 
-import microos
-from microos.errors import SettingsError, UnauthorizedError
+from microos.errors import UnauthorizedError
 from microos.service import Service
-from microos.settings import AuthSettings, Settings
-from tests.support.scenarios.admission import SETTINGS, form_cluster, is_ready
-from tests.support.scenarios.untrusted_clients import join_client
+from microos.settings import AuthSettings
+from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]
@@ -57,17 +54,12 @@ async def problems(cluster: Cluster) -> str:
 def test_neither_a_starting_client_nor_a_listing_causes_denials_and_doctor_sees_lag() -> None:
     async def scenario(cluster: Cluster) -> None:
         auth = await enforce(cluster)
-        await join_client(cluster, 1, "orders", auth=auth)
+        await join_client(cluster, 1, auth=auth)
         await cluster[1].wait_ready(5.0)
         await cluster.sleep(2.0)
         assert await cluster[0].events.groups() == []
         for node in cluster.nodes:
             assert node.statistics().counters.get("access.denied", 0) == 0
-        with cluster.as_operator():
-            secret = await cluster[0].auth.accounts.create("reader", scopes=["microos:admin:read"])
-        token = await cluster[0].auth.issue("reader", secret)
-        rows = await cluster.ask(0, "dashboard.nodes", token=token.access_token)
-        assert rows[1]["rights"] == "untrusted client that may register orders"
 
         await cluster.stop(1)
         await join_client(cluster, 2, auth=auth)
@@ -83,36 +75,10 @@ def test_a_wrong_client_secret_is_reported_as_the_cause_of_denials() -> None:
     async def scenario(cluster: Cluster) -> None:
         await enforce(cluster)
         wrong = AuthSettings(client_id="orders", client_secret="wrong")
-        await join_client(cluster, 1, "orders", auth=wrong)
+        await join_client(cluster, 1, auth=wrong)
         await cluster[1].wait_ready(5.0)
 
         with pytest.raises(UnauthorizedError, match="incorrect account name or secret"):
             await cluster[1].kv.bucket("carts", int).put("ann", 1)
 
     run(scenario)
-
-
-def test_a_client_that_missed_the_replacement_of_all_members_says_so() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster)
-        await join_client(cluster, 1, "orders")
-        await cluster.stop(1)
-        token = await cluster[0].auth.cluster.create_join_token()
-        cluster.start(2, seeds=(), bootstrap="seeds", join_token=token)
-        await cluster.wait_until(lambda: is_ready(cluster, 2), 10.0)
-        cluster.crash(0)
-
-        cluster.start(1, seeds=(cluster[2].address,))
-        await cluster.sleep(5.0)
-
-        assert "an empty data directory and a new join token" in cluster[1].statistics().reason
-
-    run(scenario, 3)
-
-
-def test_a_clients_credential_is_not_ignored_when_its_token_is_missing(tmp_path: Path) -> None:
-    (tmp_path / "client").mkdir()
-    (tmp_path / "client" / "member").touch()
-
-    with pytest.raises(SettingsError, match="join_token: must be set"):
-        microos.open(client=True, settings=Settings(data_dir=tmp_path))

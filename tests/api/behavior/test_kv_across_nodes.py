@@ -1,4 +1,4 @@
-"""The store behaves the same for a node that joined with a token, even if it is untrusted."""
+"""Every operation of the store works on a node that has joined another."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ class Cart(BaseModel):
 
 
 @pytest.mark.slow
-async def test_every_operation_works_with_a_join_token(app: App) -> None:
+async def test_every_operation_works_on_a_second_node(app: App) -> None:
     app.seeds = []
-    member = await app.open(secret=None, bootstrap="tokens", client=False)
-    token = await member.auth.cluster.create_join_token(client=app.role == "client")
-    node = await app.open(secret=None, join_token=token)
+    member = await app.open(client=False)
+    app.seeds = [member.address]
+    node = await app.open()
     carts, hits = node.kv.bucket("carts", Cart, ttl=3600.0), node.kv.bucket("hits", int)
 
     async def count() -> None:
