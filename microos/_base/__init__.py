@@ -2,7 +2,7 @@
 
 | Folder | What it holds |
 |---|---|
-| `security/` | Authorization decisions, encryption keys and join tokens. |
+| `security/` | Authorization decisions and encryption keys. |
 | `telemetry/` | The log events, metrics and spans of one process. |
 | `values/` | The serialization of the application's values. |
 """

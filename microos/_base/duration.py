@@ -58,11 +58,6 @@ class DerivedTimeouts(Struct, frozen=True):
         return 2 * self.election
 
     @property
-    def presence_ttl(self) -> float:
-        """The time after which a silent untrusted client is declared dead."""
-        return max(6.0, self.ttl_min)
-
-    @property
     def renewal_retry(self) -> float:
         """The time before an unacknowledged renewal is first retried."""
         return self.election / 4

@@ -33,7 +33,7 @@ This is enough for a 1 MiB batch of Raft entries, or for a single larger entry.
 FRAME_SMALL = 64 * KIB
 """Larger payloads are split into frames of this size, to limit head-of-line blocking for Raft."""
 
-# Encryption and admission.
+# Encryption.
 KEY_SIZE = 32
 KEYS_MAX = 8
 """The capacity of a keyring. Key rotation needs two keys."""
@@ -45,29 +45,6 @@ A sender uses one counter for all destinations, so a delayed packet's counter ma
 lower than the highest counter received.
 """
 
-REGISTERED_MAX = 256
-"""The maximum number of machines, including revoked ones, in a cluster that uses join tokens."""
-
-CLIENT_PROCESSES_MAX = 256
-"""The maximum number of live untrusted clients on one machine."""
-
-CLIENT_SESSIONS_MAX = 2048
-"""The maximum number of sessions that the untrusted clients on one machine hold."""
-
-CLIENT_POLLS_MAX = 4096
-"""The number of long polls that an untrusted machine keeps open at one endpoint of a member."""
-
-CLIENT_RECORDS_MAX = 4 * MIB
-"""The maximum total size of the records that the untrusted clients on one machine announce."""
-
-REGISTERED_SIZE = 60 * KIB
-"""The maximum encoded size of the machine registry, which a new member receives in one frame."""
-
-MEMBER_CHANGES = 1000
-"""The number of membership and key changes retained in the join token audit trail."""
-
-JOIN_TOKENS_MAX = 256
-"""The number of join tokens that a cluster stores before it evicts the oldest."""
 
 SENDERS_MAX = 4096
 """The maximum number of authenticated senders whose subkeys and packet counters are tracked."""
@@ -84,8 +61,6 @@ This is well above what socket buffers hold. A connection that has discarded out
 instead of resumed.
 """
 
-UNTRUSTED_REPLAY_BYTES = 8 * MIB
-"""The same limit for an untrusted client, which can read its input without acknowledging it."""
 
 REPLACED_STREAMS_MAX = 4
 """How many replaced sockets of one connection stay open while its peer hasn't switched yet."""

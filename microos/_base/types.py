@@ -70,30 +70,6 @@ def pack_position(epoch: int, index: int) -> int:
     return epoch << INDEX_BITS | index
 
 
-def untrusted_node_id(random: str, machine_id: str) -> NodeId:
-    """Return the ID of an untrusted client's process, which ends with the ID of its machine.
-
-    Every peer verifies during the handshake that an ID of this form belongs to the machine's key,
-    and that the machine uses no other form. The ID alone therefore shows whether a peer is trusted.
-    """
-    return NodeId(f"{random[:15]}-{machine_id}")
-
-
-def is_untrusted(node_id: str) -> bool:
-    """Return whether a node is a client that joined with a join token."""
-    return node_id[15:16] == "-"
-
-
-def client_name_suffix(node_id: str) -> str:
-    """Return the end of an untrusted client's name, which identifies its machine and process."""
-    return f"-{node_id[16:24]}-{node_id[:8]}"
-
-
-def registered_id(node_id: str) -> NodeId:
-    """Return the ID under which a node's key is registered: its own, or its machine's."""
-    return NodeId(node_id[16:] if is_untrusted(node_id) else node_id)
-
-
 def is_leap(number: int, known: int, by: int = LEAP) -> bool:
     """Return whether a received counter is too far ahead to have come from a correct node.
 

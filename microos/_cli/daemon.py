@@ -259,11 +259,7 @@ def _add_cluster_options(parser: argparse.ArgumentParser) -> None:
         default=[],
         help="seed nodes to join through; use the same list on every node (repeatable)",
     )
-    add(
-        "--join-token",
-        metavar="TOKEN",
-        help="join with a token from `microos cluster token` (default: $MICROOS_JOIN_TOKEN)",
-    )
+    add("--join-token", help=argparse.SUPPRESS)  # The settings explain why it is rejected.
     add("--cluster", metavar="LABEL", help="cluster label; nodes with other labels are ignored")
     add(
         "--secret-file",
@@ -272,10 +268,10 @@ def _add_cluster_options(parser: argparse.ArgumentParser) -> None:
     )
     add(
         "--bootstrap",
-        choices=("seeds", "solo", "join", "tokens"),
+        metavar="{seeds,solo,join}",
         help="how to bootstrap a new cluster: `seeds` (the default) waits for all of the "
-        "seed nodes, `solo` bootstraps on this node alone, `join` only joins an existing cluster, "
-        "and `tokens` is like `solo` but requires a join token from every other node",
+        "seed nodes, `solo` bootstraps on this node alone, and `join` only joins an existing "
+        "cluster",
     )
     add(
         "--bootstrap-expect",

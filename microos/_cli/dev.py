@@ -371,7 +371,7 @@ class _DevSupervisor(Supervisor):
     def _set_environment(self) -> None:
         """Make the project's nodes join this cluster, whatever `microos.toml` says."""
         overrides = {
-            **dict.fromkeys(("NAME", "ADVERTISE", "DATA_DIR", "JOIN_TOKEN"), ""),
+            **dict.fromkeys(("NAME", "ADVERTISE", "DATA_DIR"), ""),
             **dict.fromkeys(("AGENT", "LEAVE_ON_STOP", "RAFT__OBSERVER"), "false"),
             **dict.fromkeys(("SEEDS", "NODE"), self._address),
             "BIND": f"{HOST}:0",

@@ -17,12 +17,11 @@ SECTIONS = {
         "Messaging": "publish subscribe event task",
         "Coordination": "lock leader locks unlock",
         "Observability": "logs log metrics traces trace",
-        "Security": "account token policy audit cluster keygen",
+        "Security": "account token policy audit keygen",
         "Backup": "backup restore",
         "Shell": "completion",
     },
     "account": {"Read": "list", "Write": "create update disable enable delete recover"},
-    "cluster": {"Machine": "list token revoke", "Key": "rotate secret"},
     "config": {
         "Read": "list get watch sources namespaces",
         "Write": "set delete",

@@ -10,7 +10,7 @@
 | `membership/` | The driver of `gossip/`, and who owns the ring. |
 | `consensus/` | The driver of `raft/`, and how nodes without a log follow it. |
 | `calls/` | The driver of `rpc/`. |
-| `formation/`, `admission/` | Founding and joining a cluster, and who may join. |
+| `formation/` | Founding and joining a cluster. |
 | `workers/` | Processes that share a data directory. |
 | `shutdown/` | Draining, and handing over votes, leases and data. |
 """

@@ -114,17 +114,13 @@ class UpdateCombiner(Generic[S]):
 
     Args:
         name: The queue's name in the node's statistics.
-        request_token: On an untrusted client, returns the token of the caller's requests.
     """
 
-    def __init__(
-        self, name: str, random: RandomSource, request_token: Callable[[], str] | None = None
-    ) -> None:
+    def __init__(self, name: str, random: RandomSource) -> None:
         self._name = name
         self._random = random
-        self._request_token = request_token
-        self._queues: dict[tuple[Scheduler, Hashable, str | None], _UpdateQueue[S]] = {}
-        """The busy queues, by event loop, key and token. Only its own loop uses a queue."""
+        self._queues: dict[tuple[Scheduler, Hashable], _UpdateQueue[S]] = {}
+        """The busy queues, by event loop and key. Only its own loop uses a queue."""
         self._capacities: dict[Scheduler, WeightedSemaphore] = {}
 
     async def update(
@@ -187,10 +183,7 @@ class UpdateCombiner(Generic[S]):
         capacity = self._capacity_of(scheduler)
         await capacity.acquire(deadline)
 
-        # A queue sends all of its reads and writes with its first caller's access token. Keep one
-        # queue per token, or a caller would get the permissions of whoever came first.
-        token = None if self._request_token is None else self._request_token()
-        queue_key = scheduler, key, token
+        queue_key = scheduler, key
         queue = self._queues.get(queue_key)
         if queue is None:
             on_idle = partial(self._queues.pop, queue_key)

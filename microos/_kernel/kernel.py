@@ -6,9 +6,9 @@ Features such as `config` and `kv` never touch sockets or protocol cores. They u
     telemetry   events, metrics, spans           state_machines  replicated state
     calls       RPC in both directions           log             commands, read barriers, sessions
     access      the authorization policy         ring            key ownership
-    gateway     requests of untrusted clients    paths           data paths outside this thread
+    denials     the requests that were denied    paths           data paths outside this thread
     readiness   why the node isn't ready         shutdown        draining and handovers
-    engines     pings of external engines        denials         the requests that were denied
+    engines     pings of external engines
 
 Each part receives its dependencies as arguments and subscribes to their change notifications.
 """
@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
@@ -40,12 +40,9 @@ from microos._kernel.engines import EngineMonitor
 from microos._kernel.formation.epochs import EpochMonitor
 from microos._kernel.formation.join import ClusterFinder
 from microos._kernel.free_memory import keep_releasing_free_memory
-from microos._kernel.gateway import ClientGateway
 from microos._kernel.large_writes import LOG_BASELINE_MAX, LargeWriteQueue
 from microos._kernel.local_node import LocalNode
 from microos._kernel.membership.ring import RingOwnership
-from microos._kernel.membership.roster import MEMBERS, ClientRoster, MemberTableServer
-from microos._kernel.membership.untrusted import UntrustedClient
 from microos._kernel.net.diagnostics import LinkLost
 from microos._kernel.readiness import NodeReadiness
 from microos._kernel.reencryption import Reencryption
@@ -66,10 +63,6 @@ from microos.gossip.members import MemberState, listed_members
 from microos.raft.configuration import voters as all_voters
 from microos.raft.diagnostics import BecameLeader
 from microos.raft.sessions import CLUSTER_VERSION
-
-if TYPE_CHECKING:
-    from microos._kernel.admission.admission import AdmissionController
-    from microos._kernel.admission.keys import ClusterKeys, RegisteredKeys
 
 
 class Kernel:
@@ -102,23 +95,17 @@ class Kernel:
 
         # Who may connect, and what they may do.
         self.denials = DenialLog(self.runtime, self.telemetry)
-        keys = self._load_cluster_keys()
-        self.registered = self._load_registered_keys(keys)
-        """The admitted machines, if the cluster uses join tokens."""
-        self.keyring = keys.secrets if keys is not None else local.shared_keyring
+        self.keyring = local.keyring
         """The keyring that encrypts stored values, or None if this node has no secret."""
         self.access = self._create_authorizer()
         self.access_control = AccessControl(self.access)
 
         # The network.
-        self.transport = NodeTransport(
-            local, self.tasks, self.telemetry, self.access, self.registered, keys
-        )
+        self.transport = NodeTransport(local, self.tasks, self.telemetry)
         self.calls = self.transport.calls
         self.paths = self.transport.paths
         self.members = self.transport.members
         self.members.on_change(self.access.forget_admitted)
-        self.gateway = ClientGateway(self.calls, self.access)
         self.finder = ClusterFinder(local, self.transport, self.members)
         self.starvation = StarvationDetector(
             self.runtime, self.telemetry, self.members.health, self.transport.links
@@ -129,9 +116,7 @@ class Kernel:
         #
         # `current` holds the Raft group, which the role replaces as this node joins or leaves it.
         current = CurrentGroup()
-        self.readiness = NodeReadiness(
-            local, self.telemetry, self.members, current, self.finder, self.registered
-        )
+        self.readiness = NodeReadiness(local, self.telemetry, self.members, current, self.finder)
         large_writes = LargeWriteQueue(
             "consensus.large_writes",
             self.calls.scheduler,
@@ -157,8 +142,6 @@ class Kernel:
         self.reencryption = Reencryption(self.runtime.clock, self.tasks, self.log, self.keyring)
         # A new leader may use a different primary secret, which requires re-encryption.
         self.telemetry.subscribe(BecameLeader, self.reencryption.start)
-        self.admission = None if keys is None else self._create_admission(keys)
-        """Admits and revokes members, if the cluster uses join tokens."""
 
         self.quorum_check = QuorumCheck(local, self.calls, self.members, self.log)
         self.tasks.on_start(self.quorum_check.run)
@@ -176,7 +159,6 @@ class Kernel:
             transport=self.transport,
             members=self.members,
             state_machines=self.state_machines,
-            gateway=self.gateway,
         )
         self.epochs = EpochMonitor(parts, self.log, self.finder, self.readiness)
         if local.never_holds_log:
@@ -184,64 +166,17 @@ class Kernel:
         else:
             self._role = self._create_member_role(parts, current)
 
-        # With join tokens, untrusted clients can't gossip, so their membership goes through the
-        # log. This node plays one side of that or the other.
-        if self.registered is not None:
-            self.state_machines.on_history_replaced(self.registered.trust_registry)
-            if local.is_untrusted:
-                self._join_as_untrusted_client(parts, self.registered)
-            else:
-                self._serve_untrusted_clients()
-
-    def _load_cluster_keys(self) -> ClusterKeys | None:
-        """Return the cluster's own keys, if it uses join tokens and this node is trusted."""
-        local = self.local
-        if local.credentials is None or local.is_untrusted:
-            return None
-        # Only a cluster with join tokens needs this code, which loads `cryptography`.
-        from microos._kernel.admission.keys import ClusterKeys
-
-        return ClusterKeys(local, local.credentials, self.denials)
-
-    def _load_registered_keys(self, cluster_keys: ClusterKeys | None) -> RegisteredKeys | None:
-        if self.local.credentials is None:
-            return None  # The cluster doesn't use join tokens.
-        if cluster_keys is not None:
-            return cluster_keys  # They include the registered keys.
-        from microos._kernel.admission.keys import RegisteredKeys  # See `_load_cluster_keys`.
-
-        return RegisteredKeys(self.local.credentials)
-
     def _create_authorizer(self) -> Authorizer:
         local = self.local
         # Rules can't be enforced without a cluster secret, so there is then nothing to wait for.
-        is_encrypted = self.keyring is not None or local.is_untrusted
+        is_encrypted = self.keyring is not None
         return Authorizer(
             local.service,
             # Config reads are authorized in the caller's thread.
             self.tasks.portal.marshal(self.denials.report),
             is_known=not is_encrypted or local.has_state,
             has_account=bool(self.settings.auth.client_id),
-            may_announce=None if self.registered is None else self.registered.may_announce,
         )
-
-    def _create_admission(self, keys: ClusterKeys) -> AdmissionController:
-        from microos._kernel.admission.admission import AdmissionController  # Not for clients.
-
-        admission = AdmissionController(
-            self.local,
-            keys,
-            self.access,
-            self.transport,
-            self.members,
-            self.finder.seeds,
-            self.log,
-            self.reencryption,
-        )
-        self.transport.links.serve_admissions(admission.serve)
-        self.state_machines.register(admission.registry, admission.on_event)
-        self.tasks.on_start(admission.run)
-        return admission
 
     def _create_member_role(self, parts: GroupParts, current: CurrentGroup) -> RaftRole:
         # The code that holds a Raft log takes more than 1 MB, which clients needn't load.
@@ -259,19 +194,6 @@ class Kernel:
             self.readiness,
             self.shutdown,
         )
-
-    def _serve_untrusted_clients(self) -> None:
-        roster = ClientRoster()
-        self.state_machines.register(roster, lambda _: self.members.gossip.report(roster.members()))
-        table = MemberTableServer(self.runtime.clock, self.members)
-        self.calls.serve_untrusted(MEMBERS, table.serve, while_draining=True)
-
-    def _join_as_untrusted_client(self, parts: GroupParts, keys: RegisteredKeys) -> None:
-        client = UntrustedClient(parts, keys, self.log, self.finder.seeds, self.quorum_check)
-        self.state_machines.register(ClientRoster())
-        self.state_machines.register(keys.registry, client.on_registry_event)
-        self.tasks.on_start(client.run)
-        self.shutdown.on_leave(client.leave)
 
     async def start(self, nursery: trio.Nursery) -> None:
         """Start all of the node's tasks in `nursery`."""

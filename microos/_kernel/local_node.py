@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
 
 import msgspec
 
@@ -16,18 +15,9 @@ from microos._base.types import (
     Address,
     BootId,
     NodeId,
-    client_name_suffix,
     is_remote_ip,
-    is_untrusted,
-    untrusted_node_id,
-)
-from microos._kernel.admission.credentials import (
-    MemberCredentials,
-    OpenKeyStore,
-    obtain_credentials,
 )
 from microos._kernel.consensus.disk.files import NodeFiles, OpenLog
-from microos._kernel.net.handshake import RegisteredMember
 from microos._kernel.net.network import StreamListener, UdpSocket
 from microos._kernel.port import bind
 from microos._kernel.runtime import Runtime
@@ -60,13 +50,10 @@ class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
     """The member list saved by this node's previous run."""
     has_saved_keys: bool = False
     """Whether the data directory holds in-memory keys from the previous run."""
-    shared_keyring: Keyring | None
-    """The keys from the shared secret, if there is one."""
-    credentials: MemberCredentials | None
-    """This node's own keys, if the cluster uses join tokens."""
+    keyring: Keyring | None
+    """The keys from the cluster secret, if there is one."""
     user_credential: UserCredential | None
-    """What peers must prove to have, if the cluster has neither a secret nor join tokens."""
-    open_key_store: OpenKeyStore
+    """What peers must prove to have, if the cluster has no secret."""
     listeners: Sequence[StreamListener]
     udp: UdpSocket
 
@@ -92,24 +79,9 @@ class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
         return bool(former) and all(is_remote_ip(member.address.host) for member in former)
 
     @property
-    def is_untrusted(self) -> bool:
-        """Whether this is a client that joined with a join token, and so holds no cluster keys."""
-        return is_untrusted(self.node_id)
-
-    @property
     def has_state(self) -> bool:
         """Whether this node restored its state from the data directory at startup."""
         return self.recovered_log is not None and not self.files.quarantined
-
-
-class _Identity(msgspec.Struct, frozen=True, kw_only=True):
-    """How a node presents itself to the others."""
-
-    node_id: NodeId
-    name: str
-    service: str
-    role: str
-    """The start of a generated name."""
 
 
 async def open_local_node(
@@ -117,7 +89,6 @@ async def open_local_node(
     settings: Settings,
     service: str = "",
     listen_locally: Callable[[Address], StreamListener | None] | None = None,
-    key_store: OpenKeyStore | None = None,
     role: str = "",
     files: NodeFiles | None = None,
     opens_log: bool = True,
@@ -128,7 +99,6 @@ async def open_local_node(
         service: The primary service of this process.
         listen_locally: Returns the Unix socket listener for local admin commands, or None. It is
             called with the node's address as soon as the port is bound.
-        key_store: Opens the directory with the credential that the clients on this machine share.
         role: The start of a generated name. Defaults to `service`.
         files: The node's files, if the caller has already loaded its identity.
         opens_log: Whether to open the log, which may change its files. Only then can the node run.
@@ -136,7 +106,6 @@ async def open_local_node(
     Raises:
         UnavailableError: If every port in `bind` is in use.
         StorageError: If the data directory belongs to another node or cluster, or is in use.
-        UnauthorizedError: If the join token is rejected.
     """
     # Load what the previous run has left behind.
     if files is None:
@@ -149,25 +118,7 @@ async def open_local_node(
     needs_port = bool(service) or not settings.client
     listener, udp, address = await bind(runtime, settings, needs_port=needs_port)
 
-    # Admission registers the node's address, so it can only happen once the port is bound. It uses
-    # the saved ID and the default name, although clients and observers get their own further down.
-    saved = _saved_identity(runtime, settings, files.identity.node_id, service, role)
-    open_key_store = key_store or (lambda: nullcontext(runtime.disk))
     try:
-        async with open_key_store() as key_disk:
-            # A machine's clients share one key, which is therefore not on this node's own disk.
-            runtime_with_keys = msgspec.structs.replace(runtime, disk=key_disk)
-            credentials = await obtain_credentials(
-                runtime_with_keys,
-                settings,
-                saved.node_id,
-                saved.name,
-                address,
-                is_member=bool(files.identity.cluster),
-                is_ephemeral=key_store is None and settings.data_dir is None,
-            )
-        # A client that has joined with a token is untrusted, and acts for its machine.
-        machine = credentials.own_entry() if credentials is not None and settings.client else None
         control_listener = None if listen_locally is None else listen_locally(address)
     except BaseException:
         # There is no kernel yet that would close the sockets.
@@ -176,73 +127,42 @@ async def open_local_node(
         raise
     listeners = [listener] if control_listener is None else [listener, control_listener]
 
-    if machine is not None:  # This is an untrusted client.
-        identity = _untrusted_identity(runtime, settings, saved, machine)
-        remembered = None  # It doesn't gossip, so it has no use for a saved member list.
-    elif settings.client or settings.raft.observer:
-        name = _follower_name(runtime, settings, saved.role, _id_suffix(saved.node_id))
-        identity = msgspec.structs.replace(saved, name=name)
-    else:
-        identity = saved
+    node_id = files.identity.node_id
+    name = _node_name(runtime, settings, node_id, role or _default_role(settings, service))
 
     # Setting the lowest bit rules out 0, which stands for an unknown boot.
     boot = BootId(int.from_bytes(runtime.entropy(8), "big") | 1)
 
-    # Without a secret or join tokens, peers must prove that they belong to the same user.
-    shared_keyring = _shared_keyring(settings)
-    is_secured = shared_keyring is not None or credentials is not None
-    user_credential = None if is_secured else _load_user_credential(runtime)
+    # Without a secret, peers must prove that they belong to the same user.
+    keyring = _create_keyring(settings)
+    user_credential = _load_user_credential(runtime) if keyring is None else None
 
     return LocalNode(
         runtime=runtime,
         settings=settings,
-        service=identity.service,
-        node_id=identity.node_id,
+        service=service,
+        node_id=node_id,
         boot=boot,
-        name=identity.name,
+        name=name,
         address=address,
         files=files,
         recovered_log=recovered_log,
         remembered=remembered,
         has_saved_keys=has_saved_keys,
-        shared_keyring=shared_keyring,
-        credentials=credentials,
+        keyring=keyring,
         user_credential=user_credential,
-        open_key_store=open_key_store,
         listeners=listeners,
         udp=udp,
     )
 
 
-def _saved_identity(
-    runtime: Runtime, settings: Settings, node_id: NodeId, service: str, role: str
-) -> _Identity:
-    """Return the identity that goes with the node ID in the data directory."""
-    role = role or _default_role(settings, service)
-    name = settings.name or _unique_name(role, runtime.host_name, _id_suffix(node_id))
-    return _Identity(node_id=node_id, name=name, service=service, role=role)
-
-
-def _untrusted_identity(
-    runtime: Runtime, settings: Settings, saved: _Identity, machine: RegisteredMember
-) -> _Identity:
-    """Return a new identity for an untrusted client. Peers find its machine's key by its ID."""
-    node_id = untrusted_node_id(runtime.entropy(8).hex(), machine.node_id)
-    service = saved.service or _default_service(machine)
-    name = _follower_name(runtime, settings, saved.role, client_name_suffix(node_id))
-    return _Identity(node_id=node_id, name=name, service=service, role=saved.role)
-
-
-def _follower_name(runtime: Runtime, settings: Settings, role: str, suffix: str) -> str:
-    """Return the name of a client or observer.
-
-    Several of them may share the settings, so even a configured name gets the suffix.
-    """
-    return _unique_name(settings.name or role, runtime.host_name, suffix)
-
-
-def _id_suffix(node_id: NodeId) -> str:
-    return f"-{node_id[:8]}"
+def _node_name(runtime: Runtime, settings: Settings, node_id: NodeId, role: str) -> str:
+    """Return the configured name, or generate one that starts with `role`."""
+    suffix = f"-{node_id[:8]}"
+    if settings.client or settings.raft.observer:
+        # Several of them may share the settings, so even a configured name gets the suffix.
+        return _unique_name(settings.name or role, runtime.host_name, suffix)
+    return settings.name or _unique_name(role, runtime.host_name, suffix)
 
 
 def _has_saved_keys(runtime: Runtime) -> bool:
@@ -250,15 +170,10 @@ def _has_saved_keys(runtime: Runtime) -> bool:
         return runtime.tables is not None and bool(runtime.tables.names())
 
 
-def _shared_keyring(settings: Settings) -> Keyring | None:
+def _create_keyring(settings: Settings) -> Keyring | None:
     if settings.secret is None:
         return None
     return Keyring(parse_keys(settings.secret), settings.cluster)
-
-
-def _default_service(machine: RegisteredMember) -> str:
-    """Members reject a client without a service if its join token lists any, so use the first."""
-    return machine.services[0] if machine.services else ""
 
 
 def _default_role(settings: Settings, service: str) -> str:

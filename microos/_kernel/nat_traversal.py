@@ -11,7 +11,7 @@ as a *tunnel*:
 
 Either way the result is an ordinary link, with an end-to-end handshake and TLS session, so a
 mediator vouches for nobody. It keeps no state either: a tunnel is reset if any of its frames is
-lost. Untrusted clients can't send these frames, so they reverse connections but never use tunnels.
+lost.
 
 Sources: RFC 5128, §3.1 for tunnels and §3.2 for connection reversal.
 """
@@ -261,7 +261,7 @@ class Rendezvous:
         self._changed.unpark_all()
 
     def receive(self, body: bytes, sender: NodeId) -> None:
-        """Handle a frame from a trusted node.
+        """Handle a frame from another node.
 
         Raises:
             RemoteProtocolError: If the frame is malformed.
@@ -274,13 +274,13 @@ class Rendezvous:
             self._tunnels[key].receive(frame)
         elif frame.kind is RendezvousKind.REVERSE:
             self._start_reversing(frame, sender)
-        elif frame.kind is RendezvousKind.OPEN and not self._local.is_untrusted:
+        elif frame.kind is RendezvousKind.OPEN:
             self._links.adopt(self._create_tunnel(sender, frame.peer, frame.tunnel))
         elif frame.kind is RendezvousKind.RESET and not frame.tunnel:
             # This is the response to our `REVERSE`: the mediator has no link to the leaf.
             self._candidates.get(frame.peer, set()).discard(sender)
             self._changed.unpark_all()
-        elif frame.data and not self._local.is_untrusted:
+        elif frame.data:
             # The peer is still writing to a tunnel that we have closed.
             self._send(sender, RendezvousFrame(RendezvousKind.RESET, frame.peer, frame.tunnel))
 
@@ -310,7 +310,7 @@ class Rendezvous:
         try:
             if address is not None:
                 result = await links.dial(address, node_id, self._timeout)
-                if result.outcome == "ok" or self._local.is_untrusted:
+                if result.outcome == "ok":
                     return
             number = self._random.randrange(1 << 62) + 1  # 0 means no tunnel.
             tunnel = self._create_tunnel(mediator_id, node_id, number)

@@ -7,9 +7,9 @@
     3. a peer from the previous run, or the directory's member
     4. the rest of the world (the default route), or else the first interface
 
-A node stays on loopback if its seeds are there, or if it has no secret or join token. `bind` then
-takes the first port of the range that is free for both TCP and UDP. If there is none, a worker of
-an application server waits for its predecessor to exit.
+A node stays on loopback if its seeds are there, or if it has no secret. `bind` then takes the first
+port of the range that is free for both TCP and UDP. If there is none, a worker of an application
+server waits for its predecessor to exit.
 """
 
 from __future__ import annotations
@@ -41,7 +41,6 @@ from microos.settings._settings import (
     is_networked,
     peer_hosts,
     port_ranges,
-    with_join_token,
     without_first_port,
 )
 
@@ -240,7 +239,7 @@ def avoid_seed_port(settings: Settings, *, needs_port: bool) -> Settings:
     bind, advertise = port_ranges(settings)
     first_address = str(Address(advertise.host or bind.host, advertise.first))
     has_spare_ports = bind.first != bind.last
-    seeds = with_join_token(settings).seeds
+    seeds = settings.seeds
 
     if first_address in seeds:
         # Giving up its only port leaves the client with a random one, which won't do if

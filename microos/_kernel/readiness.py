@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from math import inf
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -26,9 +25,6 @@ from microos._kernel.net.links import DIAL_TIMEOUT
 from microos._kernel.telemetry import NodeTelemetry
 from microos.errors import NoQuorumError
 from microos.gossip.reconnect import NO_RESPONSE
-
-if TYPE_CHECKING:
-    from microos._kernel.admission.keys import RegisteredKeys
 
 POLL_INTERVAL = 0.05
 """Seconds between polls of the readiness conditions that haven't been met yet."""
@@ -49,7 +45,6 @@ class NodeReadiness:
     _members: MemberDirectory
     _current: CurrentGroup
     _finder: ClusterFinder
-    _keys: RegisteredKeys | None
 
     def __post_init__(self) -> None:
         self._clock = self._local.runtime.clock
@@ -275,8 +270,6 @@ class NodeReadiness:
         problems = seeds.problems(
             local.address, local.name, self._members.gossip.core.seeds_missing()
         )
-        if self._keys is not None and self._keys.admission_error:
-            problems.append(self._keys.admission_error)
         if self._current.group is None:
             problems += seeds.bootstrap_problems(local.address) + self._finder.problems()
         return problems

@@ -30,12 +30,12 @@ class Reencryption:
         """Add a task that encrypts a feature's stored values with the primary secret."""
         self._registered.append(task)
 
-    def start(self, event: object = None) -> None:
+    def start(self, event: object) -> None:
         """Re-encrypt in the background if this node is the leader."""
         if self._keyring is not None and self._log.leads() and self._registered:
             self._tasks.spawn(self._retry_while_leading)
 
-    async def run_once(self) -> None:
+    async def _run_once(self) -> None:
         await self._log.barrier(timeout=TIMEOUT)
         for task in self._registered:
             await task()
@@ -43,7 +43,7 @@ class Reencryption:
     async def _retry_while_leading(self) -> None:
         while self._log.leads():
             try:
-                await self.run_once()
+                await self._run_once()
                 return
             except MicroosError:
                 await self._clock.sleep_until(self._clock.now() + TIMEOUT)

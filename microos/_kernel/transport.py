@@ -11,14 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import trio
 
-from microos._base import limits
 from microos._base.duration import DerivedTimeouts
 from microos._base.hashing import label_hash
-from microos._base.security.access import Authorizer
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import (
     Address,
@@ -26,10 +23,7 @@ from microos._base.types import (
     NodeId,
     is_loopback_host,
     is_remote_ip,
-    is_untrusted,
-    registered_id,
 )
-from microos._kernel.admission.credentials import admission_tls
 from microos._kernel.calls.data_path import DataPath, DataPathFactory, run_simulated_path
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.execution.data_paths import DataPaths
@@ -54,14 +48,11 @@ from microos._kernel.net.network import TlsSessionFactory
 from microos._kernel.net.wire import Channel
 from microos._kernel.tasks import NodeTasks
 from microos._kernel.telemetry import NodeTelemetry
-from microos.errors import RemoteProtocolError, StorageError
+from microos.errors import StorageError
 from microos.gossip.core import Gossip
 from microos.gossip.diagnostics import MemberDied, MemberJoined, MemberRefuted, MemberRestarted
 from microos.gossip.members import CLIENT, LEAF, OBSERVER, LocalMember
 from microos.gossip.state import put_bounded
-
-if TYPE_CHECKING:
-    from microos._kernel.admission.keys import ClusterKeys, RegisteredKeys
 
 DRAIN_POLL_INTERVAL = 0.01
 """Seconds between checks of the application's handlers, whose loop may be too busy to report."""
@@ -77,31 +68,14 @@ OTHER_CLUSTER_AGE = 600.0
 
 
 class NodeTransport:
-    """A node's links, with the RPC drivers, gossip and the member table on top of them.
+    """A node's links, with the RPC drivers, gossip and the member table on top of them."""
 
-    Args:
-        registered: The admitted machines, or None unless the cluster uses join tokens.
-        keys: The keys of such a cluster, which an untrusted client doesn't have.
-    """
-
-    def __init__(
-        self,
-        local: LocalNode,
-        tasks: NodeTasks,
-        telemetry: NodeTelemetry,
-        access: Authorizer,
-        registered: RegisteredKeys | None,
-        keys: ClusterKeys | None,
-    ) -> None:
+    def __init__(self, local: LocalNode, tasks: NodeTasks, telemetry: NodeTelemetry) -> None:
         self._local = local
         self._clock = local.runtime.clock
         self._counters = local.runtime.counters
         self._tasks = tasks
         self._telemetry = telemetry
-        self._registered = registered
-        self._cluster_keys = keys
-        self._keyring = local.shared_keyring if keys is None else keys.traffic
-        """The symmetric keys that protect the traffic between nodes, if this node has any."""
 
         self._started_at = self._clock.now()
         self.peers_in_a_cluster: dict[BootId, None] = {}
@@ -117,10 +91,10 @@ class NodeTransport:
         # passes through the methods of this class, none of which is called until the node starts.
         self._address_book = AddressBook()
         self.links = self._create_links()
-        self.calls = self._create_calls(access)
+        self.calls = self._create_calls()
         self.paths = self._create_paths()
         self.gossip = self._create_gossip()
-        self.members = MemberDirectory(local, self.gossip, registered)
+        self.members = MemberDirectory(local, self.gossip)
         self._rendezvous = Rendezvous(local, tasks, self.links)
 
     def _create_links(self) -> LinkManager:
@@ -141,31 +115,27 @@ class NodeTransport:
             admit=self._admit,
             tls_factory=self._create_tls(),
             user_credential=local.user_credential,
-            is_registered=None if self._registered is None else self._registered.is_registered,
             timeouts=DerivedTimeouts(local.settings.raft.election_timeout_max),
         )
 
     def _create_tls(self) -> TlsSessionFactory | None:
-        """Return the TLS context for links, or None without a secret and join tokens."""
+        """Return the TLS context for links, or None without a secret."""
         local = self._local
-        if local.credentials is not None:
-            private = local.credentials.private
-            return admission_tls(local.runtime, local.settings.cluster, local.node_id, private)
-        if self._keyring is None:
+        if local.keyring is None:
             return None
         # Import lazily, because OpenSSL is slow to load and is only needed if a cluster secret is
         # configured.
         from microos._kernel.net.tls import TlsContext
 
         return TlsContext(
-            self._keyring,
+            local.keyring,
             label=local.settings.cluster,
             name=local.service or local.name,
             node=local.node_id,
             entropy=local.runtime.entropy,
         )
 
-    def _create_calls(self, access: Authorizer) -> CallDriver:
+    def _create_calls(self) -> CallDriver:
         local = self._local
         calls = CallDriver(
             scheduler=TrioScheduler(self._clock),
@@ -173,7 +143,6 @@ class NodeTransport:
             is_backlogged=self.links.is_backlogged,
             on_error=self._telemetry.internal_error,
             name_of=self._address_book.name_of,
-            request_token=access.request_token if local.is_untrusted else None,
         )
         calls.open(local.node_id, local.service)
         self.links.data.serve_in_node(calls)
@@ -215,7 +184,6 @@ class NodeTransport:
             now=self._clock.now(),
             wall_ms=int(self._clock.wall() * 1000),
             remembered=local.remembered,
-            signer=self._cluster_keys,
             received_at=self.links.watchdogs.received_at,
         )
         return GossipDriver(
@@ -223,10 +191,10 @@ class NodeTransport:
             core=core,
             boot=local.boot,
             label=label_hash(settings.cluster),
-            udp=None if local.is_untrusted else local.udp,
+            udp=local.udp,
             links=self.links,
             address_book=self._address_book,
-            keyring=self._keyring,
+            keyring=local.keyring,
             user_credential=local.user_credential,
             on_diagnostic=self._on_gossip_diagnostic,
             on_error=self._telemetry.internal_error,
@@ -235,15 +203,10 @@ class NodeTransport:
     async def _dial_leaf(self, address: Address, node_id: NodeId) -> DialResult | None:
         """Connect to a node with the help of others, or return None if it isn't a leaf."""
         local = self._local
-        if local.is_untrusted or not self._address_book.is_leaf(node_id):
+        if not self._address_book.is_leaf(node_id):
             return None
-        linked: Sequence[NodeId]
-        if is_untrusted(node_id):
-            # An untrusted client has no anchors, but it streams its state from a member with a log.
-            linked = self.members.with_log()
-        else:
-            linked = self.gossip.core.anchors(node_id)
-        mediators = [mediator_id for mediator_id in linked if mediator_id != local.node_id]
+        anchors = self.gossip.core.anchors(node_id)
+        mediators = [anchor_id for anchor_id in anchors if anchor_id != local.node_id]
         own_address = None if self._address_book.is_leaf(local.node_id) else local.address
         return await self._rendezvous.dial(address, node_id, mediators, own_address)
 
@@ -264,18 +227,6 @@ class NodeTransport:
             while in_loop.is_serving and self._clock.now() < until:
                 await self._clock.sleep_until(min(until, self._clock.now() + DRAIN_POLL_INTERVAL))
             in_loop.scheduler.call_threadsafe(in_loop.cancel_handlers)
-
-    def disconnect_unregistered(self) -> None:
-        """Close the connections to all machines that have been revoked or removed."""
-        assert self._registered is not None
-        for node_id in self._connected():
-            machine = self._registered.machine_of(node_id)
-            if machine is None or machine.revoked:
-                self.links.close(node_id, "unregistered" if machine is None else "revoked")
-
-    def _connected(self) -> list[NodeId]:
-        """Return the nodes that have a link or a data connection, which may outlive its link."""
-        return sorted({*self.links.outboxes(), *self.links.data.node_ids()})
 
     def other_clusters(self) -> tuple[str, ...]:
         """Return the name and address of a node from each foreign cluster seen recently."""
@@ -306,22 +257,8 @@ class NodeTransport:
             age=self._clock.now() - self._started_at,
         )
 
-    def _admit(self, hello: Hello, certified_key: bytes) -> str:
+    def _admit(self, hello: Hello) -> str:
         """Return the reason to reject a link, or an empty string."""
-        # With join tokens, the peer must prove that it is a registered machine.
-        if self._registered is not None:
-            objection = self._registered.rejection_reason(hello, certified_key)
-            if objection:
-                self._counters[f"admission.{objection}"] += 1
-                self.links.reports.foreign(hello.address, objection)
-                return objection
-
-        # A client can invent any number of node IDs, and would use up the members' links.
-        if is_untrusted(hello.node_id):
-            siblings = self._count_siblings(hello.node_id)
-            if siblings >= limits.CLIENT_PROCESSES_MAX:
-                return "too_many_processes"
-
         if self._is_unreachable_from(hello.address):
             return "loopback"
 
@@ -333,12 +270,6 @@ class NodeTransport:
         if hello.cluster and not our_cluster:
             put_bounded(self.peers_in_a_cluster, hello.boot, None)
         return ""
-
-    def _count_siblings(self, client_id: NodeId) -> int:
-        """Return how many other processes of an untrusted client's machine are connected."""
-        machine_id = registered_id(client_id)
-        others = [node_id for node_id in self._connected() if node_id != client_id]
-        return sum(1 for node_id in others if registered_id(node_id) == machine_id)
 
     def _record_other_cluster(self, hello: Hello) -> None:
         """Remember a foreign cluster for the statistics, and log its first appearance."""
@@ -372,9 +303,6 @@ class NodeTransport:
         Raises:
             RemoteProtocolError: If the frame is malformed. The link is then closed.
         """
-        if channel != Channel.SESSION and is_untrusted(node_id):
-            self._counters["admission.members_only"] += 1
-            raise RemoteProtocolError(f"an untrusted client can't use the {channel.name} channel")
         if channel == Channel.GOSSIP:
             address = self._address_book.address_of(node_id) or Address("", 0)
             self.gossip.receive(body, node_id, boot, address)
@@ -394,14 +322,10 @@ class NodeTransport:
             case LinkUp():
                 self.calls.link_up(diagnostic.node_id, diagnostic.boot, diagnostic.service)
             case LinkLost():
-                if not is_untrusted(diagnostic.node_id):  # Such a client doesn't gossip.
-                    self.gossip.link_lost(diagnostic.node_id, diagnostic.boot, diagnostic.clean)
+                self.gossip.link_lost(diagnostic.node_id, diagnostic.boot, diagnostic.clean)
                 self.calls.link_lost(diagnostic.node_id, diagnostic.boot)
             case DialFailed():
                 self.calls.dial_failed(diagnostic.node_id, diagnostic.outcome)
-                is_member = not is_untrusted(diagnostic.node_id)
-                if is_member and diagnostic.outcome == "rejected:revoked":
-                    self._on_revoked()
             case DuplicateNodeId(address=other_address, is_older=is_other_older):
                 # Of two processes with the same node ID, the younger one exits.
                 if is_other_older and not self._is_duplicate:
@@ -411,15 +335,6 @@ class NodeTransport:
                 self._counters["links.foreign"] += 1
 
         self._telemetry.emit("links", diagnostic)
-
-    def _on_revoked(self) -> None:
-        """Send the untrusted clients away, because a member says that this node has been revoked.
-
-        They would normally learn that from the log, but the members no longer send it to us. Once
-        they are disconnected, they turn to another member.
-        """
-        for client_id in filter(is_untrusted, self._connected()):
-            self.links.close(client_id, "leave")
 
     def _on_gossip_diagnostic(self, diagnostic: object) -> None:
         match diagnostic:

@@ -402,16 +402,13 @@ class Node(NodeHandle):
         """The bearer token for the HTTP API of every node in the cluster.
 
         The `microos console` command prints this token. Until the node has identified its cluster,
-        the token is empty and all HTTP API requests are denied. An untrusted client has a different
-        token, which is valid only for the processes of its own machine. Without a cluster secret,
-        the token comes from a random key in the user's private temporary directory.
+        the token is empty and all HTTP API requests are denied. Without a cluster secret, the token
+        comes from a random key in the user's private temporary directory.
         """
         local = self._kernel.local
         purpose = b"microos http 1"
         if self._kernel.keyring is not None:
             key = self._kernel.keyring.first
-        elif local.credentials is not None:
-            key = local.credentials.private
         elif local.cluster_id:
             # A simulated machine has no user, and no port on which to serve the API.
             key = local.user_credential.http_key() if local.user_credential else b"simulated"
@@ -596,8 +593,8 @@ class Node(NodeHandle):
         Args:
             data: A backup, as returned by `backup`.
             allow_unauthenticated: If true, a cluster with a secret also accepts a backup that is
-                not encrypted, or that was taken before a member was revoked. Someone else could
-                have forged such a file, including its accounts. Defaults to false.
+                not encrypted. Someone else could have forged such a file, including its accounts.
+                Defaults to false.
             timeout: Seconds to wait for the restore. Defaults to 30.
 
         Raises:

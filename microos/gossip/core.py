@@ -77,7 +77,7 @@ from microos.gossip.prober import Prober
 from microos.gossip.reconnect import NO_RESPONSE, JoinOutcome
 from microos.gossip.records import RecordFetcher, record_hash
 from microos.gossip.rejoin import Rejoiner
-from microos.gossip.state import AnnouncementSigner, GossipState, put_bounded
+from microos.gossip.state import GossipState, put_bounded
 from microos.gossip.updates import NOTICE_INTERVAL, UpdateHandler
 from microos.settings import GossipSettings
 
@@ -101,7 +101,6 @@ class Gossip:
         now: float,
         wall_ms: int,
         remembered: MemberFile | None = None,
-        signer: AnnouncementSigner | None = None,
         received_at: Callable[[NodeId], float] = lambda node_id: -inf,
     ) -> None:
         """Create a member table that contains only this node.
@@ -113,8 +112,6 @@ class Gossip:
             now: The node's clock, in seconds.
             wall_ms: Unix time in milliseconds, used as a lower bound for the first incarnation.
             remembered: The contents of the member file, if there is one.
-            signer: Signs and verifies members' announcements. Without a signer, announcements can
-                be forged.
             received_at: Returns when bytes last arrived from a node over TCP.
 
         Raises:
@@ -128,7 +125,6 @@ class Gossip:
             now=now,
             wall_ms=wall_ms,
             remembered=remembered,
-            signer=signer,
         )
         self._state = state
         self._prober = Prober(state, received_at)
@@ -333,7 +329,7 @@ class Gossip:
 
         state = self._state
         me = state.me
-        hash = record_hash(record, state.signer)
+        hash = record_hash(record)
         if hash == me.body_hash and record == me.body:
             return
 
@@ -386,8 +382,8 @@ class Gossip:
 
         # Each kind has a version of its own, so a change needs no new incarnation.
         version = me.state_version(kind) + 1
-        update = self._state.signed(UserState(me.boot, kind, version, bytes(body)))
-        me.states[kind] = StoredUserState(version, update.body, update.signature)
+        update = UserState(me.boot, kind, version, bytes(body))
+        me.states[kind] = StoredUserState(version, update.body)
         self._state.table.changed(me)
         self._state.broadcast(("state", me.node_id, str(kind)), update, now)
 

@@ -196,7 +196,7 @@ class StateExchange:
         if entry.state is MemberState.SUSPECT:
             yield self._state.accusation(entry)
         for kind, stored in sorted(entry.states.items()):
-            yield UserState(entry.boot, kind, stored.version, stored.body, stored.signature)
+            yield UserState(entry.boot, kind, stored.version, stored.body)
 
     def _tombstone_of(self, entry: MemberEntry) -> DeadUpdate | LeftUpdate:
         """Return the update that tells a peer that a member is dead or has left.
@@ -234,7 +234,7 @@ class StateExchange:
     ) -> None:
         """Apply the records from a peer's table, verifying newly reported deaths by probing."""
         disputed: list[DeadUpdate] = []
-        for received in filter(self._updates.is_authentic, records):
+        for received in records:
             record = self._updates.clamp_leap(received, sender, now)
             if self._updates.is_leaf_verdict(record, sender, now):
                 continue

@@ -201,7 +201,6 @@ class StoredUserState(NamedTuple):
 
     version: int
     body: bytes
-    signature: bytes
 
 
 class RingPosition(NamedTuple):
@@ -229,8 +228,6 @@ class MemberEntry(msgspec.Struct, eq=False):
     body: bytes = b""
     body_hash: int = 0
     """Hash of `body`, which differs from `announced_hash` while the record is being fetched."""
-    signature: bytes = b""
-    """The signature of the member's latest announcement."""
     states: dict[int, StoredUserState] = msgspec.field(default_factory=dict)
     """The member's user states, by kind."""
     score: int = 0

@@ -44,8 +44,6 @@ U32 = Annotated[int, Meta(ge=0, le=2**32 - 1)]
 U64 = Annotated[int, Meta(ge=0)]
 """Needs no upper bound, because MessagePack integers are limited to 64 bits."""
 
-Signature = Annotated[bytes, Meta(max_length=64)]
-"""A member's signature on its own announcement; see `state.AnnouncementSigner`."""
 
 Counter = Annotated[Incarnation, Meta(ge=0, le=2**62)]
 """The bound is far below 2^64, so that a refutation can always use a higher incarnation."""
@@ -137,7 +135,6 @@ class AliveUpdate(msgspec.Struct, frozen=True, array_like=True, tag=5):
     record_size: Annotated[int, Meta(ge=0, le=limits.RECORD_MAX)]
     inline_record: Annotated[bytes, Meta(max_length=limits.BRIEF_MAX)]
     """The member record if it is small enough to inline, and empty otherwise."""
-    signature: Signature = b""
 
     @property
     def address(self) -> Address:
@@ -191,7 +188,6 @@ class UserState(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
     kind: Kind
     version: U64
     body: Annotated[bytes, Meta(max_length=limits.USER_STATE_MAX)]
-    signature: Signature = b""
 
 
 class DeadNotice(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import msgspec
 
 from microos._base import limits
-from microos._base.hashing import secure_u64, u64
+from microos._base.hashing import u64
 from microos._base.types import NodeId
 from microos.gossip import diagnostics
 from microos.gossip.members import MemberEntry
@@ -25,23 +25,17 @@ from microos.gossip.messages import (
     RecordPart,
     RecordPull,
 )
-from microos.gossip.state import AnnouncementSigner, GossipState, put_bounded
+from microos.gossip.state import GossipState, put_bounded
 
 PULL_SPREAD = 0.05
 """Maximum random delay before a record is fetched, in seconds."""
 
 
-def record_hash(body: bytes, signer: AnnouncementSigner | None = None) -> int:
-    """Return a record's hash, or 0 for an empty record, which is never fetched.
-
-    Args:
-        signer: If given, a cryptographic hash is used, because signatures cover only the hash and
-            not the record itself.
-    """
+def record_hash(body: bytes) -> int:
+    """Return a record's hash, or 0 for an empty record, which is never fetched."""
     if not body:
         return 0
-    hash = u64(body) if signer is None else secure_u64(body)
-    return hash or 1  # Don't let a record pass for an empty one.
+    return u64(body) or 1  # Don't let a record pass for an empty one.
 
 
 class _PartRequest(NamedTuple):
@@ -234,7 +228,7 @@ class RecordFetcher:
         """Store a fully transferred record, or start over later if its hash is wrong."""
         state = self._state
         body = bytes(pull.body)
-        if record_hash(body, state.signer) != pull.hash:
+        if record_hash(body) != pull.hash:
             state.out.emit(diagnostics.GossipDropped("record"))
             pull.body.clear()
             state.timers.set(("pull", owner), now + state.settings.probe_interval)

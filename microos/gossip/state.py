@@ -17,9 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from math import inf
-from typing import Any, Protocol, TypeVar
-
-from msgspec.structs import replace
+from typing import Any
 
 from microos._base import limits
 from microos._base.codec import encode
@@ -49,14 +47,11 @@ from microos.gossip.messages import (
     LeftUpdate,
     Route,
     SuspectUpdate,
-    UserState,
 )
 from microos.gossip.outbox import DialRequest, GossipOutbox
 from microos.gossip.reconnect import JoinOutcome, Seed
 from microos.gossip.suspicion import Suspicion
 from microos.settings import GossipSettings
-
-Announcement = TypeVar("Announcement", AliveUpdate, UserState)
 
 INCARNATIONS_RESERVED = 1024
 """Number of incarnations reserved in advance, so that a refutation needs no disk write."""
@@ -78,27 +73,6 @@ NOWHERE = Address("", 0)
 
 HEALTH_SCORES = 8
 """The number of distinct Lifeguard health scores, which start at 0."""
-
-
-class AnnouncementSigner(Protocol):
-    """Authenticates the announcements that members make about themselves."""
-
-    def sign(self, announcement: bytes) -> bytes:
-        """Return this node's signature for an announcement."""
-
-    def is_valid(self, node_id: NodeId, announcement: bytes, signature: bytes) -> bool:
-        """Return whether `node_id` is a member and has signed the announcement."""
-
-
-def signed_part(update: AliveUpdate | UserState) -> bytes:
-    """Return the bytes that an announcement's signature covers.
-
-    The signature covers the member record's hash rather than the record itself.
-    """
-    bare = replace(update, signature=b"")
-    if isinstance(bare, AliveUpdate):
-        bare = replace(bare, inline_record=b"")
-    return encode(bare)
 
 
 def _own_entry(me: LocalMember, incarnation: Incarnation, now: float) -> MemberEntry:
@@ -127,11 +101,9 @@ class GossipState:
         now: float,
         wall_ms: int,
         remembered: MemberFile | None,
-        signer: AnnouncementSigner | None = None,
     ) -> None:
         if remembered is None:
             remembered = MemberFile(reserved=Incarnation(0))
-        self.signer = signer
         self.settings = settings
         self.random = random
         self.now = now
@@ -144,8 +116,6 @@ class GossipState:
         """This node's entry in the table."""
         self.reserved: int = remembered.reserved
         """The highest incarnation that this node may use without updating the member file."""
-        self._signed_incarnation: int | None = None
-        """The incarnation for which this node's cached signature was computed, if any."""
         self.table = GossipTable()
         self.table.add(self.me)
         self.timers: TimerHeap[tuple[str, object]] = TimerHeap()
@@ -271,18 +241,6 @@ class GossipState:
 
     def alive_of(self, entry: MemberEntry) -> AliveUpdate:
         """Return a member's latest known announcement about itself."""
-        if entry is self.me and self._signed_incarnation != entry.content_incarnation:
-            self._signed_incarnation = entry.content_incarnation
-            entry.signature = self.signed(self._alive_of(entry)).signature
-        return self._alive_of(entry)
-
-    def signed(self, update: Announcement) -> Announcement:
-        """Return a signed copy of one of this node's announcements."""
-        if self.signer is None:
-            return update
-        return replace(update, signature=self.signer.sign(signed_part(update)))
-
-    def _alive_of(self, entry: MemberEntry) -> AliveUpdate:
         has_record = entry.body_hash == entry.announced_hash
         can_inline = has_record and len(entry.body) <= limits.BRIEF_MAX
         return AliveUpdate(
@@ -296,7 +254,6 @@ class GossipState:
             record_hash=entry.announced_hash,
             record_size=entry.announced_size,
             inline_record=entry.body if can_inline else b"",
-            signature=entry.signature,
         )
 
     def accusation(self, entry: MemberEntry) -> SuspectUpdate:

@@ -43,7 +43,7 @@ from microos.gossip.messages import (
 )
 from microos.gossip.prober import Prober
 from microos.gossip.records import RecordFetcher, record_hash
-from microos.gossip.state import AnnouncementSigner, GossipState, put_bounded, signed_part
+from microos.gossip.state import GossipState, put_bounded
 from microos.gossip.suspicion import (
     SUSPICION_CEILING_FACTOR,
     Suspicion,
@@ -87,47 +87,13 @@ class UpdateHandler:
 
     def accepts(self, message: DatagramMessage, sender: GossipSender) -> bool:
         """Return whether to apply an update from this sender."""
-        if sender.boot in self._state.foreign or not self.is_authentic(message):
+        if sender.boot in self._state.foreign:
             return False
         entry = self._state.table.boots.get(sender.boot)
         if entry is None or entry.is_live:
             return True
         # From a dead or departed member, only accept an `AliveUpdate` about that member itself.
         return isinstance(message, AliveUpdate) and message.node_id == entry.node_id
-
-    def is_authentic(self, update: DatagramMessage) -> bool:
-        """Return whether an update is authentic, verifying the signature of a new announcement.
-
-        Accusations aren't signed, because a live member can simply refute them. Stale announcements
-        have no effect and aren't verified, so each signature is verified at most once.
-        """
-        signer = self._state.signer
-        if signer is None:
-            return True
-
-        table = self._state.table
-        match update:
-            case AliveUpdate():
-                entry = table.entries.get(update.node_id)
-                if entry is not None and update.incarnation <= entry.content_incarnation:
-                    return True  # It is stale.
-                return self._verify_signature(signer, update, author=update.node_id)
-            case UserState():
-                entry = table.boots.get(update.boot)
-                if entry is None or update.version <= entry.state_version(update.kind):
-                    return True  # It is stale, or will be ignored because its boot ID is unknown.
-                return self._verify_signature(signer, update, author=entry.node_id)
-            case _:
-                return True  # Only announcements are signed.
-
-    def _verify_signature(
-        self, signer: AnnouncementSigner, update: AliveUpdate | UserState, author: NodeId
-    ) -> bool:
-        """Return whether `author` has signed an announcement, and report it if not."""
-        is_valid = signer.is_valid(author, signed_part(update), update.signature)
-        if not is_valid:
-            self._state.out.emit(diagnostics.GossipDropped("proof"))
-        return is_valid
 
     def clamp_leap(self, update: Record, sender: GossipSender, now: float) -> Record:
         """Clamp an update's incarnation or version so that the member can still supersede it.
@@ -318,7 +284,6 @@ class UpdateHandler:
         is_relabeled = entry.labels != update.labels or entry.name != update.name
         self._state.table.identify(entry, update.name, update.address)
         entry.labels = update.labels
-        entry.signature = update.signature
         entry.announced_hash = update.record_hash
         entry.announced_size = update.record_size
         entry.content_incarnation = update.incarnation
@@ -334,7 +299,7 @@ class UpdateHandler:
             # We already have this record, so any transfer in progress is for an obsolete one.
             self._record_fetcher.stop(entry.node_id)
             return False
-        if update.record_hash == record_hash(update.inline_record, self._state.signer):
+        if update.record_hash == record_hash(update.inline_record):
             # The record was small enough to come with the announcement.
             self._record_fetcher.stop(entry.node_id)
             self._state.table.set_record(entry, update.inline_record, update.record_hash)
@@ -728,8 +693,8 @@ class UpdateHandler:
             # update by publishing our real state under a higher version.
             stored = entry.states.get(update.kind)
             body = b"" if stored is None else stored.body
-            update = self._state.signed(replace(update, version=update.version + 1, body=body))
-        entry.states[update.kind] = StoredUserState(update.version, update.body, update.signature)
+            update = replace(update, version=update.version + 1, body=body)
+        entry.states[update.kind] = StoredUserState(update.version, update.body)
         self._state.table.changed(entry)
         self._state.broadcast(("state", entry.node_id, str(update.kind)), update, now)
 

@@ -33,9 +33,8 @@ class KvSettings(Section, frozen=True, kw_only=True):
     backend: _KvBackend = ""
     """The engine that stores all buckets: `redis://HOST:PORT/0` for Redis, Valkey or any node of a
     Redis Cluster, `rediss://` for TLS, or `memcached://HOST:PORT`. This requires the `redis` or
-    `memcached` extra, and must be the same on all nodes, except that an untrusted client goes
-    through a member and can use the value `member` instead of a URL. If empty or `cluster`, buckets
-    are stored in the cluster. The URL is never printed, because it may contain a password.
+    `memcached` extra, and must be the same on all nodes. If empty or `cluster`, buckets are stored
+    in the cluster. The URL is never printed, because it may contain a password.
     """
 
     backends: _KvBackends = ()
@@ -106,8 +105,8 @@ class KvSettings(Section, frozen=True, kw_only=True):
 
 def validate_kv(kv: KvSettings) -> Iterator[str]:
     """Yield an error for each malformed backend, and if `drop_grace` is too short."""
-    syntax = r"(rediss?|valkeys?|memcached)://.+|cluster|member"
-    expected = "redis://HOST:PORT/0, rediss://…, memcached://HOST:PORT, `cluster` or `member`"
+    syntax = r"(rediss?|valkeys?|memcached)://.+|cluster"
+    expected = "redis://HOST:PORT/0, rediss://…, memcached://HOST:PORT or `cluster`"
     if kv.backend and not re.fullmatch(syntax, kv.backend):
         yield f"kv.backend: expected {expected}"
     for number, item in enumerate(kv.backends, 1):

@@ -58,8 +58,6 @@ from microos.settings._trace import TraceSettings
 
 _SEEDS_MAX = 64
 
-_Secret = Annotated[str | None, SECRET]
-
 
 class Settings(Section, frozen=True, kw_only=True):
     """The immutable settings of one node.
@@ -110,11 +108,10 @@ class Settings(Section, frozen=True, kw_only=True):
     isn't running. The `microos` command connects to it.
     """
 
-    bootstrap: Literal["seeds", "solo", "join", "tokens"] = "seeds"
+    bootstrap: Literal["seeds", "solo", "join"] = "seeds"
     """How a new cluster is bootstrapped if none exists: once every seed has answered that it is
     empty (`seeds`), or by this node alone (`solo`). With `join`, this node never bootstraps a
-    cluster. With `tokens`, this node bootstraps alone, and other machines join with a `join_token`
-    instead of a secret.
+    cluster.
     """
 
     bootstrap_expect: Annotated[int, Meta(ge=0, le=_SEEDS_MAX)] = 0
@@ -128,7 +125,7 @@ class Settings(Section, frozen=True, kw_only=True):
     for life, because encryption keys and the names in external engines are derived from it.
     """
 
-    secret: _Secret = None
+    secret: Annotated[str | None, SECRET] = None
     """The cluster secret, which encrypts and authenticates all traffic. Generate a secret with
     `microos keygen` and pass it in the MICROOS_SECRET environment variable. The secret is required
     unless `bind` is a loopback address, and is never printed. Without it, a node admits only
@@ -136,19 +133,11 @@ class Settings(Section, frozen=True, kw_only=True):
     first is used for encryption, and all of them are accepted for decryption.
     """
 
-    join_token: _Secret = None
-    """A join token from `microos cluster token`, which replaces the `seeds`, `cluster` and `secret`
-    settings. Restarting with the same `data_dir` doesn't consume the token again. The token is
-    never printed.
-    """
-
     client: bool = False
     """Whether this node runs in client mode. A client stores no keys, never votes and doesn't
     replicate the Raft log, and it is removed from the member list as soon as it stops. Use client
     mode for scripts, and for services that leave storage and voting to dedicated nodes. Clients
-    ignore `bootstrap`. A client with a `join_token` is untrusted, and keeps the
-    credential that its workers share in `data_dir`. A client without seeds joins the node that is
-    running in `data_dir`.
+    ignore `bootstrap`. A client without seeds joins the node that is running in `data_dir`.
     """
 
     data_dir: Path | None = None
@@ -161,7 +150,7 @@ class Settings(Section, frozen=True, kw_only=True):
     agent: bool = False
     """Whether to leave the vote and the data to an agent process even outside a web server, where
     the first process to open `data_dir` would otherwise keep them. Set this for workers that
-    systemd or supervisord restarts. Members that use join tokens never have an agent.
+    systemd or supervisord restarts.
     """
 
     leave_on_stop: bool = False
@@ -338,9 +327,8 @@ class Settings(Section, frozen=True, kw_only=True):
 
 def client_settings(settings: Settings) -> Settings:
     """Adapt the settings to client mode."""
-    seeds = with_join_token(settings).seeds
     return settings.replace(
-        client=True, seeds=seeds, bootstrap="join", data_dir=None, ring={"participate": False}
+        client=True, bootstrap="join", data_dir=None, ring={"participate": False}
     )
 
 
@@ -352,12 +340,9 @@ def port_ranges(settings: Settings) -> tuple[PortRange, PortRange]:
 
 
 def peer_hosts(settings: Settings) -> list[str]:
-    """Return the hosts of the seeds and of the join token, skipping malformed addresses."""
-    seeds = settings.seeds
-    with suppress(ValueError):
-        seeds = with_join_token(settings).seeds
+    """Return the hosts of the seeds, skipping malformed addresses."""
     hosts = []
-    for seed in seeds:
+    for seed in settings.seeds:
         with suppress(ValueError):
             hosts.append(parse_address(seed).host)
     return hosts
@@ -415,20 +400,6 @@ def _without_first(ports: PortRange) -> PortRange:
     return PortRange(ports.host)
 
 
-def uses_tokens(settings: Settings) -> bool:
-    """Return whether machines join the cluster with tokens instead of a shared secret."""
-    return settings.join_token is not None or settings.bootstrap == "tokens"
-
-
-def with_join_token(settings: Settings) -> Settings:
-    """Return the settings with the cluster label and seed address from the join token."""
-    if settings.join_token is None:
-        return settings
-    token = _parse_token(settings.join_token)
-    seeds = tuple(dict.fromkeys((token.address, *settings.seeds)))
-    return settings.replace(cluster=token.label, seeds=seeds, bootstrap="join")
-
-
 def tune(settings: Settings, **sections: Mapping[str, Any]) -> Settings:
     """Return a copy with some fields changed, which unlike in `replace` may be preset-only.
 
@@ -476,6 +447,10 @@ _REMOVED = (
 a similar setting.
 """
 
+_JOIN_TOKENS_REMOVED = (
+    "join tokens have been removed; remove this setting, set `seeds` and MICROOS_SECRET on every "
+    "node instead, and move the cluster's data as the changelog describes"
+)
 
 _SECTIONS: dict[str, Any] = {
     name: kind for name, kind in Settings.__annotations__.items() if is_section(kind)
@@ -517,7 +492,9 @@ def _convert_valid(given: Mapping[str, SourcedValue], errors: list[str]) -> dict
         # A section object holds all of its fields, so a copy must accept the preset-only ones too.
         is_settable = name in _SETTING_TYPES or (item.is_from_section and name in _FIELD_TYPES)
         is_empty_section = name in _SECTIONS and item.value == {}
-        if is_settable:
+        if _asks_for_join_tokens(name, item):
+            errors.append(f"{name}{item.where}: {_JOIN_TOKENS_REMOVED}")
+        elif is_settable:
             try:
                 values[name] = convert_field(name, _FIELD_TYPES[name], item)
             except FieldValidationError as error:
@@ -525,6 +502,10 @@ def _convert_valid(given: Mapping[str, SourcedValue], errors: list[str]) -> dict
         elif not is_empty_section:
             errors.append(_explain_unknown_name(name, item))
     return values
+
+
+def _asks_for_join_tokens(name: str, item: SourcedValue) -> bool:
+    return name == "join_token" or (name == "bootstrap" and item.value == "tokens")
 
 
 def _explain_unknown_name(name: str, item: SourcedValue) -> str:
@@ -567,10 +548,6 @@ def _validate_node(settings: Settings) -> Iterator[str]:
         yield from _validate_secret(settings.secret)
     yield from _validate_seed_list(settings.seeds)
     yield from _validate_bootstrap(settings)
-    if settings.join_token is not None:
-        if settings.secret is not None:
-            yield "secret: the join token already provides the cluster secret; remove this setting"
-        yield from _validate_token(settings.join_token)
 
 
 def _validate_name(field: str, text: str, size_max: int, *, size_min: int = 0) -> Iterator[str]:
@@ -602,13 +579,12 @@ def _validate_seed_list(seeds: tuple[str, ...]) -> Iterator[str]:
 
 def _validate_bootstrap(settings: Settings) -> Iterator[str]:
     """Yield an error for each setting that contradicts how the node finds or starts a cluster."""
-    has_peers = bool(settings.seeds or settings.join_token)
-    if settings.bootstrap == "join" and not has_peers:
+    if settings.bootstrap == "join" and not settings.seeds:
         yield "bootstrap: `join` requires at least one seed address; set seeds"
 
     # A node that bootstraps alone can't wait for others. Clients never bootstrap, so the setting
     # does them no harm.
-    is_alone = settings.bootstrap in ("solo", "tokens") or not has_peers
+    is_alone = settings.bootstrap == "solo" or not settings.seeds
     if settings.bootstrap_expect > 1 and is_alone and not settings.client:
         yield (
             "bootstrap_expect: this node would bootstrap a cluster alone; set seeds and "
@@ -621,12 +597,6 @@ def _validate_bootstrap(settings: Settings) -> Iterator[str]:
         yield (
             "raft.observer: an observer requires at least one seed address; set seeds and remove "
             "data_dir"
-        )
-
-    if settings.bootstrap == "tokens" and settings.seeds:
-        yield (
-            "bootstrap: `tokens` creates a new cluster and cannot be combined with seeds; remove "
-            "the seeds"
         )
 
 
@@ -687,7 +657,7 @@ def _validate_reachability(settings: Settings, bind: PortRange) -> Iterator[str]
     # A wildcard isn't such an address, but a node that joins a cluster can use the interface that
     # leads to that cluster.
     is_wildcard = bool(bind.host) and ipaddress.ip_address(bind.host).is_unspecified
-    joins_cluster = bool(settings.seeds or settings.join_token or settings.client)
+    joins_cluster = bool(settings.seeds or settings.client)
     if is_wildcard and not joins_cluster:
         yield (
             f"bind: other nodes cannot connect to {bind.host}, and there are no seeds to choose an "
@@ -699,7 +669,7 @@ def _validate_reachability(settings: Settings, bind: PortRange) -> Iterator[str]
 def _validate_exposure(settings: Settings, action: str, name: str = "bind") -> Iterator[str]:
     # Other machines could intercept or forge unencrypted traffic. The secret also keeps unrelated
     # nodes apart, so a cluster that outgrows its first machine can keep the default label.
-    if settings.secret is None and not uses_tokens(settings):
+    if settings.secret is None:
         alternative = ", or bind to 127.0.0.1" if name == "bind" else ""
         yield (
             f"{name}: {action} requires a cluster secret; generate one with `microos keygen` and "
@@ -733,17 +703,3 @@ def _validate_secret(secret: str) -> Iterator[str]:
         parse_keys(secret)
     except ValueError as error:
         yield f"secret: {error}"
-
-
-def _validate_token(text: str) -> Iterator[str]:
-    try:
-        _parse_token(text)
-    except ValueError as error:
-        yield f"join_token: {error}"
-
-
-def _parse_token(text: str) -> Any:
-    """Parse a `JoinToken`, raising `ValueError` if it is malformed."""
-    from microos._base.security.join_token import parse_token  # Keeps the command line fast.
-
-    return parse_token(text)

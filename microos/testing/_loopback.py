@@ -25,7 +25,6 @@ from microos._node.startup.open import opener
 from microos.auth._new_secret import generate_secret
 from microos.service._service import Service, declared_functions, service_records
 from microos.settings import Settings
-from microos.settings._settings import uses_tokens
 from microos.testing._accounts import AccountAccess, Accounts, Policy, catch_up, set_up_accounts
 from microos.testing._daemons import TIMEOUT
 
@@ -116,8 +115,8 @@ class nodes:
         common = settings.replace(
             kv={"require_data_dir": False}, task={"executor": executor, "schedules": schedules}
         )
-        # Accounts require a cluster with keys, from either a secret or join tokens.
-        if self._has_auth and common.secret is None and not uses_tokens(common):
+        # Accounts require a cluster secret.
+        if self._has_auth and common.secret is None:
             common = common.replace(secret=generate_secret())
         self._settings_by_node = [
             common.replace(name=f"n{number}", bind="127.0.0.1:0") for number in range(size)

@@ -19,7 +19,6 @@ from microos._base.signatures import signature_of
 from microos._endpoints.types import is_async
 from microos.service._service import Service, declared_functions
 from microos.settings import Settings
-from microos.settings._settings import uses_tokens
 from microos.testing._accounts import Accounts, Policy, catch_up, set_up_accounts
 from microos.testing._loopback import wait_discovered
 from microos.testing._sim.asyncio_front_end import AsyncioCluster, SimulatedFrontEnd
@@ -85,8 +84,8 @@ def cluster(
 
     has_auth = accounts is not None or policy is not None
     settings = (settings or Settings.local()).replace(task={"schedules": schedules})
-    # Accounts require a cluster with keys, from either a secret or join tokens.
-    if has_auth and settings.secret is None and not uses_tokens(settings):
+    # Accounts require a cluster secret.
+    if has_auth and settings.secret is None:
         settings = settings.replace(secret=SECRET)
 
     plan = _ClusterPlan(

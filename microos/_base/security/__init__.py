@@ -1,1 +1,1 @@
-"""Authorization decisions, encryption keys and join tokens."""
+"""Authorization decisions and encryption keys."""

@@ -48,7 +48,7 @@ class DecryptionError(RemoteProtocolError):
     """The data was not encrypted or authenticated with one of this cluster's keys.
 
     `reason` is `plain`, `encrypted` (this node has no key), `unknown_key`, `forged`,
-    `exposed` (a revoked member knows the key), `unauthenticated` or `other_user`.
+    `unauthenticated` or `other_user`.
     """
 
     reason = "forged"
@@ -116,11 +116,9 @@ class Keyring:
         keys: The result of `parse_keys`.
         label: The cluster label. Clusters with different labels can't decrypt each other's traffic,
             even if they share a key.
-        exposed: The number of keys at the end of `keys` that a revoked member knows. They can still
-            decrypt old data, but no longer prove who encrypted it.
     """
 
-    def __init__(self, keys: Sequence[bytes], label: str, exposed: int = 0) -> None:
+    def __init__(self, keys: Sequence[bytes], label: str) -> None:
         # Import lazily, so that `cryptography` is only loaded if a cluster secret is configured.
         # This happens before the node opens any sockets.
         from cryptography.exceptions import InvalidTag
@@ -135,20 +133,11 @@ class Keyring:
         self._new_hkdf = HKDF
 
         self._salt = label.encode()
-        self._keys: dict[int, bytes] = {}
+        self._keys = {key_id(key): key for key in keys}
         """The keys by ID, primary key first."""
-        self._exposed: frozenset[int] = frozenset()
-        """The IDs of the keys that a revoked member knows."""
         self._ciphers: dict[tuple[int, BootId], Any] = {}
         """The cached datagram ciphers, by key ID and sender."""
-        self.version = 0
-        """Incremented by `replace`, to invalidate objects derived from the keys."""
-        self._on_change: list[Callable[[], None]] = []
-        self.replace(keys, exposed)
-
-    def on_change(self, callback: Callable[[], None]) -> None:
-        """Call `callback` whenever the secrets change."""
-        self._on_change.append(callback)
+        assert 0 < len(self._keys) == len(keys) <= limits.KEYS_MAX
 
     def __repr__(self) -> str:
         return (
@@ -164,17 +153,6 @@ class Keyring:
     def first(self) -> bytes:
         """The primary key."""
         return self._keys[self.primary_id]
-
-    def replace(self, keys: Sequence[bytes], exposed: int = 0) -> None:
-        """Switch to `keys`, primary key first. Open connections are not affected."""
-        assert 0 <= exposed < len(keys) <= limits.KEYS_MAX
-        self._keys = {key_id(key): key for key in keys}
-        assert len(self._keys) == len(keys)
-        self._exposed = frozenset(map(key_id, keys[len(keys) - exposed :]))
-        self._ciphers.clear()
-        self.version += 1
-        for callback in self._on_change:
-            callback()
 
     def encrypt(self, sender: BootId, counter: int, head: bytes, payload: bytes) -> bytes:
         """Encrypt a datagram's payload with the primary key, which adds 16 bytes.
@@ -227,17 +205,12 @@ class Keyring:
         ciphertext: bytes = cipher.encrypt(nonce, data, encode(context))
         return bytes([self.primary_id]) + nonce + ciphertext
 
-    def decrypt_value(
-        self, ciphertext: bytes, context: Sequence[str], *, allow_exposed: bool = False
-    ) -> bytes:
+    def decrypt_value(self, ciphertext: bytes, context: Sequence[str]) -> bytes:
         """Authenticate and decrypt the result of `encrypt_value`.
 
-        Args:
-            allow_exposed: Whether to accept a value that a revoked member could have forged.
-
         Raises:
-            DecryptionError: If no key has the value's key ID (`unknown_key`), the value was altered
-                or has another context (`forged`), or a revoked member knows the key (`exposed`).
+            DecryptionError: If no key has the value's key ID (`unknown_key`), or the value was
+                altered or has another context (`forged`).
         """
         key = ciphertext[0] if ciphertext else 0  # No key has the ID 0.
         nonce = ciphertext[1:13]
@@ -248,8 +221,6 @@ class Keyring:
             data: bytes = cipher.decrypt(nonce, ciphertext[13:], encode(context))
         except (self._invalid_tag_error, ValueError):
             raise DecryptionError(f"the value failed authentication with key {key}") from None
-        if key in self._exposed and not allow_exposed:
-            raise DecryptionError(f"key {key} is known to a revoked member", reason="exposed")
         return data
 
     def is_current(self, ciphertext: bytes) -> bool:

@@ -92,7 +92,6 @@ class PathCallDriver(CallDriver):
             send=_accept_no_frames,
             on_error=on_error,
             name_of=node_driver.name_of,
-            request_token=node_driver.request_token,
         )
 
         # Replace the parts of the base class that assume the node's own thread.

@@ -33,7 +33,7 @@ from microos._base.alarm import Alarm
 from microos._base.callbacks import do_nothing
 from microos._base.security.access import actor
 from microos._base.task_pool import TaskPool
-from microos._base.types import BootId, NodeId, is_untrusted
+from microos._base.types import BootId, NodeId
 from microos._kernel.calls import streams as items
 from microos._kernel.calls.call_streams import CallStreams
 from microos._kernel.calls.handlers import HandlerSupervisor
@@ -67,7 +67,6 @@ from microos.rpc.failure import attach_load
 from microos.rpc.messages import (
     APPLICATION,
     DEPTH_SHIFT,
-    INTERNAL_PREFIX,
     ResponseFrame,
 )
 from microos.rpc.reassembly import ReassemblyTotal
@@ -82,8 +81,6 @@ BATCH_THRESHOLD = 4
 BATCH_SIZE_MAX = 16
 """A batch is flushed early at this size, so that the peer doesn't sit idle."""
 
-_STREAM_ENDPOINTS = (items.ENDPOINT, items.INTERNAL_ENDPOINT)
-"""Any peer may call these, because they only reach the streams of its own connection."""
 
 _RPC = Channel.RPC  # Enum lookups are slow for the hot path.
 
@@ -97,7 +94,6 @@ class CallDriver:
             so, it invokes the given callback once the backlog has been flushed.
         on_error: Called when an internal error causes a message to be dropped.
         name_of: Returns a node's display name.
-        request_token: On an untrusted client, returns the token to attach to an internal request.
     """
 
     def __init__(
@@ -108,14 +104,12 @@ class CallDriver:
         on_error: Callable[[str, Exception], None],
         name_of: Callable[[NodeId], str] = str,
         is_backlogged: Callable[[NodeId, Callable[[], None]], bool] = lambda node, resume: False,
-        request_token: Callable[[], str] | None = None,
     ) -> None:
         self.scheduler = scheduler
         self._send = send
         self._is_backlogged = is_backlogged
         self._on_error = on_error
         self.name_of = name_of
-        self.request_token = request_token
 
         self._ids = count(1)
         """The source of IDs for calls and store requests, which all peers share."""
@@ -130,8 +124,6 @@ class CallDriver:
         """The handlers that run in worker tasks, by endpoint."""
         self._inline: dict[str, InlineHandler] = {}
         """The handlers that run in the task that reads the link, by endpoint."""
-        self.untrusted_handlers: dict[str, Handler] = {}
-        """The only handlers that untrusted clients can reach."""
         self._application_endpoints: dict[str, None] = {}
         """The only endpoints that `node.call`, `microos call` and `POST /calls` can reach."""
 
@@ -152,7 +144,7 @@ class CallDriver:
         """The number of calls that failed while they were still queued, for the statistics."""
 
         # The consumers of streams pull their items from these endpoints.
-        for endpoint in _STREAM_ENDPOINTS:
+        for endpoint in (items.ENDPOINT, items.INTERNAL_ENDPOINT):
             self.serve_inline(endpoint, self._streams.send_items)
 
     def open(self, me: NodeId, service: str = "") -> None:
@@ -165,7 +157,6 @@ class CallDriver:
             end.connection = RpcConnection(self._ids, self._reassembly, same_clock=True)
             end.service = service
             end.linked = True
-            end.is_untrusted = False  # Even an untrusted client trusts itself.
         self._peers[me] = here
 
     # Endpoint registration.
@@ -180,7 +171,6 @@ class CallDriver:
     ) -> None:
         """Register a handler for `endpoint`, which may block without delaying other calls.
 
-        Only trusted peers can call it; `_kernel/gateway.py` opens endpoints to untrusted clients.
         A `MicroosError` from the handler reaches the caller unchanged, and any other exception
         becomes a `RemoteError`.
 
@@ -193,20 +183,7 @@ class CallDriver:
         assert endpoint not in self._handlers
         self._handlers[endpoint] = handler
         if is_application:
-            self.untrusted_handlers[endpoint] = handler
             self._application_endpoints[endpoint] = None
-        if while_draining:
-            self.handlers.undrained[endpoint] = None
-
-    def serve_untrusted(
-        self, endpoint: str, handler: Handler, *, while_draining: bool = False
-    ) -> None:
-        """Register the handler that untrusted clients reach at `endpoint`. See `serve`.
-
-        The handler gets no actor. One that authorizes requests needs `ClientGateway.serve`.
-        """
-        assert endpoint not in self.untrusted_handlers
-        self.untrusted_handlers[endpoint] = handler
         if while_draining:
             self.handlers.undrained[endpoint] = None
 
@@ -259,13 +236,6 @@ class CallDriver:
         # Calls of each nesting depth have their own concurrency limit. With a shared one, a
         # handler's call could wait forever for the permit that the call to that handler holds.
         flags |= call_depth.get() << DEPTH_SHIFT
-
-        # Only an untrusted client has `request_token`. Members need the token to authorize its
-        # internal requests, but another untrusted client must not get it, or it could replay it.
-        if self.request_token is not None and not token:
-            is_internal = endpoint.startswith(INTERNAL_PREFIX)
-            if is_internal and not is_untrusted(node_id):
-                token = self.request_token()
 
         if peer is None:
             # This is a data path that has no connection to the callee yet.
@@ -692,13 +662,7 @@ class CallDriver:
         connection = peer.connection
         if call.flags & APPLICATION and endpoint not in self._application_endpoints:
             # The caller's application chose this name, so it must not reach our own endpoints.
-            self._deny(peer, call, "is internal to microos and cannot be called directly")
-        elif peer.is_untrusted and endpoint not in _STREAM_ENDPOINTS:
-            # Untrusted clients have their own table, so an endpoint is closed to them by default.
-            if endpoint in self.untrusted_handlers:
-                self.handlers.accept(peer, call, self.untrusted_handlers[endpoint])
-            else:
-                self._deny(peer, call, "can only be called by members")
+            connection.fail(call.id, self._denial(endpoint), None)
         elif endpoint not in self._inline:
             # An ordinary handler may block, so it runs in a worker task.
             if endpoint in self._handlers:
@@ -720,15 +684,13 @@ class CallDriver:
                 if body is not None:  # Otherwise, the handler uses `responder` later.
                     connection.respond(call.id, body, None)
 
-    def _deny(self, peer: CallPeer, call: CallArrived, problem: str) -> None:
-        """Fail a call that its caller may not make, as unknown if the endpoint doesn't exist."""
-        tables = (self._handlers, self._inline, self.untrusted_handlers)
-        error: MicroosError
-        if any(call.endpoint in table for table in tables):
-            error = UnauthorizedError(f"{call.endpoint} {problem}")
-        else:
-            error = _unknown_endpoint(call.endpoint)
-        peer.connection.fail(call.id, error, None)
+    def _denial(self, endpoint: str) -> MicroosError:
+        """Return the error for an application's call to a name that no service has declared."""
+        if endpoint in self._handlers or endpoint in self._inline:
+            return UnauthorizedError(
+                f"{endpoint} is internal to microos and cannot be called directly"
+            )
+        return _unknown_endpoint(endpoint)
 
     def _inline_error(self, endpoint: str, error: Exception) -> MicroosError:
         """Return the error that the caller receives for an inline handler's exception."""

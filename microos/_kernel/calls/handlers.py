@@ -129,9 +129,8 @@ class HandlerSupervisor:
         try:
             streams = self._streams.of_handler(peer, call.id) if has_streams else None
             # A call normally comes from the peer's service, but an admin command comes from no
-            # service. Ignore an untrusted peer's flag, which it could set to hide its service.
-            is_command = call.flags & COMMAND and not peer.is_untrusted
-            source = "" if is_command else peer.service
+            # service.
+            source = "" if call.flags & COMMAND else peer.service
             # The arguments are positional because this runs for every call.
             incoming = IncomingCall(
                 call.endpoint,

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from microos._base.types import BootId, NodeId, is_untrusted
+from microos._base.types import BootId, NodeId
 from microos._kernel.calls.outgoing import FailIfPeerDead, Outcome
 from microos._kernel.calls.store_connection import StoreConnection
 from microos._kernel.calls.streams import ItemReceiver, ItemSender
@@ -36,8 +36,6 @@ class CallPeer:
 
     def __init__(self, node_id: NodeId, ids: count[int], reassembly: ReassemblyTotal) -> None:
         self.node_id = node_id
-        self.is_untrusted = is_untrusted(node_id)
-        """Whether the peer may only call the endpoints that are open to untrusted clients."""
         self.boot: BootId | None = None
         """The peer's boot ID, or None until it is learned from a link or a frame."""
         self.service = ""

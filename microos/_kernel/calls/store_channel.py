@@ -8,9 +8,6 @@ Nothing here starts a task or waits. Whatever one read causes is written togethe
 one system call per peer. The `CallDriver` that owns this channel tells it about its peers, so a
 request fails for the same reasons as a call: its deadline has passed, the link is lost, the dial
 has failed, or gossip has declared the peer dead.
-
-Only trusted nodes use this channel, because replicas don't authorize anything. An untrusted client
-calls the gateway instead (`kv/_memory/gateway.py`).
 """
 
 from __future__ import annotations
@@ -23,7 +20,6 @@ from microos._kernel.calls.peer import CallPeer
 from microos._kernel.calls.store_connection import RequestCallback, RingServer, StoreConnection
 from microos._kernel.execution.scheduler import Scheduler
 from microos._kernel.net.wire import Channel
-from microos.errors import RemoteProtocolError
 from microos.ring.core import RingRequestFailed, SendRingRequest
 
 STORE = "microos.kv"
@@ -108,8 +104,6 @@ class StoreChannel:
         Raises:
             RemoteProtocolError: If a frame violates the protocol.
         """
-        if peer.is_untrusted:
-            raise RemoteProtocolError("an untrusted client can't use the STORE channel")
         connection = peer.store or self._open(peer)
         # Hold back all writes until the last frame, so that each peer gets a single one.
         was_busy = self._is_busy

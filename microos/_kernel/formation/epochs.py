@@ -28,7 +28,6 @@ from microos.errors import (
     MicroosError,
     NoQuorumError,
     RejectedError,
-    UnauthorizedError,
     UncertainError,
 )
 from microos.raft.configuration import voters as all_voters
@@ -150,14 +149,7 @@ class EpochMonitor:
         Raises:
             NoQuorumError: If a majority doesn't respond in time, or this node has no state yet.
             UnavailableError: If a state machine is members-only and this node has no log replica.
-            UnauthorizedError: If this node is an untrusted client.
         """
-        if self._parts.local.is_untrusted:
-            raise UnauthorizedError(
-                "a client that joined with a token holds only part of the cluster's state; back up "
-                "a member instead"
-            )
-
         deadline = self._clock.now() + timeout
         group: MemberGroup | ClientGroup
         if any(number in self._parts.state_machines.members_only for number in numbers):

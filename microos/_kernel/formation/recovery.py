@@ -93,10 +93,7 @@ async def rebuild_state(
     try:
         state, skipped = replay_all(files.identity.epoch, log, state_machines)
     except RemoteProtocolError as error:
-        raise StorageError(
-            f"the snapshot can't be loaded ({error}); if the cluster uses join tokens, restore the "
-            f"file `member`; otherwise, {_ADVICE}"
-        ) from error
+        raise StorageError(f"the snapshot can't be loaded ({error}); {_ADVICE}") from error
     return state, await _create_report(files, log, state, skipped)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from math import inf
-from typing import TYPE_CHECKING
 
 from microos._base import limits
 from microos._base.types import Address, NodeId, is_in_region
@@ -12,11 +11,8 @@ from microos._kernel.local_node import LocalNode
 from microos._kernel.membership.driver import GossipDriver
 from microos._kernel.membership.health import HealthAnnouncer, health_of
 from microos._kernel.membership.ring_membership import RingMembership, advert_of
-from microos.errors import LimitError, UnauthorizedError
+from microos.errors import LimitError
 from microos.gossip.members import GossipMember, MemberState
-
-if TYPE_CHECKING:
-    from microos._kernel.admission.keys import RegisteredKeys
 
 THROTTLE_ABOVE = 50
 """The cluster size above which membership change notifications are throttled.
@@ -32,11 +28,9 @@ THROTTLE_PER_MEMBER = 0.0002
 class MemberDirectory:
     """The member table. Reading it involves no I/O."""
 
-    def __init__(self, local: LocalNode, gossip: GossipDriver, keys: RegisteredKeys | None) -> None:
+    def __init__(self, local: LocalNode, gossip: GossipDriver) -> None:
         self._local = local
         self._clock = local.runtime.clock
-        self._keys = keys
-        """The admitted machines, if the cluster uses join tokens."""
 
         self._callbacks: list[Callable[[], None]] = []
         self._notified_at = -inf
@@ -52,7 +46,6 @@ class MemberDirectory:
             local.settings.ring,
             gossip,
             durable=local.settings.data_dir is not None,
-            is_revoked=self._is_revoked,
         )
         """What each member, including this node, announces about its ring and Raft roles."""
         self.former = local.remembered.members if local.remembered is not None else ()
@@ -65,7 +58,7 @@ class MemberDirectory:
         self.is_departing = False
         """Whether this node has passed the draining stage and must not rejoin the cluster."""
 
-        gossip.on_change(self.changed)
+        gossip.on_change(self._changed)
 
     @property
     def is_shutting_down(self) -> bool:
@@ -129,19 +122,6 @@ class MemberDirectory:
             if not member.is_client and health_of(member).phase != "draining"
         ]
 
-    def may_announce(self, node_id: NodeId, service: str) -> bool:
-        """Return whether a node's join token, if it has one, allows it to announce a service."""
-        return self._keys is None or self._keys.may_announce(node_id, service)
-
-    def require_allowed(self, service: str) -> None:
-        """Raise `UnauthorizedError` unless this node may announce a service."""
-        if not self.may_announce(self._local.node_id, service):
-            raise UnauthorizedError(
-                f"this node is not authorized to announce {service!r}; create a join token with "
-                f"--service {service}, then restart the node with the new token and an empty data "
-                "directory"
-            )
-
     def announce(self, record: bytes, *, is_serving: bool = True) -> None:
         """Gossip a new service record for this node, replacing the previous one.
 
@@ -162,7 +142,7 @@ class MemberDirectory:
         others = [address for address in added if address != self._local.address]
         # Don't contact seeds during shutdown, because joining would announce this node as alive
         # again.
-        if self.is_departing or self._local.is_untrusted:
+        if self.is_departing:
             return
         if others or removed:
             self.gossip.update(lambda gossip, now: gossip.join(others, now, removed))
@@ -171,11 +151,7 @@ class MemberDirectory:
         """Announce that another member has left. A live member will refute the announcement."""
         self.gossip.update(lambda gossip, now: gossip.forget(node_id, now))
 
-    def _is_revoked(self, node_id: NodeId) -> bool:
-        member = self._keys.members.get(node_id) if self._keys is not None else None
-        return member is not None and member.revoked > 0
-
-    def changed(self) -> None:
+    def _changed(self) -> None:
         """Run the `on_change` callbacks, which are throttled in large clusters."""
         excess = len(self.all()) - THROTTLE_ABOVE
         due = self._notified_at + THROTTLE_PER_MEMBER * excess

@@ -21,7 +21,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from math import inf
-from operator import attrgetter
 
 import trio
 from msgspec.structs import replace
@@ -48,15 +47,7 @@ from microos._kernel.statistics import QueueStatistics
 from microos._kernel.storage.files import write_small
 from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.core import Gossip
-from microos.gossip.diagnostics import (
-    MemberDied,
-    MemberJoined,
-    MemberLeft,
-    MemberReaped,
-    MemberRefuted,
-    MemberRestarted,
-)
-from microos.gossip.members import GossipMember, MemberFile, MemberState
+from microos.gossip.members import GossipMember, MemberFile
 from microos.gossip.messages import (
     STATE_KINDS,
     DialCompleted,
@@ -93,8 +84,7 @@ class GossipDriver:
     core: Gossip
     boot: BootId
     label: int
-    udp: UdpSocket | None
-    """None on an untrusted client, whose core only holds its own entry and never joins."""
+    udp: UdpSocket
     links: LinkManager
     address_book: AddressBook
     keyring: Keyring | None = None
@@ -115,12 +105,6 @@ class GossipDriver:
 
         self.members: tuple[GossipMember, ...] = self.core.members()
         """An immutable snapshot of every known member, as of the last turn."""
-        self._gossiped = self.members
-        """The part of `members` that came from the core."""
-        self._reported: dict[NodeId, GossipMember] = {}
-        """The members that this node learns about by other means than gossip (`report`)."""
-        self._has_reported_change = False
-        """Whether `_reported` has changed since `members` was built."""
         self._throttled_until = -inf
         """In a large cluster, the earliest time at which the next change may be published."""
         self._is_publish_scheduled = False
@@ -156,15 +140,14 @@ class GossipDriver:
                     await self._write(effects.persist)
                 nursery.start_soon(self._save_member_file)
                 nursery.start_soon(self._alarm.run)
-                if self.udp is not None:
-                    nursery.start_soon(self._listen, self.udp)
+                nursery.start_soon(self._listen)
                 self.turn()
         finally:
             self._nursery = None  # Timers in other components may still call `update`.
 
-    async def _listen(self, udp: UdpSocket) -> None:
+    async def _listen(self) -> None:
         while True:
-            for data, source in await udp.receive():
+            for data, source in await self.udp.receive():
                 try:
                     self._receive_datagram(data, source)
                 except Exception as error:
@@ -207,7 +190,6 @@ class GossipDriver:
         self, credential: UserCredential, packet: Datagram, source: Address
     ) -> Datagram:
         """Return a packet without its proof, or raise `DecryptionError` if that is invalid."""
-        assert self.udp is not None
         proof = packet.payload[:PROOF_SIZE]
         packet = replace(packet, payload=packet.payload[PROOF_SIZE:])
         message = ("datagram", source, self.udp.address, packet)
@@ -237,7 +219,6 @@ class GossipDriver:
         self.core.receive_batch(messages, sender, self._clock.now())
 
     def send_datagram(self, payload: bytes, to: Address, *, is_contact: bool = False) -> None:
-        assert self.udp is not None
         self._datagram_counter += 1
         if self.user_credential is not None:
             plain = Datagram(self.boot, self._datagram_counter, payload, is_contact)
@@ -277,35 +258,6 @@ class GossipDriver:
         request(self.core, self._clock.now())
         self.turn()
 
-    def report(self, members: Iterable[GossipMember]) -> None:
-        """Replace the members that don't gossip with this node.
-
-        On a trusted node, these are the untrusted clients. On such a client, they are all others.
-        """
-        previous = self._reported
-        self._reported = {}
-        changes: list[object] = []
-        for member in members:
-            old = previous.get(member.node_id)
-            # `since` is when the state began on this node's clock, so the reported one is replaced.
-            if old is None or old.state is not member.state:
-                self._reported[member.node_id] = replace(member, since=self._clock.now())
-                changes += _transitions(old, member)
-                continue
-            updated = replace(member, since=old.since)
-            if updated == old:
-                self._reported[member.node_id] = old  # An unchanged member keeps its object.
-            else:
-                self._reported[member.node_id] = updated
-        changes += [MemberReaped(node_id) for node_id in previous if node_id not in self._reported]
-
-        # Publish first, so that whoever handles an event finds the change in `members`.
-        if self._reported != previous:
-            self._has_reported_change = True
-            self.turn()  # This rebuilds `members`.
-        for change in changes:
-            self.on_diagnostic(change)
-
     def turn(self) -> None:
         """Wake the core and carry out its effects."""
         if self._nursery is None:
@@ -337,43 +289,37 @@ class GossipDriver:
         """Publish any membership change, subject to throttling."""
         if self._is_publish_scheduled:
             return
-        gossiped = self.core.members()  # This is the same tuple until something changes.
-        if gossiped is self._gossiped and not self._has_reported_change:
+        members = self.core.members()  # This is the same tuple until something changes.
+        if members is self.members:
             return
 
-        if len(gossiped) <= MANY_MEMBERS:
-            self._publish(gossiped)
+        if len(members) <= MANY_MEMBERS:
+            self._publish(members)
             return
 
         # In a large cluster, each notification is expensive, so changes have to share one.
         now = self._clock.now()
         if now >= self._throttled_until:
             self._throttled_until = now + CHANGE_INTERVAL
-            self._publish(gossiped)
+            self._publish(members)
         else:
             self._is_publish_scheduled = True
             self._clock.call_at(self._throttled_until, self._publish_later)
 
-    def _forget_senders_except(self, gossiped: Iterable[GossipMember]) -> None:
+    def _forget_senders_except(self, members: Iterable[GossipMember]) -> None:
         """Drop the ciphers and replay windows of the processes that have just left the table."""
-        gone = {member.boot for member in self._gossiped} - {member.boot for member in gossiped}
+        gone = {member.boot for member in self.members} - {member.boot for member in members}
         for boot in sorted(gone):
             self._replay_guard.forget(boot)
             if self.keyring is not None:
                 self.keyring.forget(boot)
 
-    def _publish(self, gossiped: tuple[GossipMember, ...]) -> None:
-        """Rebuild `members` from the core's members and the reported ones, and notify."""
+    def _publish(self, members: tuple[GossipMember, ...]) -> None:
+        """Replace `members`, and notify the listeners."""
         # Health scores fluctuate when the CPU is scarce, and notifying would make it scarcer.
-        is_news = self._has_reported_change or not _equal_but_for_scores(self._gossiped, gossiped)
-        self._forget_senders_except(gossiped)
-        self._gossiped = gossiped
-        self._has_reported_change = False
-        if self._reported:
-            merged = (*gossiped, *self._reported.values())
-            self.members = tuple(sorted(merged, key=attrgetter("node_id")))
-        else:
-            self.members = gossiped
+        is_news = not _equal_but_for_scores(self.members, members)
+        self._forget_senders_except(members)
+        self.members = members
         if is_news:
             self.address_book.replace(self.members)
             for callback in self._on_change:
@@ -413,21 +359,3 @@ def _equal_but_for_scores(old: Sequence[GossipMember], new: Sequence[GossipMembe
         before is after or replace(before, score=after.score) == after
         for before, after in zip(old, new, strict=True)
     )
-
-
-def _transitions(old: GossipMember | None, new: GossipMember) -> list[object]:
-    """Return the events that gossip would have emitted for a change of state."""
-    was_live = old is not None and old.state <= MemberState.SUSPECT
-    match new.state:
-        case MemberState.DEAD:
-            return [MemberDied(new.node_id, new.boot, new.is_refused)] if was_live else []
-        case MemberState.LEFT:
-            return [] if old is None else [MemberLeft(new.node_id)]
-        case _ if old is None or old.state is MemberState.LEFT:
-            return [MemberJoined(new.node_id, new.name, new.address)]
-        case _ if was_live:
-            return []
-        case _ if old.boot != new.boot:
-            return [MemberRestarted(new.node_id, old.boot, new.boot)]
-        case _:
-            return [MemberRefuted(new.node_id, old.state)]

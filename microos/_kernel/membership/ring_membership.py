@@ -11,14 +11,13 @@ other nodes have replicated and taken over all of those slots.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
 from typing import Annotated, Literal
 
 import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
-from microos._base.types import NodeId, is_untrusted
+from microos._base.types import NodeId
 from microos._kernel.membership.driver import GossipDriver
 from microos._kernel.membership.health import health_of
 from microos.errors import RemoteProtocolError
@@ -109,17 +108,9 @@ class RingMembership:
 
     Args:
         durable: Whether this node has a data directory.
-        is_revoked: Returns whether a node has been revoked. Revoked nodes are removed as voters.
     """
 
-    def __init__(
-        self,
-        settings: RingSettings,
-        membership: GossipDriver,
-        *,
-        durable: bool,
-        is_revoked: Callable[[NodeId], bool],
-    ) -> None:
+    def __init__(self, settings: RingSettings, membership: GossipDriver, *, durable: bool) -> None:
         self._own = RingAdvert(
             settings.participate,
             settings.weight,
@@ -128,7 +119,6 @@ class RingMembership:
             cluster_version=CLUSTER_VERSION,
         )
         self._membership = membership
-        self._is_revoked = is_revoked
         self._adverts: dict[bytes, RingAdvert] = {}
 
     @property
@@ -228,7 +218,7 @@ class RingMembership:
 
         # An announced departure overrides gossip, which considers the member alive until it exits.
         state: Literal["alive", "suspect", "dead", "stopped", "left"]
-        if advert.departure == "leave" or self._is_revoked(member.node_id):
+        if advert.departure == "leave":
             state = "left"
         elif advert.departure == "stop" or member.state is MemberState.LEFT:
             # A permanent departure is always announced before the node leaves the gossip cluster,
@@ -255,10 +245,8 @@ class RingMembership:
         return RingMemberTable(self.views(), self._membership.core.score)
 
     def views(self) -> tuple[RingMemberView, ...]:
-        """Return the ring planner's view of all members except untrusted clients."""
-        members = [
-            member for member in self._membership.members if not is_untrusted(member.node_id)
-        ]
+        """Return the ring planner's view of all members."""
+        members = self._membership.members
         crashes = _count_crashes(members)
         replaced = _find_replaced(members)
 

@@ -22,7 +22,6 @@ import trio
 from microos._base.clock import Clock, next_second
 from microos._base.codec import Decoder
 from microos._base.exceptions import error_from_name
-from microos._base.security.access import Authorizer
 from microos._base.types import NodeId, Revision, SessionId, pack_position
 from microos._kernel.calls.peer import DeferredResponder
 from microos.errors import MicroosError
@@ -30,7 +29,6 @@ from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import TypedStateMachine
 from microos.ring.diagnostics import PlannerDiagnostic
 from microos.ring.epochs import (
-    DecommissionOwners,
     RingCommand,
     RingCommandRejected,
     RingCommandResult,
@@ -91,14 +89,6 @@ class OwnershipStateMachine(TypedStateMachine[RingCommand, RingCommandResult, ms
 
     def _apply(self, state: RingState, command: RingCommand, revision: Revision) -> RingTransition:
         return apply(state, command, revision, self._scores)
-
-    def authorize(self, command: RingCommand, access: Authorizer) -> None:
-        if not isinstance(command, DecommissionOwners):
-            return super().authorize(command, access)
-        access.require_scope("ring.force_remove", "microos:ring:write")
-
-    def projection(self, access: Authorizer) -> msgspec.Raw:
-        return self.dump()
 
     # Snapshots and invariants.
 

@@ -229,14 +229,11 @@ class SeedResolver:
                 return f"the peer's cluster label does not match {label!r}"
             case "rejected:unauthenticated":
                 return (
-                    "authentication failed: the peer uses a different secret, uses a cluster "
-                    f"label other than {label!r}, or requires a join token"
+                    "authentication failed: the peer uses a different secret, or a cluster "
+                    f"label other than {label!r}"
                 )
             case "rejected:plain":
-                return (
-                    "the peer requires the cluster secret; set MICROOS_SECRET, or "
-                    "MICROOS_JOIN_TOKEN if the cluster uses join tokens"
-                )
+                return "the peer requires the cluster secret; set MICROOS_SECRET"
             case "rejected:other_user":
                 return f"the peer seems to belong to another user: {ADMISSION_ADVICE}"
             case "rejected:other_cluster":

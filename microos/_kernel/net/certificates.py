@@ -21,26 +21,18 @@ every handshake having the same size. Certificates don't expire, but become inva
 key that signed them is removed. To that end, `tls.py` disables OpenSSL's validity period check, and
 the certificates use the dates that RFC 5280 defines for "no expiration".
 
-A cluster with join tokens derives its CA from public information instead, because its clients hold
-no cluster key. There, a certificate only carries the machine's registered public key (`MemberKey`).
-Peers verify that key, so machines can't impersonate each other (`_kernel/admission/`).
-
 This is the only module that imports x509.
 """
 
 from __future__ import annotations
 
-import hashlib
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Sequence
 from datetime import UTC, datetime  # det: fixed dates only, no clock is read
 from urllib.parse import quote, unquote
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature, InvalidTag, UnsupportedAlgorithm
-from cryptography.hazmat.primitives import hpke
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
     NoEncryption,
@@ -60,7 +52,6 @@ ENCRYPTED_PREFIX = "microos:"
 
 _NAME_CONTEXT = ("certificate name",)
 
-_HPKE = hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
 
 _BEGIN = datetime(1970, 1, 1, tzinfo=UTC)
 _END = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
@@ -186,83 +177,6 @@ def leaf_certificate(
     )
     private_pem = leaf_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     return certificate.public_bytes(Encoding.PEM), private_pem
-
-
-def public_key_of(certificate: bytes) -> bytes:
-    """Return the public key in a verified, DER-encoded certificate.
-
-    Raises:
-        DecryptionError: If the key isn't an Ed25519 key. Verification doesn't rule this out,
-            because any holder of the cluster key can sign arbitrary certificates.
-    """
-    try:
-        key = x509.load_der_x509_certificate(certificate).public_key()
-    except (ValueError, UnsupportedAlgorithm):
-        key = None
-    if isinstance(key, Ed25519PublicKey):
-        return key.public_bytes_raw()
-    raise DecryptionError(
-        "the certificate's public key isn't an Ed25519 key", reason="unauthenticated"
-    )
-
-
-class MemberKey:
-    """A member's key pair, whose public key is registered with the cluster.
-
-    Args:
-        secret: 32 random bytes, which are also the private key of the member's certificates.
-    """
-
-    def __init__(self, secret: bytes) -> None:
-        self.secret = secret
-        exchange_secret = hashlib.sha256(b"microos member 1" + secret).digest()
-        self._exchange_key = X25519PrivateKey.from_private_bytes(exchange_secret)
-        self._signing = Ed25519PrivateKey.from_private_bytes(secret)
-        self.public = self._signing.public_key().public_bytes_raw() + self._exchange_public_key()
-        """The Ed25519 public key followed by the X25519 public key, 64 bytes in total."""
-
-    def _exchange_public_key(self) -> bytes:
-        return self._exchange_key.public_key().public_bytes_raw()
-
-    def sign(self, data: bytes) -> bytes:
-        """Sign `data` and return a 64-byte signature that can be verified with `is_signed`."""
-        return self._signing.sign(data)
-
-    def decrypt(self, ciphertext: bytes, info: bytes) -> bytes:
-        """Decrypt data that `encrypt_for` encrypted for this member.
-
-        Raises:
-            DecryptionError: If the data was encrypted for a different member, or with other `info`.
-        """
-        try:
-            return _HPKE.decrypt(ciphertext, self._exchange_key, info)
-        except (InvalidTag, ValueError) as error:
-            raise DecryptionError("the data wasn't encrypted for this node") from error
-
-
-def is_signed(member: bytes, data: bytes, signature: bytes) -> bool:
-    """Verify a signature against a member's `MemberKey.public`."""
-    try:
-        Ed25519PublicKey.from_public_bytes(member[:32]).verify(signature, data)
-    except (InvalidSignature, ValueError):
-        return False
-    return True
-
-
-def encrypt_for(member: bytes, data: bytes, info: bytes) -> bytes:
-    """Encrypt data with HPKE (RFC 9180), so that only the given member can decrypt it.
-
-    The ephemeral key comes from the operating system even in the simulator. Runs are reproducible
-    nonetheless, because the result is always 48 bytes longer than `data` and only travels over TLS.
-
-    Args:
-        member: The recipient's `MemberKey.public`. If this key is invalid, the result is empty.
-        info: The purpose of the data, which the recipient must pass to `MemberKey.decrypt`.
-    """
-    try:
-        return _HPKE.encrypt(data, X25519PublicKey.from_public_bytes(member[32:]), info)
-    except ValueError:
-        return b""  # Raising would let a faulty member block its own revocation.
 
 
 def _authority_name(id: int) -> x509.Name:

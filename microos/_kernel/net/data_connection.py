@@ -13,7 +13,7 @@ because calls use the link whenever there is none. If it is silently dropped, it
 link (`resumption.py`).
 
 Invariant: a data connection is only opened while its two processes have a link, and is closed with
-that link. Failure detection and revocation therefore apply to data connections too.
+that link. Failure detection therefore applies to data connections too.
 """
 
 from __future__ import annotations
@@ -133,7 +133,6 @@ class DataConnection:
         # What it takes to notice that the connection has been dropped, and to resume it.
         self.replay = ReplayBuffer(
             id,
-            self.node_id,
             received=connection.bytes_past_handshake,
             now=watchdogs.links.clock.now(),
         )
@@ -325,8 +324,8 @@ class DataConnection:
     def abort(self) -> None:
         self.is_retired = True
         if self.inbound:
-            # Stop serving requests immediately, because the peer may have been revoked. A dialer
-            # still delivers the responses that have already arrived.
+            # Stop serving requests immediately, because their responses could no longer be sent. A
+            # dialer still delivers the responses that have already arrived.
             self.is_closed = True
         self.watchdog.stop()
         self.scheduler.call_threadsafe(self.finish)
@@ -361,9 +360,6 @@ class DataConnections:
     def serve_in_loop(self, server: DataConnectionUser) -> None:
         """Prefer `server` for the connections that are opened for one of its `loop_endpoints`."""
         self._loop_server = server
-
-    def node_ids(self) -> set[NodeId]:
-        return {connection.node_id for connection in self._open}
 
     async def dial(
         self, node_id: NodeId, endpoint: str, scheduler: Scheduler
@@ -420,7 +416,7 @@ class DataConnections:
             self._links.counters["links.data_refused"] += 1
             return link_frame(Bye("busy"))
         await connection.stream.send_all(link_frame(DataAccepted(loop_endpoints)))
-        if self._links.is_linked(hello.node_id, hello.boot):  # It may have been revoked meanwhile.
+        if self._links.is_linked(hello.node_id, hello.boot):  # The link may be gone by now.
             data = self._add(connection, hello, server.scheduler, use, inbound=True)
             server.scheduler.call_threadsafe(partial(server.attach, data))
         return None

@@ -125,7 +125,7 @@ class RejectionReporter:
         self._exhausted_until = 0.0
         """File descriptor exhaustion isn't reported again before this time."""
         self.rejected: deque[tuple[float, str, str]] = deque(maxlen=limits.HANDSHAKES_MAX)
-        """The time, host and kind of the latest handshakes and admission requests that failed."""
+        """The time, host and kind of the latest handshakes that failed."""
 
     def observe(self, source: str, line: LogRecord) -> None:
         """Pass on a line from `log_event`, along with the links' other events."""

@@ -23,17 +23,12 @@ dialing just to test an address never disturbs an active link.
 connection. The sender keeps reading until the connection is closed, to avoid a TCP reset that could
 discard in-flight data.
 
-A machine that doesn't have the cluster's keys yet sends `AdmissionRequest` instead of `Hello`
-(`_kernel/admission/admission.py`).
-
 Messages on the `LINK` channel are MessagePack arrays `[kind, …]`:
 
 | kind | message | fields |
 |---|---|---|
 | 0 | Hello | node ID, boot ID, name, address, label, cluster, version, service, age |
 | 1 | UseLink | connection ID |
-| 2 | AdmissionRequest | member, token |
-| 3 | AdmissionResponse | secrets, number, traffic key, changes, members |
 | 4 | UseData | endpoint, connection ID |
 | 5 | DataAccepted | loop endpoints |
 | 7 | PathRequest | dial back, padding |
@@ -46,7 +41,6 @@ Messages on the `LINK` channel are MessagePack arrays `[kind, …]`:
 """
 
 from collections import deque
-from collections.abc import Callable
 from typing import Annotated, Literal
 
 import msgspec
@@ -71,7 +65,6 @@ MESSAGE_MAX = limits.FRAME_HEADER + wire.BODY_MAX[Channel.LINK]
 NODE_ID_LENGTH = 64
 HOST_LENGTH = 255
 
-_Key = Annotated[bytes, msgspec.Meta(min_length=limits.KEY_SIZE, max_length=limits.KEY_SIZE)]
 _Reason = Annotated[str, msgspec.Meta(pattern="^[a-z_]{1,32}$")]
 
 
@@ -117,54 +110,6 @@ class DataAccepted(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """The endpoints that the application's event loop serves. The node's thread serves the rest."""
 
 
-class RegisteredMember(msgspec.Struct, frozen=True, array_like=True):
-    """A member's entry in the cluster's admission registry."""
-
-    node_id: Annotated[NodeId, msgspec.Meta(min_length=1, max_length=32)]
-    name: Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)]
-    key: Annotated[bytes, msgspec.Meta(min_length=64, max_length=64)]
-    """The member's `MemberKey.public`."""
-    address: Address
-    """The member's address at the time it joined."""
-    services: tuple[str, ...] = ()
-    """The services that the member may announce. If empty, there is no restriction."""
-    token: bytes = b""
-    """The SHA-256 hash of the secret in the member's join token."""
-    since: int = 0
-    """When the member joined, as Unix time."""
-    revoked: int = 0
-    """When the member was revoked, as Unix time, or 0 if it hasn't been."""
-    is_client: bool = False
-    """Whether this machine runs untrusted clients, whose node IDs all end with `node_id`."""
-    is_ephemeral: bool = False
-    """Whether this is a client that has no data directory, so its key dies with its process."""
-    parent_id: Annotated[str, msgspec.Meta(max_length=32)] = ""
-    """The member whose tasks this client runs, if any. It is revoked or removed with that one."""
-
-
-class AdmissionRequest(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Requests the cluster's keys when a node first joins or returns after being offline."""
-
-    member: RegisteredMember
-    token: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
-    """The secret of a join token, or empty if the sender is already a member."""
-
-
-class AdmissionResponse(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """The registered machines and, unless the recipient is a client, the cluster's keys."""
-
-    secrets: Annotated[tuple[_Key, ...], msgspec.Meta(max_length=limits.KEYS_MAX)]
-    """The first secret encrypts stored values. The others are used only for decryption."""
-    number: int
-    traffic: _Key
-    """The key that encrypts datagrams. `number` increases with each key rotation."""
-    changes: int
-    """The number of changes made to the member registry so far."""
-    members: tuple[RegisteredMember, ...]
-    exposed: Annotated[int, msgspec.Meta(ge=0)] = 0
-    """The number of secrets, counting from the oldest, that a revoked member knows."""
-
-
 class PathRequest(msgspec.Struct, frozen=True, array_like=True, tag=7):
     """Replaces `UseLink` on a connection that only tests the network (`reachability.py`)."""
 
@@ -179,7 +124,7 @@ class PathResponse(msgspec.Struct, frozen=True, array_like=True, tag=8):
     source: Annotated[str, msgspec.Meta(max_length=HOST_LENGTH)]
     """The host that the connection came from."""
     dial_back: Annotated[str, msgspec.Meta(max_length=32)]
-    """A `TcpOutcome`, `failed` if the reason is withheld, or empty if no dial was made."""
+    """A `TcpOutcome`, or empty if no dial was made."""
     padding: bytes
 
 
@@ -233,8 +178,6 @@ LinkMessage = (
     | UseLink
     | UseData
     | DataAccepted
-    | AdmissionRequest
-    | AdmissionResponse
     | PathRequest
     | PathResponse
     | LinkKeepalive
@@ -266,8 +209,6 @@ class HandshakeConnection:
         """The node ID in the peer's certificate: "" for the CLI, or None without TLS."""
         self.certified_service = ""
         """The service name in the peer's certificate, or its node name if it has no service."""
-        self.certified_key = b""
-        """The public key in the peer's certificate."""
         self.is_own_user = False
         """Whether the dialer has proved that it has the user credential."""
         self.is_handed_over = False
@@ -307,22 +248,11 @@ class HandshakeConnection:
         self.stream = tls_stream
         self.certified_node = tls_stream.node_id
         self.certified_service = tls_stream.service
-        self.certified_key = tls_stream.key
 
-    async def secure_outbound(
-        self,
-        factory: TlsSessionFactory | None,
-        clock: Clock,
-        is_registered: Callable[[bytes], bool] | None,
-    ) -> None:
-        """Start TLS as the dialer, and check the peer's key so that no stranger gets our `Hello`.
-
-        The arguments are those of `LinkManager`, and the exceptions those of `start_tls`.
-        """
+    async def secure_outbound(self, factory: TlsSessionFactory | None, clock: Clock) -> None:
+        """Start TLS as the dialer if the cluster has a secret, or raise like `start_tls`."""
         if factory is not None:
             await self.start_tls(factory.dial(), clock)
-        if is_registered is not None and not is_registered(self.certified_key):
-            raise DecryptionError("the peer's key isn't registered", reason="unauthenticated")
 
     async def challenge_acceptor(self, credential: UserCredential, label: int) -> Bye | None:
         """Exchange proofs as the dialer, and return the reason if that fails.

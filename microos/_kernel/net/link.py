@@ -102,7 +102,6 @@ class PeerLink:
             first_frame = b""
         self.replay = ReplayBuffer(
             connection_id,
-            self.node_id,
             received=connection.bytes_past_handshake,
             now=links.clock.now(),
         )

@@ -51,7 +51,6 @@ from microos._kernel.net.handshake import (
     Bye,
     HandshakeConnection,
     Hello,
-    LinkMessage,
     ResumeRequest,
     UseData,
     UseLink,
@@ -105,7 +104,6 @@ HTTP_TIMEOUT = 0.1
 ACCEPT_BACKOFF = 0.1
 """Seconds to wait after a failed accept."""
 
-AdmissionHandler = Callable[[HandshakeConnection], Awaitable[LinkMessage]]
 
 AfterHandshake = Callable[[], Awaitable[None]] | None
 """What remains to be done with an inbound connection, outside of the handshake's timeout."""
@@ -128,13 +126,11 @@ class LinkManager:
             effect.
         on_error: Called with ("links", exception) after an unexpected exception. Only the affected
             connection is closed.
-        admit: Called with a peer's `Hello` and the public key in its certificate. Returns "" to
-            accept the peer, or a rejection reason consisting of lowercase letters and underscores.
+        admit: Called with a peer's `Hello`. Returns "" to accept the peer, or a rejection reason
+            consisting of lowercase letters and underscores.
         tls_factory: Creates the TLS session for each connection. Pass None if the cluster has no
             secret.
         user_credential: Admits the processes of this node's user, if the cluster has no secret.
-        is_registered: Returns whether a public key belongs to an admitted machine. If this is
-            given, anyone can sign a certificate, so only its key identifies a peer.
     """
 
     me: Callable[[], Hello] = field(kw_only=False)
@@ -148,10 +144,9 @@ class LinkManager:
     on_batch: Callable[[Channel, NodeId, BootId, list[bytes]], None]
     on_diagnostic: Callable[[LinkDiagnostic], None]
     on_error: Callable[[str, Exception], None]
-    admit: Callable[[Hello, bytes], str]
+    admit: Callable[[Hello], str]
     tls_factory: TlsSessionFactory | None = None
     user_credential: UserCredential | None = None
-    is_registered: Callable[[bytes], bool] | None = None
     timeouts: DerivedTimeouts = field(default_factory=DerivedTimeouts)
 
     def __post_init__(self) -> None:
@@ -166,7 +161,6 @@ class LinkManager:
         self._dialing = 0
         self._leaving = False
         self._has_sent_bye = False
-        self._on_admission: AdmissionHandler | None = None
         self._on_control: Callable[[ByteStream], Awaitable[None]] | None = None
         self._on_reachability_test: Callable[[HandshakeConnection], Awaitable[None]] | None = None
         self.after_frames: Callable[[], None] = do_nothing
@@ -179,13 +173,6 @@ class LinkManager:
         self.data = DataConnections(self.watchdogs)
 
     # Handlers for the connections that don't become links. Without one, they are rejected.
-
-    def serve_admissions(self, handler: AdmissionHandler) -> None:
-        """Pass admission requests to `handler`, which returns the response.
-
-        These requests come from nodes that have a join token, but not yet the cluster's keys.
-        """
-        self._on_admission = handler
 
     def serve_control(self, handler: Callable[[ByteStream], Awaitable[None]]) -> None:
         """Pass the command line's connections to `handler`."""
@@ -309,23 +296,6 @@ class LinkManager:
         else:
             self.counters["links.dials_failed"] += 1
         return result
-
-    def close(self, node_id: NodeId, reason: str) -> None:
-        """Close the link to a node with `Bye(reason)`, and drop its queued frames.
-
-        Args:
-            reason: A short identifier consisting of lowercase letters and underscores.
-        """
-        # This comes before the check for a link, because data connections linger for a while after
-        # their link has closed cleanly.
-        self.data.link_lost(node_id, linger=False)
-        peer = self._peers.get(node_id)
-        if peer is None or peer.link is None:
-            return
-        boot = peer.link.boot
-        peer.close(reason)
-        self._drop_outbox(peer)
-        self.on_diagnostic(LinkLost(node_id, boot, clean=True))
 
     def check_alive(self, node_id: NodeId) -> None:
         """Check whether the link to a node has been dropped, because a message is overdue."""
@@ -520,14 +490,6 @@ class LinkManager:
             # After the proofs, the stream starts over with the preface that says what it is for.
             flags = await connection.read_preface(self.label)
 
-        # Only an admission request is exempt from authentication, because its handler checks the
-        # join token. The other flags are therefore ignored, however the request ends.
-        if flags & wire.FLAG_ADMISSION and self._on_admission is not None:
-            response = await self._on_admission(connection)
-            if isinstance(response, Bye):
-                self.reports.reject(connection.stream.peer, response.reason)
-            return self._closing_step(connection, link_frame(response))
-
         self._require_authentication(connection, flags)
         if flags & wire.FLAG_CONTROL:
             # A command may run for a long time, so it must not be evicted as a pending handshake.
@@ -554,9 +516,6 @@ class LinkManager:
             return
         if connection.certified_node is None:
             raise DecryptionError("expected TLS, got a plaintext connection", reason="plain")
-        if is_control and self.is_registered is not None:
-            # The CLI has no registered key, and its certificate proves nothing.
-            raise DecryptionError("commands are accepted only on the Unix socket", reason="plain")
 
     async def _respond_to_hello(self, connection: HandshakeConnection) -> AfterHandshake:
         """Exchange `Hello` messages with a dialer, and let it say what the connection is for."""
@@ -588,8 +547,8 @@ class LinkManager:
             self._greeted.pop(connection).set()
         if isinstance(request, Bye):
             return None  # The dialer was only testing the address.
-        # Ask `admit` again, because the dialer can delay its request until it has been revoked.
-        rejection = hello_rejection or self.admit(hello, connection.certified_key)
+        # Ask `admit` again, because this node may have joined another cluster in the meantime.
+        rejection = hello_rejection or self.admit(hello)
         if not isinstance(request, UseLink | UseData | ResumeRequest):
             raise RemoteProtocolError(f"expected UseLink or Bye, got {type(request).__name__}")
         if rejection:
@@ -692,7 +651,7 @@ class LinkManager:
         # We reset the connection on the way out, unless it gets a task that serves or closes it.
         has_own_task = False
         try:
-            await connection.secure_outbound(self.tls_factory, self.clock, self.is_registered)
+            await connection.secure_outbound(self.tls_factory, self.clock)
             response = await exchange_hellos(
                 connection, self.label, self.me(), self.user_credential
             )
@@ -784,20 +743,20 @@ class LinkManager:
             self.reports.foreign_connection(connection.stream.peer, "unauthenticated")
             rejection = "identity"
         elif hello.node_id == me.node_id:
-            rejection = self._reject_own_id(hello, me, connection)
+            rejection = self._reject_own_id(hello, me)
         elif not is_valid_address(hello.address):
             rejection = "address"
         else:
-            rejection = self.admit(hello, connection.certified_key)
+            rejection = self.admit(hello)
         if rejection:
             self.counters["links.rejected"] += 1
         return rejection
 
-    def _reject_own_id(self, hello: Hello, me: Hello, connection: HandshakeConnection) -> str:
+    def _reject_own_id(self, hello: Hello, me: Hello) -> str:
         """Return the reason to reject a peer with our node ID, and report it if it isn't us."""
         # Of two processes with the same node ID, the newer one exits. Ask `admit` first, or a
-        # stranger could make this node exit by claiming its ID.
-        rejection = self.admit(hello, connection.certified_key) or "self"
+        # node of another cluster could make this one exit.
+        rejection = self.admit(hello) or "self"
         is_another_process = hello.boot != me.boot
         if rejection == "self" and is_another_process:
             # The peer's uptime was sampled before ours, so at most one of the two processes
@@ -811,8 +770,6 @@ class LinkManager:
             return True
         if connection.certified_node != hello.node_id:
             return False
-        if self.is_registered is not None:
-            return True  # Anyone can sign a certificate, so the service in it means nothing.
         return hello.service in ("", connection.certified_service)
 
     async def _send_and_close(

@@ -118,7 +118,6 @@ class TlsSession(Protocol):
 
     peer: str
     service: str
-    key: bytes
 
     def feed(self, data: bytes) -> None: ...
     def data_to_send(self) -> bytes: ...

@@ -128,13 +128,6 @@ class Peer:
             self.spare.abort()
         self.spare = None
 
-    def close(self, reason: str) -> None:
-        """Send `Bye` on all connections and remove them."""
-        for link in (self.link, self.spare):
-            if link is not None:
-                link.close(reason, discard=True)
-        self.link = self.spare = None
-
     def _use(self, link: PeerLink) -> None:
         if self.link is not None:
             self.link.outbox = None
@@ -158,7 +151,7 @@ class Peer:
         """Return whether a connection's process is still linked, and if so, reset the backoff.
 
         A replaced connection lingers. After `LinkLost`, its frames would arrive without the service
-        that identifies their sender, and possibly after that sender has been revoked.
+        that identifies their sender.
         """
         if self.link is None or self.link.boot != link.boot:
             return False

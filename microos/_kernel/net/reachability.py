@@ -65,7 +65,7 @@ TcpOutcome = Literal[
 - `other_node`: something other than the expected node responded.
 """
 
-_AUTHENTICATION_FAILURES = ("plain", "other_user", "identity", "unregistered", "revoked", "service")
+_AUTHENTICATION_FAILURES = ("plain", "other_user", "identity")
 
 
 class TcpResult(msgspec.Struct, frozen=True, array_like=True):
@@ -132,7 +132,7 @@ class _TcpTest:
         """Authenticate the target, and then exchange the padded request and response."""
         links = self._links
         self._outcome_on_timeout = "stalled"
-        await connection.secure_outbound(links.tls_factory, links.clock, links.is_registered)
+        await connection.secure_outbound(links.tls_factory, links.clock)
         greeting = await exchange_hellos(
             connection, links.label, links.me(), links.user_credential, wire.FLAG_REACHABILITY
         )

@@ -46,7 +46,7 @@ from microos._base.clock import Clock, next_second
 from microos._base.duration import DerivedTimeouts
 from microos._base.security.user_credential import UserCredential
 from microos._base.telemetry.log_record import log_event
-from microos._base.types import Address, BootId, NodeId, RandomSource, is_untrusted
+from microos._base.types import Address, BootId, NodeId, RandomSource
 from microos._kernel.net.diagnostics import RejectionReporter
 from microos._kernel.net.handshake import (
     Bye,
@@ -90,7 +90,7 @@ CONNECTION_ERRORS = (
 class ReplayBuffer:
     """A connection's byte counts and unacknowledged output. Only its own thread may modify it."""
 
-    def __init__(self, id: int, peer_id: NodeId, received: int, now: float) -> None:
+    def __init__(self, id: int, received: int, now: float) -> None:
         self.id = id
         """A random number that identifies the connection across replacements."""
 
@@ -103,11 +103,8 @@ class ReplayBuffer:
         """When that report arrived."""
         self.start = 0
         """The offset of the oldest byte that can still be replayed."""
-        self._size_max = (
-            limits.UNTRUSTED_REPLAY_BYTES if is_untrusted(peer_id) else limits.REPLAY_BYTES
-        )
         self._chunks: deque[bytes] = deque()
-        """The output from offset `start` up to `sent`, which `record` keeps below `_size_max`."""
+        """The output from offset `start` up to `sent`, which is at most `limits.REPLAY_BYTES`."""
 
         # Input.
         self.received = received
@@ -131,10 +128,10 @@ class ReplayBuffer:
         """Keep data that is about to be written."""
         self._chunks.append(data)
         self.sent += len(data)
-        if self.sent - self.start > self._size_max:
+        if self.sent - self.start > limits.REPLAY_BYTES:
             # The peer isn't acknowledging. Bound the memory, even though the connection can't be
             # resumed if the peer turns out to lack the discarded bytes.
-            self._trim(self.sent - self._size_max // 2)
+            self._trim(self.sent - limits.REPLAY_BYTES // 2)
 
     def acknowledge(self, count: int) -> None:
         """Process a byte count that the peer has just reported on the connection itself."""
@@ -229,7 +226,6 @@ class LinkTable(Protocol):
     timeouts: DerivedTimeouts
     tls_factory: TlsSessionFactory | None
     user_credential: UserCredential | None
-    is_registered: Callable[[bytes], bool] | None
     counters: Counter[str]
 
     @property
@@ -252,7 +248,7 @@ async def dial_beside_link(
     """
     connection = HandshakeConnection(await links.network.dial(address))
     cleanup.callback(connection.abort)
-    await connection.secure_outbound(links.tls_factory, links.clock, links.is_registered)
+    await connection.secure_outbound(links.tls_factory, links.clock)
     hello = await exchange_hellos(connection, links.label, links.me(), links.user_credential)
     if isinstance(hello, Bye) or hello.node_id != node_id or links.screen_hello(hello, connection):
         raise ConnectionRefusedError(f"{address} didn't accept a connection to {node_id}")

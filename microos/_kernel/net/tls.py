@@ -10,8 +10,6 @@ must be signed by a CA derived from one of our cluster keys, and must contain ex
 alternative name, which must belong to this cluster. `links.py` checks that this name matches the
 peer's `Hello`. Validity dates aren't checked.
 
-After a key rotation, the next handshake uses new SSL contexts.
-
 This module is imported only if the cluster has a secret.
 """
 
@@ -33,7 +31,6 @@ from microos._kernel.net.certificates import (
     encrypt_uri,
     leaf_certificate,
     node_of,
-    public_key_of,
     service_of,
     uri_of,
 )
@@ -61,12 +58,9 @@ class TlsContext:
         name: The name of the node's first service, or the node's name if it has no services.
         node: The node ID, or `certificates.CONTROL` for the CLI.
         entropy: Returns the requested number of random bytes, for keys and serial numbers.
-        private: The private key for all certificates. By default, a new key is generated for each
-            certificate.
 
     Cost:
-        3 ms to rebuild the SSL contexts after a key rotation, and 3 ms per handshake for both ends
-        combined.
+        3 ms to build the SSL contexts, and 3 ms per handshake for both ends combined.
     """
 
     def __init__(
@@ -77,40 +71,29 @@ class TlsContext:
         name: str,
         node: str,
         entropy: Callable[[int], bytes],
-        private: bytes | None = None,
     ) -> None:
         self._keyring = keyring
         self._label = label
         self._uri = uri_of(label, name, node)
         self._entropy = entropy
-        self._private = private
-
-        self._keyring_version = keyring.version
-        """The version of the keyring from which `_contexts` was built."""
         self._contexts = self._new_contexts()
 
     def dial(self) -> OpenSslSession:
         """Return a client-side session."""
-        context = self._current_contexts().client
+        context = self._contexts.client
         return OpenSslSession(context, self._keyring, server=False, label=self._label)
 
     def accept(self) -> OpenSslSession:
         """Return a server-side session."""
-        context = self._current_contexts().server
+        context = self._contexts.server
         return OpenSslSession(context, self._keyring, server=True, label=self._label)
-
-    def _current_contexts(self) -> _SslContexts:
-        if self._keyring_version != self._keyring.version:
-            self._keyring_version = self._keyring.version
-            self._contexts = self._new_contexts()
-        return self._contexts
 
     def _new_contexts(self) -> _SslContexts:
         seeds = self._keyring.authorities()
         serial = int.from_bytes(self._entropy(SERIAL_BITS // 8), "big")
         key_id = self._keyring.primary_id
         uri = encrypt_uri(self._uri, self._keyring, self._entropy(12))
-        secret = self._private or self._entropy(32)
+        secret = self._entropy(32)
         certificate, private = leaf_certificate(
             seeds[key_id], key_id, uri, secret=secret, serial=serial
         )
@@ -164,8 +147,6 @@ class OpenSslSession:
         """The peer's verified node ID (`CONTROL` for the CLI), set once the handshake completes."""
         self.service = ""
         """The service name in the peer's certificate."""
-        self.key = b""
-        """The public key in the peer's certificate."""
 
     def feed(self, data: bytes) -> None:
         """Add bytes received from the network."""
@@ -186,7 +167,6 @@ class OpenSslSession:
         try:
             self._ssl.do_handshake()
             self.peer, self.service = _verified_peer(self._ssl, self._keyring, self._label)
-            self.key = public_key_of(self._ssl.getpeercert(binary_form=True) or b"")
         except ssl.SSLWantReadError:
             return False
         except (ssl.SSLError, ValueError) as error:

@@ -105,8 +105,6 @@ class TlsStream:
         """The node ID in the peer's certificate, or "" for the CLI."""
         self.service = session.service
         """The service name in the peer's certificate."""
-        self.key = session.key
-        """The public key in the peer's certificate."""
         self._stream = stream
         self._session = session
         self._clock = clock

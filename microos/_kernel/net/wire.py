@@ -18,9 +18,9 @@ Without a secret, the payload starts with a proof of the sender's user
 (`_base/security/user_credential.py`).
 
 A stream starts with an 8-byte preface in the same format as the first 8 bytes above. Flag 2
-requests a control connection, flag 4 requests admission (`_kernel/admission/admission.py`),
-flag 16 starts a reachability test (`reachability.py`), and flag 32 starts an exchange of proofs,
-after which the stream starts over (`handshake.py`). The preface is followed by frames:
+requests a control connection, flag 16 starts a reachability test (`reachability.py`), and flag 32
+starts an exchange of proofs, after which the stream starts over (`handshake.py`). The preface is
+followed by frames:
 
 | offset | size | field |
 |---|---|---|
@@ -53,7 +53,7 @@ from microos._base.types import BootId
 from microos.errors import RemoteProtocolError
 
 MAGIC = b"MO"
-VERSION = 13
+VERSION = 14
 PREFACE_SIZE = 8
 TLS = b"\x16\x03"
 """The first bytes of a TLS handshake."""
@@ -61,7 +61,6 @@ TLS = b"\x16\x03"
 FLAG_ENCRYPTED = 1
 FLAG_CONTACT = 8
 FLAG_CONTROL = 2
-FLAG_ADMISSION = 4
 FLAG_REACHABILITY = 16
 FLAG_USER = 32
 FLAG_SKIPPABLE = 2

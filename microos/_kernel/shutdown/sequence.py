@@ -60,7 +60,6 @@ class ShutdownSequence:
         self._clock = local.runtime.clock
         self._settings = local.settings
         self._name = local.name
-        self._is_untrusted = local.is_untrusted
         self._emit = telemetry.emit
         self._transport = transport
         self._members = members
@@ -203,8 +202,7 @@ class ShutdownSequence:
         with self._clock.timeout_at(deadline), self._quorum_check.until_cluster_gone():
             await self._departure_spread.wait()
         timeout = self._settings.gossip.leave_timeout
-        # An untrusted client has announced its departure through the log instead.
-        is_announced = self._is_departure_acknowledged or self._is_untrusted
+        is_announced = self._is_departure_acknowledged
         if self._settings.client and (self._quorum_check.is_cluster_gone or not is_announced):
             timeout = min(timeout, UNREACHABLE_CLOSE_TIMEOUT)
 

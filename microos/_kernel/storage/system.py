@@ -17,8 +17,8 @@ import errno
 import fcntl
 import os
 import threading
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
@@ -43,8 +43,6 @@ BUFFERS_MAX = 512
 
 ZEROS = 64 * 1024
 
-BORROW_INTERVAL = 0.05
-"""Seconds between attempts to lock a directory in `borrow_directory`."""
 
 BORROW_ATTEMPTS = 1200
 
@@ -153,29 +151,6 @@ class SystemDisk:
             with suppress(OSError):
                 os.close(descriptor)
         self._open.clear()
-
-
-@asynccontextmanager
-async def borrow_directory(path: Path) -> AsyncIterator[SystemDisk]:
-    """Lock a directory that several processes use briefly, waiting for the current holder.
-
-    Raises:
-        StorageError: If the directory is unusable, or stays locked for about a minute.
-    """
-    claim_directory(path)
-    for attempts_left in reversed(range(BORROW_ATTEMPTS)):
-        try:
-            disk = await SystemDisk.acquire(path)
-            break
-        except StorageError as error:
-            if error.reason != "locked" or not attempts_left:
-                raise
-        await trio.sleep(BORROW_INTERVAL)
-    try:
-        yield disk
-    finally:
-        with trio.CancelScope(shield=True):
-            await disk.close()
 
 
 class SystemFile:

@@ -153,7 +153,7 @@ class DirectorySharing:
         while self._registry.own.has_node:
             try:
                 others = await self._registry.read()
-                if self._registry.own.role == "worker" and not self._kernel.local.is_untrusted:
+                if self._registry.own.role == "worker":
                     self._report_hung_companions(others.live)
                 if self._registry.own.is_member:
                     timeout = await self._follow_clients(others)
@@ -287,8 +287,7 @@ class DirectorySharing:
         for path, sibling in ended.items():
             if sibling is not None:
                 is_other_node = sibling.node_id not in ("", member.node_id)
-                can_retire = is_other_node and not member.local.is_untrusted
-                if can_retire and not await _retire(member, sibling.node_id):
+                if is_other_node and not await _retire(member, sibling.node_id):
                     continue  # It hasn't been removed from the cluster yet.
                 if sibling.may_still_run or unclosed_boots.intersection(sibling.boots):
                     continue  # Its sessions are still open.

@@ -27,7 +27,6 @@ import trio
 from microos._base.exceptions import report_incomplete_shutdown, unwrap_group
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import Address
-from microos._kernel.admission.credentials import OpenKeyStore
 from microos._kernel.execution.portal.front_ends import (
     AdapterFactory,
     same_loop_adapter,
@@ -42,9 +41,6 @@ from microos._node.internals import features_of, record_exit
 from microos._node.node import Node
 from microos.service._service import Service
 from microos.settings import Settings
-from microos.settings._settings import (
-    with_join_token,
-)
 from microos.trace._traces import TraceExporter
 
 
@@ -58,7 +54,6 @@ async def open_in_runtime(  # det: closed by its own `async with`
     *,
     stops_gracefully: bool = False,
     has_socket: bool = False,
-    key_store: OpenKeyStore | None = None,
     role: str = "",
     exporters: Sequence[TraceExporter] = (),
     defers_lifespans: bool = False,
@@ -72,13 +67,11 @@ async def open_in_runtime(  # det: closed by its own `async with`
             a crash, unless the node has already stopped or left.
         has_socket: Whether to serve the control socket for the current OS user. This is ignored for
             client nodes.
-        key_store: Holds the credential that the clients on this machine share.
         role: The start of a generated node name. Defaults to the name of the first service.
         exporters: Receive every trace that the node stores.
         defers_lifespans: If true and a service has lifespan hooks, the caller must start the
             `ServiceHost`.
     """
-    settings = with_join_token(settings)
     service = services[0].name if services else ""
 
     # Read the node's files and bind its ports, which `kernel.close` releases below.
@@ -90,7 +83,6 @@ async def open_in_runtime(  # det: closed by its own `async with`
         settings,
         service=service,
         listen_locally=listen_locally,
-        key_store=key_store,
         role=role,
     )
     kernel = Kernel(local)

@@ -3,7 +3,7 @@
 Servers, clients, scripts and task children all come through `find_cluster`. The first of these
 that applies names the cluster:
 
-    seeds, or a join token   join through them; `node` must not contradict them
+    seeds                    join through them; `node` must not contradict them
     node (MICROOS_NODE)      join that running node as a client, unless it is this one
     data_dir                 share the directory (`shared_directory.py`); a client joins the node
                              that is running there, as does a script that can't share it
@@ -63,8 +63,8 @@ def find_cluster(settings: Settings, *, has_services: bool, is_daemon: bool) -> 
     # A daemon, or a process with a data directory, is meant to store a cluster's data.
     is_meant_as_member = is_daemon or settings.data_dir is not None
 
-    # The seeds or the join token name the cluster.
-    if settings.seeds or settings.join_token is not None:
+    # The seeds name the cluster.
+    if settings.seeds:
         if is_meant_as_member and not settings.client:
             return Destination(settings)  # Such a member ignores `node`.
         # `node` must not contradict them, so its nodes are later asked which cluster they are in.
@@ -155,7 +155,7 @@ def _named_by_environment() -> tuple[str, ...]:
 
 def _is_among(settings: Settings, nodes: tuple[str, ...]) -> bool:
     """Return whether a member is itself one of the nodes that MICROOS_NODE names."""
-    if settings.bootstrap in ("solo", "tokens"):
+    if settings.bootstrap == "solo":
         return True  # It has been told to start a cluster.
     return any(_is_own(settings, node) for node in nodes)
 

@@ -32,7 +32,6 @@ from microos._base.telemetry.log_record import DiagnosticConverter, log_event
 from microos._base.telemetry.metric_registry import MetricFamily, process_registry
 from microos._base.telemetry.span_recorder import recorders
 from microos._base.types import DEFAULT_NODE, Address, is_loopback
-from microos._kernel.admission.credentials import OpenKeyStore
 from microos._kernel.consensus.disk.files import read_member_file
 from microos._kernel.execution import current_node as current
 from microos._kernel.execution.portal.blocked_loop import BlockedLoopDetector
@@ -99,8 +98,6 @@ class NodePlan:
     """Whether to fail if no member responds, as a client without seeds does."""
     on_joined: Callable[[Kernel], Awaitable[None]] | None = None
     """Runs after the wait for the cluster, and before any application code."""
-    key_store: OpenKeyStore | None = None
-    """Holds the credential that the clients on this machine share, if they use a join token."""
     credential_dir: Path | None = None
     """The data directory through which this process shares the user credential."""
 
@@ -152,7 +149,6 @@ async def run_on_this_machine(plan: NodePlan, make_adapter: AdapterFactory) -> A
             make_adapter,
             stops_gracefully=True,
             has_socket=True,
-            key_store=plan.key_store,
             role=plan.role,
             exporters=exporters,
             defers_lifespans=True,

@@ -23,7 +23,7 @@ from microos.settings import Settings
 from microos.settings._sources import DEFAULT_FILE, read_environment, read_file
 
 LEADS_TO_A_CLUSTER = (
-    *("node", "seeds", "join_token", "data_dir"),
+    *("node", "seeds", "data_dir"),
     # These only make sense together with the above, or would compete for the application's port.
     *("client", "bootstrap", "bootstrap_expect", "bind", "advertise"),
 )

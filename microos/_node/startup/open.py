@@ -32,28 +32,24 @@ import trio
 
 from microos._base.app_server import AppServer, current_server
 from microos._base.telemetry import sentry
-from microos._kernel.admission.credentials import FILE, OpenKeyStore
 from microos._kernel.execution.portal.front_ends import (
     AdapterFactory,
     same_loop_adapter,
 )
 from microos._kernel.execution.portal.node_thread import check_system
-from microos._kernel.storage.system import SystemDisk, borrow_directory, claim_directory
+from microos._kernel.storage.system import SystemDisk, claim_directory
+from microos._kernel.storage.unsupported import reject_join_token_directory
 from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._node.startup.destination import Destination, find_cluster
 from microos._node.startup.host import NodePlan, make_observer, run_on_this_machine
 from microos._node.startup.interrupts import protect_from_interrupts
 from microos._node.startup.isolation import without_application
-from microos.errors import (
-    SettingsError,
-)
 from microos.service._service import Service, has_process_tasks
 from microos.settings import Settings
 from microos.settings._settings import (
     client_settings,
     is_networked,
-    uses_tokens,
     with_lan_preset,
 )
 from microos.trace._instrumentation import instrument
@@ -136,7 +132,6 @@ def opener(
     may_share: bool = True,
     member_dir: Path | None = None,
     agent_dir: Path | None = None,
-    key_store: OpenKeyStore | None = None,
 ) -> OpenNode:
     """Validate the arguments of `open`, and return a function that opens the node.
 
@@ -144,15 +139,15 @@ def opener(
         may_share: Whether the application's other processes may share the node's directory.
         member_dir: The data directory of the application, if this is one of its task processes.
         agent_dir: See `NodePlan.agent_dir`.
-        key_store: Holds the credential of an untrusted client that has no data directory.
     """
     _require_services(services)
 
     is_daemon = not may_share  # Only a daemon keeps its directory to itself.
     configured, was_networked = _choose_settings(settings, seeds, client=client)
+    if configured.data_dir is not None:
+        reject_join_token_directory(configured.data_dir)
     destination = find_cluster(configured, has_services=bool(services), is_daemon=is_daemon)
     chosen = destination.settings
-    key_store_in_data_dir = _client_key_store(chosen)
 
     check_system()
     # A daemon may have read the application's settings, but has none of its code to instrument.
@@ -171,7 +166,6 @@ def opener(
         wants_runner=is_disposable and has_process_tasks(services, chosen.task),
         join_timeout=CONNECT_TIMEOUT,
         must_connect=destination.nodes is not None,
-        key_store=key_store_in_data_dir or key_store,
         credential_dir=member_dir or chosen.data_dir,
         agent_dir=agent_dir,
     )
@@ -219,8 +213,7 @@ async def _open(  # det: closed by its own `async with`
         if settings.data_dir is not None:
             claim_directory(settings.data_dir)
 
-        # With join tokens, a member has no trusted clients, so it can't share its directory.
-        if may_share and not settings.client and not uses_tokens(settings):
+        if may_share and not settings.client:
             from microos._node.startup.shared_directory import enter_shared_directory
 
             plan = await enter_shared_directory(stack, plan, server) or plan
@@ -291,20 +284,3 @@ def _choose_settings(
     if seeds:
         chosen = chosen.replace(node="")  # An argument takes precedence over MICROOS_NODE.
     return without_application(chosen, keep=arguments), was_networked
-
-
-def _client_key_store(settings: Settings) -> OpenKeyStore | None:
-    """Return where an untrusted client keeps its credential, if it has a data directory."""
-    if not settings.client or settings.data_dir is None:
-        return None
-    directory = settings.data_dir / "client"
-    if settings.join_token is not None:
-        return partial(borrow_directory, directory)
-    if (directory / FILE).exists():
-        raise SettingsError(
-            [
-                f"join_token: must be set, because {settings.data_dir} holds the credential of a "
-                "client that joined with a token; keep using that token even after it is spent"
-            ]
-        )
-    return None

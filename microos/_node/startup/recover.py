@@ -20,6 +20,7 @@ from microos._kernel.runtime import Runtime, system
 from microos._kernel.storage.disk import Disk
 from microos._kernel.storage.files import CorruptionError, DirectoryIdentity, load_identity
 from microos._kernel.storage.system import SystemDisk
+from microos._kernel.storage.unsupported import reject_join_token_directory
 from microos._node.internals import features_of
 from microos._node.node import Node
 from microos.errors import StorageError
@@ -36,8 +37,9 @@ async def recover(directory: Path, *, confirmed: bool) -> RecoveryReport:
         confirmed: If false, this is a dry run that only reports what would happen.
 
     Raises:
-        StorageError: If the directory is in use or contains no state.
+        StorageError: If the directory is in use, is unsupported or contains no state.
     """
+    reject_join_token_directory(directory)
     disk = await SystemDisk.acquire(directory)
     try:
         runtime = system(SystemClock(), disk, lambda source, event: None)

@@ -25,7 +25,6 @@ from msgspec.structs import astuple
 from microos._base.app_server import AppServer
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import log_event
-from microos._kernel.admission.credentials import OpenKeyStore
 from microos._kernel.workers.pacing import ReadPacer
 from microos._kernel.workers.registry import WorkerRegistration
 from microos._kernel.workers.sharing import RETRY_DELAY, START_BACKOFF
@@ -58,7 +57,6 @@ class RunnerSetup:
     is_temporary: bool
     starter: WorkerRegistration
     start_agent: Callable[[], Awaitable[None]] | None
-    key_store: OpenKeyStore | None
     console: ConsoleSetup | None
     """How to print logs unless the application sets that up, or None if the worker prints none."""
     uses_sentry: bool
@@ -185,7 +183,6 @@ class RunnerUser:
             is_temporary=self._plan.settings.data_dir is None,
             starter=self._registry.own,
             start_agent=self._plan.start_agent,
-            key_store=self._plan.key_store,
             console=console_setup() if logging.root.handlers else None,
             uses_sentry=sentry.is_active(),
         )

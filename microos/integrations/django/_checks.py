@@ -76,7 +76,7 @@ def check_storage(**options: Any) -> list[checks.CheckMessage]:
         settings = _project.project_options().settings
     except SettingsError:
         return []  # `check_settings` reports it.
-    if settings.data_dir or settings.seeds or settings.node or settings.join_token:
+    if settings.data_dir or settings.seeds or settings.node:
         return []
     problem = "there is no data directory, so a restart loses the queued tasks and the sessions"
     hint = 'Set MICROOS = {"DATA_DIR": BASE_DIR / "data"}, or the variable MICROOS_DATA_DIR.'

@@ -152,9 +152,8 @@ class ProjectNode(_LazyNode):  # type: ignore[misc]
         With only a data directory, `find_cluster` makes the process a client of the server in it.
         While the server is stopped, as during `migrate`, the process opens the directory itself.
         """
-        has_remote_cluster = bool(settings.seeds) or settings.join_token is not None
         must_search = bool(self._command) and settings.data_dir is None
-        if has_remote_cluster or must_search:
+        if settings.seeds or must_search:
             return settings.replace(client=True)
         return settings
 

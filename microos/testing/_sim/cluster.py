@@ -31,7 +31,6 @@ from microos.log._recent import LogLine
 from microos.ring.ring import seed_of, slot_of
 from microos.service._service import Service
 from microos.settings import Settings
-from microos.settings._settings import uses_tokens
 from microos.testing._accounts import AccountAccess
 from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.loop import simulate
@@ -221,7 +220,7 @@ class Cluster(AccountAccess):
         self._zones = zones
 
         # The rules decide the fate of each packet, and the hub connects the machines' sockets.
-        encrypted = self.settings.secret is not None or uses_tokens(self.settings)
+        encrypted = self.settings.secret is not None
         if fault_profile is None:
             fault_profile = FaultProfile(rare=False)  # No occasional spikes in latency.
         self._rules = ObservableNetwork(self._sim, fault_profile, encrypted=encrypted)
@@ -562,8 +561,8 @@ class Cluster(AccountAccess):
             changes: Settings to override on this machine. The overrides persist across restarts.
 
         Raises:
-            MicroosError: What `microos.open` would raise, such as `UnauthorizedError` for a spent
-                join token. The machine can then be started again.
+            MicroosError: What `microos.open` would raise, such as `StorageError` for another
+                cluster's data directory. The machine can then be started again.
         """
         machine = self._machines[number]
         self.start(number, **changes)

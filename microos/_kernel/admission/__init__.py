@@ -1,1 +1,0 @@
-"""Admits machines that present a join token, and revokes them."""
