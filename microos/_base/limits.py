@@ -466,12 +466,6 @@ TASK_PRIORITY_MAX = 100
 TASK_DEPENDENCIES_MAX = 10_000
 TASK_ID_SEARCH_MAX = 65_536
 """The maximum of a task's bare IDs from other services, multiplied by the services to search."""
-CLIENT_TASK_NAMES_MAX = 1024
-"""The number of functions that an untrusted machine may declare or have tasks of."""
-CLIENT_DECLARATIONS_MAX = 16_384
-"""The number of functions that an untrusted machine's workers declare, summed over the workers."""
-CLIENT_ATTEMPTS_MAX = 4096
-"""The number of tasks that an untrusted machine runs at once. One entry may take them all back."""
 TASK_STEPS_MAX = 1000
 TASK_COMPENSATIONS_MAX = 100
 """What one task may store. Together, their results and arguments may take `TASK_VALUE_MAX`."""

@@ -13,8 +13,8 @@ The file uses the checksummed snapshot format (`_kernel/storage/snapshot.py`). I
 `BackupHeader`, followed by the state machines' chunks and then any `EventFile`s.
 
 Whoever writes a backup chooses the accounts of the cluster that restores it, so a cluster with a
-secret only accepts a file that one of its unexposed secrets authenticates, unless the operator
-overrides that check.
+secret only accepts a file that one of its secrets authenticates, unless the operator overrides that
+check.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from microos._base.codec import Decoder, encode
 from microos._base.security.keyring import DecryptionError, Keyring
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.kernel import Kernel
-from microos._kernel.storage.files import FORMAT, READABLE_FORMATS, without_advice
+from microos._kernel.storage.files import FORMAT, require_readable_format, without_advice
 from microos._kernel.storage.snapshot import MAGIC, decode_snapshot, encode_snapshot
 from microos.auth import _state_machine as accounts
 from microos.auth._rejections import RejectionAuditor
@@ -71,7 +71,6 @@ _OVERRIDE = (
 )
 _PROBLEMS = {
     "plain": f"the file is not encrypted, so anyone could have written it; {_OVERRIDE}",
-    "exposed": f"the file is encrypted with a secret that a revoked machine knows; {_OVERRIDE}",
     "forged": "the file is corrupt, has been tampered with, or belongs to a cluster with another "
     "label; use a different backup, or start the nodes with the original label",
     "unknown_key": "the file is corrupt or was encrypted with a different secret; start the nodes "
@@ -89,8 +88,8 @@ class BackupHeader(msgspec.Struct, frozen=True, array_like=True):
     """The cluster epoch in which the backup was taken."""
     state: Annotated[int, msgspec.Meta(ge=0)]
     """The number of state machine chunks. The remaining chunks are event files."""
-    format: int = 2
-    """The format version, which backups share with data directories. 0.3.0 didn't record it."""
+    format: int = 0
+    """The format version, which backups share with data directories. It is 0 if unknown."""
 
 
 class EventFile(msgspec.Struct, frozen=True, array_like=True):
@@ -246,16 +245,15 @@ def _decode_backup(
         raise DecryptionError(_PROBLEMS["encrypted"])
     else:
         try:
-            data = keyring.decrypt_value(data, _CONTEXT, allow_exposed=allow_unauthenticated)
+            data = keyring.decrypt_value(data, _CONTEXT)
         except DecryptionError as error:
             raise DecryptionError(_PROBLEMS[error.reason]) from error
     mark, (first, *chunks) = decode_snapshot(data, "the backup")
     header = _decode_header(first)
-    if header.format not in READABLE_FORMATS:
-        raise StorageError(
-            f"the file uses format version {header.format}, but this release of microos only "
-            f"supports versions {READABLE_FORMATS[0]} to {FORMAT}; restore it with the release "
-            "that created it",
-            reason="foreign",
-        )
+    require_readable_format(
+        header.format,
+        "the file",
+        remedy="restore it with the release that created it, upgrade that cluster one minor "
+        "version at a time, and take a new backup",
+    )
     return mark, header, tuple(chunks)

@@ -17,7 +17,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, ExitStack, suppress
 from functools import partial
 from importlib import import_module
 from multiprocessing import spawn
@@ -34,7 +34,6 @@ from microos._base.telemetry.log_record import describe_error, safe_excerpt
 from microos._base.test_runs import join_test_run
 from microos._base.types import Address, BootId
 from microos._endpoints.remote import DECLARATION
-from microos._kernel.admission.credentials import FILE, OpenKeyStore
 from microos._kernel.execution.current_node import (
     hosting_node,
     lazy_nodes,
@@ -49,9 +48,6 @@ from microos._kernel.execution.portal.front_ends import (
 from microos._kernel.execution.portal.node_thread import NodeThread
 from microos._kernel.execution.portal.threads import ThreadBlock
 from microos._kernel.kernel import Kernel
-from microos._kernel.storage.disk import Disk
-from microos._kernel.storage.files import write_small
-from microos._kernel.storage.memory import MemoryDisk
 from microos._kernel.workers.pacing import ReadPacer
 from microos._kernel.workers.registry import Registrations, WorkerRegistration
 from microos._kernel.workers.siblings import live_processes
@@ -279,16 +275,7 @@ class ChildNodes:
             client=True,
             member_dir=setup.credential_dir,
             agent_dir=setup.agent_dir,
-            key_store=self.key_store(),
         )
-
-    def key_store(self) -> OpenKeyStore | None:
-        """Return a disk in memory with the credential that an untrusted parent has shared."""
-        if self._setup.credential is None:
-            return None
-        disk: Disk = MemoryDisk().attach()
-        trio.run(write_small, disk, FILE, self._setup.credential)
-        return lambda: nullcontext(disk)
 
     def empty_services(self) -> list[Service]:
         """Return services that have the application's names, but none of its tasks or hooks."""

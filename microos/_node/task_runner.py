@@ -85,7 +85,6 @@ def main(setup: RunnerSetup, on_started: Callable[[], object]) -> NoReturn:
             services=nodes.empty_services(),
             role=f"{setup.child.application.services[0].name}-tasks",
             join_timeout=0.0,
-            key_store=setup.key_store or nodes.key_store(),
             credential_dir=setup.child.credential_dir,
             registry=_registry(setup),
             start_agent=setup.start_agent,

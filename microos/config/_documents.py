@@ -218,7 +218,7 @@ class ClusterDocuments:
             deadline: When an untrusted client stops waiting for a member to encrypt it.
         """
         name, *fields = parse_path(path)
-        # 0.4.0 accepted a colon in a name, so such a document can still be deleted.
+        # A document that exists can be deleted, whatever its name.
         if data is not None or self.state_machine.get(namespace, name) is None:
             reject_namespace_prefix(path)
         if data is not None:
@@ -251,7 +251,6 @@ class ClusterDocuments:
                 author=author,
                 hlc=hlc,
                 reason=reason,
-                limits_values=True,
             )
         return PatchDocument(
             namespace,
@@ -262,7 +261,6 @@ class ClusterDocuments:
             author=author,
             hlc=hlc,
             reason=reason,
-            limits_values=True,
         )
 
     def earlier_value(self, path: str, version: int, namespace: str) -> bytes | None:

@@ -25,8 +25,6 @@ class PutDocument(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The author's hybrid logical clock timestamp, which is used only for display."""
     reason: str = ""
     """The author's comment, for display only."""
-    limits_values: bool = False
-    """Whether `DOCUMENT_VALUES_MAX` applies. The entries of 0.4.0 must replay without it."""
 
 
 class PatchDocument(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -40,7 +38,6 @@ class PatchDocument(msgspec.Struct, frozen=True, array_like=True, tag=2):
     author: str = ""
     hlc: int = 0
     reason: str = ""
-    limits_values: bool = False
 
 
 class DeleteDocument(msgspec.Struct, frozen=True, array_like=True, tag=3):

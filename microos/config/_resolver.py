@@ -109,7 +109,7 @@ class ConfigResolver:
         return self._selected if namespace is None else (namespace,)
 
     def reject_unknown_prefix(self, path: str, namespaces: Namespaces) -> None:
-        """Reject `staging:orders`, unless 0.4.0 or a local source has a document of that name."""
+        """Reject `staging:orders`, unless the cluster or a local source has such a document."""
         name = document_name(path)
         for namespace in namespaces:
             if any(self._state_machine.version_of(namespace, name + s) for s in self._suffixes):

@@ -423,7 +423,7 @@ def _check_size(name: str, document: bytes) -> None:
 
 
 def _check_values(name: str, document: bytes, current: StoredDocument | None) -> None:
-    """Reject too many values. A larger document from 0.4.0 may change, but not gain any."""
+    """Reject too many values. A document that already has more may change, but not gain any."""
     if len(document) <= limits.DOCUMENT_VALUES_MAX:
         return  # Each value takes at least one byte.
     count = _count_values(document)
@@ -477,8 +477,7 @@ def _document_after(command: ConfigCommand, current: StoredDocument | None) -> b
         case PatchDocument():
             value = decode_plain(command.value)
             document = _set_field(current, (command.name, *command.path), value)
-    if command.limits_values:
-        _check_values(command.name, document, current)
+    _check_values(command.name, document, current)
     return document
 
 

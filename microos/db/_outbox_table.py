@@ -16,7 +16,6 @@ import trio
 from microos._base import limits
 from microos._base.callbacks import in_context
 from microos._base.hashing import xxh3
-from microos._base.telemetry.log_record import log_event
 from microos._kernel.engines import STARTUP_RETRY_DELAY, STARTUP_TIMEOUT
 from microos._kernel.execution.portal.activity import activity_context
 from microos._kernel.kernel import Kernel
@@ -103,7 +102,6 @@ class ApplicationOutbox:
         self._clock = kernel.runtime.clock
         self._table = table
         self.table_name = table.fullname
-        self._has_checked_indexes = False
 
         # One connection for the relay, and one for the engine monitor. The database belongs to the
         # application, so we don't change its journal mode.
@@ -186,13 +184,7 @@ class ApplicationOutbox:
 
     async def due_bands(self, now: float) -> list[int]:
         """See `TaskOutbox`."""
-        bands = await self._run(partial(self._select_bands, now))
-        if bands and not self._has_checked_indexes:
-            self._has_checked_indexes = True
-            if not await self._run(self._has_task_index):
-                observe = self._kernel.runtime.observe
-                log_event(observe, "warning", "db.outbox_not_indexed", table=self.table_name)
-        return bands
+        return await self._run(partial(self._select_bands, now))
 
     async def due_tasks(self, band: int, now: float, count: int, size: int) -> list[OutboxRow]:
         """See `TaskOutbox`."""
@@ -223,11 +215,6 @@ class ApplicationOutbox:
         with self._connections.connect() as connection:
             rows = connection.execute(query.limit(limit)).all()
         return [OutboxRow(id, str(topic), record, position) for id, topic, record, position in rows]
-
-    def _has_task_index(self) -> bool:
-        with self._connections.connect() as connection:
-            indexes = sa.inspect(connection).get_indexes(self._table.name, self._table.schema)
-        return any(index["column_names"] == ["topic", "position"] for index in indexes)
 
     def _task_query(self, *selected: Any) -> Any:
         columns = self._table.c

@@ -7,9 +7,9 @@ A backlog stays in the database: a function only gets a page while few of its ta
 (`TaskStore.room_for`), and only gets rows that are due. The queue keeps each row's ID as a
 receipt, so a row that is relayed twice has no further effect, whatever has become of its task.
 
-Tasks share the columns of events, so that a table from 0.4.0 can hold them. Their `topic` is
-negative, and is the sum of their function's *band* and the second in which they are due. A
-function's due rows are therefore one range of an index.
+Tasks share the columns of events. Their `topic` is negative, and is the sum of their function's
+*band* and the second in which they are due. A function's due rows are therefore one range of an
+index.
 """
 
 from __future__ import annotations

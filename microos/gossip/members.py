@@ -184,7 +184,7 @@ class SavedMember(msgspec.Struct, frozen=True, array_like=True):
     address: Address
     state: MemberState
     may_vote: bool = True
-    """False for a client or an observer. 0.4.0 didn't record this."""
+    """False for a client or an observer."""
 
 
 class MemberFile(msgspec.Struct, frozen=True, array_like=True):

@@ -34,7 +34,6 @@ from microos._base.values import UNTYPED, Codec, codec_of
 from microos._base.values.secrets import MASK, add_marker, mask, split_marker
 from microos.errors import (
     MicroosError,
-    _add_attributes,
     _causes,
     _is_public,
     _name_of,
@@ -397,8 +396,6 @@ def _set_attributes(error: MicroosError) -> None:
                     "is not serializable, or has a different type on the remote node",
                 )
     error.facts.update(other_facts)
-    if sent.shown is None:  # In 0.4.0, keywords didn't become attributes.
-        _add_attributes(error, {str(name): value for name, value in other_facts.items()})
 
 
 def _would_lose_message(error: MicroosError, args: tuple[Any, ...]) -> bool:

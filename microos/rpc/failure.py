@@ -139,9 +139,7 @@ def _unpack(packed: FailureFrame | ErrorCause) -> MicroosError:
     if packed.retry_after >= 0.0:
         error.facts[RETRY_AFTER] = packed.retry_after
     if packed.subclass is not None and packed.subclass.names:
-        # The tasks that failed under 0.4.0 have `module:qualname` instead of the name.
-        names = [name.rpartition(":")[2].rpartition(".")[2] for name in packed.subclass.names]
-        vars(error)[RECEIVED] = replace(packed.subclass, names=names)
+        vars(error)[RECEIVED] = packed.subclass
     return error
 
 
@@ -151,7 +149,7 @@ def _subclass_of(error: MicroosError, room: int) -> ErrorSubclass | None:
     if subclass is None:
         return None
     fields = dict.fromkeys(subclass.fields, b"")
-    room -= len(encode(replace(subclass, fields=fields, shown=None)))
+    room -= len(encode(replace(subclass, fields=fields, shown={})))
     # Add the smallest values first, so that one huge value doesn't displace all the others.
     for name, value in sorted(subclass.fields.items(), key=lambda field: len(field[1])):
         if len(value) + 3 <= room:  # Allow 3 bytes for a larger MessagePack length prefix.
@@ -159,10 +157,8 @@ def _subclass_of(error: MicroosError, room: int) -> ErrorSubclass | None:
             room -= len(value) + 3
     if room < 0:
         return None
-    if subclass.shown is None:
-        return replace(subclass, fields=fields)
     shown = {}
-    for name, text in sorted(subclass.shown.items(), key=lambda field: len(field[1])):
+    for name, text in sorted((subclass.shown or {}).items(), key=lambda field: len(field[1])):
         room -= len(encode({name: text}))
         if room >= 0:
             shown[name] = text

@@ -12,8 +12,7 @@ _Backend = Annotated[
     str,
     SECRET,
     Meta(
-        # Redis URLs get past this pattern, so that `validate_event` can explain what to use.
-        pattern="^((redis|valkey|kafka)s?://.+)?$",
+        pattern="^(kafkas?://.+)?$",
         description="that starts with kafka:// or kafkas://",
     ),
 ]
@@ -47,15 +46,6 @@ def validate_event(event: EventSettings) -> Iterator[str]:
     # These are imported late, so that the command line starts quickly when they aren't needed.
     from microos._base.extras import missing_extra
     from microos._base.kafka_url import parse_url
-
-    # The only other URLs that the field's pattern lets through are those of Redis and Valkey.
-    if not url.startswith("kafka"):
-        yield (
-            "event.backend: events can't be stored in Redis or Valkey; use Kafka, as in "
-            "kafka://HOST:PORT, or remove the setting to store them in the cluster. Events that "
-            "are still in Redis aren't moved, so let the previous release handle them first"
-        )
-        return
 
     try:
         parse_url(url)

@@ -14,11 +14,9 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder
-from microos._base.security.access import current_client
 from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos.task._record import Number, TaskOrigin, id_of
 from microos.task._store import POLL_WAIT, TaskStore
-from microos.task._worker_table import WorkerRecord
 
 RESPONSE_BYTES = 4 * limits.MIB
 """The size of the tasks after which a response leaves further ones to the next poll."""
@@ -86,7 +84,6 @@ class AssignmentFeed:
             self._respond,
             tolerates_lag=self._has_reached,
             wait=POLL_WAIT,
-            authorize=self._authorize,
         )
 
     async def poll(self, request: PollAssignments) -> WorkerNews:
@@ -97,16 +94,6 @@ class AssignmentFeed:
             self._session = request.session
             self._polls.forget_failures()
         return await self._polls.query(request, inf)
-
-    def _polling_worker(self, request: PollAssignments) -> WorkerRecord | None:
-        """Return the worker that has sent a poll, or None if its session isn't registered."""
-        workers_by_session = self._state_machine.workers.state.workers
-        return workers_by_session.get(request.session)
-
-    def _authorize(self, request: PollAssignments) -> None:
-        worker = self._polling_worker(request)
-        if worker is not None and worker.registration.node_id != current_client():
-            self._store.kernel.access.reject("task worker", "it belongs to another node")
 
     def _has_reached(self, request: PollAssignments) -> bool:
         # A worker that sends no position has registered or paused since its last response, and only
@@ -126,7 +113,7 @@ class AssignmentFeed:
 
     def _collect(self, request: PollAssignments) -> WorkerNews:
         """Return the worker's attempts that it hasn't accepted, and those that it has to stop."""
-        worker = self._polling_worker(request)
+        worker = self._state_machine.workers.state.workers.get(request.session)
         if worker is None:
             return WorkerNews(is_registered=False)
 

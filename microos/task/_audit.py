@@ -9,7 +9,6 @@ from typing import Annotated
 import msgspec
 
 from microos._base import limits
-from microos._base.security.access import ADMIN_READ, Authorizer, actor
 from microos._base.security.audit import AuditRecord, AuditSnapshot, AuditTrail
 from microos._base.types import SessionId, pack_position
 from microos._kernel.kernel import Kernel
@@ -19,9 +18,6 @@ from microos.task._commands import TaskAction
 from microos.task._record import TaskName, UnixTime
 
 NUMBER = 14
-
-CLIENT_RECORDS = 100
-"""The number of records that an untrusted client receives."""
 
 _Text = Annotated[str, msgspec.Meta(max_length=2 * limits.TASK_ID_LENGTH)]
 
@@ -72,20 +68,6 @@ class TaskAuditStateMachine(TypedStateMachine[AuditTaskAction, TaskActionAudited
         )
         self.audit.append(record)
         return TaskActionAudited()
-
-    def authorize(self, command: AuditTaskAction, access: Authorizer) -> None:
-        resource = f"task {command.name!r}"
-        access.require_scope(f"task.{command.action}", "microos:task:write")
-        access.require("task.write", command.name)
-        access.require_own_name(resource, command.node)
-        client = actor.get()
-        assert client is not None
-        if command.actor not in (access.actor(), client.source):
-            access.reject(resource, "its audit record names another author")
-
-    def projection(self, access: Authorizer) -> AuditSnapshot:
-        may_audit = access.has_scope("audit", ADMIN_READ)
-        return self.audit.tail(CLIENT_RECORDS if may_audit else 0)
 
     def check(self) -> None:
         self.audit.check()

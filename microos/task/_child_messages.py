@@ -83,8 +83,6 @@ class ChildApplication:
 class ChildSetup:
     application: ChildApplication
     settings: Settings
-    credential: bytes | None
-    """The key file of an untrusted parent, whose machine identity the child shares."""
     credential_dir: Path | None
     agent_dir: Path | None
     """The directory in which to look for the agent, if the parent is a client of one."""

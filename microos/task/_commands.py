@@ -89,7 +89,7 @@ class FunctionSpec(msgspec.Struct, frozen=True, array_like=True):
     global_concurrency: _Count | None = None
     rate: _Rate | None = None
     fingerprint: Annotated[str, msgspec.Meta(max_length=16)] = ""
-    """A hash of the function's signature. It is empty only in the log entries of 0.4.0."""
+    """A hash of the function's signature."""
     standing: Standing = Standing()
     takes_secrets: bool = False
 
@@ -99,7 +99,8 @@ class RegisterWorker(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
     generation: Number
     """Increases with each registration, so that a delayed command can't undo a later one."""
-    node_id: _Label
+    reserved: _Label
+    """Unused. It keeps the later fields at their positions in stored data."""
     node_name: _Label
     functions: Annotated[
         tuple[FunctionSpec, ...], msgspec.Meta(max_length=limits.ENDPOINTS_PER_SERVICE)
@@ -130,7 +131,6 @@ class AttemptOutcome(msgspec.Struct, frozen=True, array_like=True):
     | `rejected` | it raised a `RejectedError` | fails |
     | `unfit` | the arguments don't fit its signature | waits a while for another worker |
     | `undeclared` | the worker lacks the Django task | waits for another worker |
-    | `mismatched` | what 0.4.0 reported instead of `unfit` | fails, and is kept |
     | `crashed` | its process died | is retried within `max_crashes` |
     | `interrupted` | its worker stopped it | is retried within `max_interruptions` |
     | `unstarted` | it was never called | is queued again, at no cost |
@@ -141,7 +141,6 @@ class AttemptOutcome(msgspec.Struct, frozen=True, array_like=True):
         "succeeded",
         "failed",
         "rejected",
-        "mismatched",
         "crashed",
         "interrupted",
         "unstarted",
@@ -222,8 +221,6 @@ class TaskBatch(msgspec.Struct, frozen=True, array_like=True, tag=1):
     ]
     time: UnixTime
     """The sender's clock. It dates what the batch causes, but never makes anything due."""
-    machine: str | None = None
-    """The sender's machine if it is untrusted, and otherwise empty. None in 0.4.0's entries."""
 
 
 # What the leader decides.
@@ -260,7 +257,6 @@ Verdict = Literal[
     "ignored",
     "conflict",
     "full",
-    "machine_full",
     "unknown_dependency",
     "cycle",
     "overlapped",
@@ -275,9 +271,6 @@ Verdict = Literal[
 ACCEPTED: tuple[Verdict, ...] = ("done", "ignored")
 """The verdicts for a task that has been enqueued, now or earlier."""
 
-NO_ROOM: tuple[Verdict, ...] = ("full", "machine_full")
-"""The verdicts for exceeding a limit of the cluster, and one of the sender's untrusted machine."""
-
 
 class TaskVerdicts(msgspec.Struct, frozen=True, array_like=True, tag=1):
     verdicts: tuple[Verdict, ...] = ()
@@ -286,4 +279,4 @@ class TaskVerdicts(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
     @property
     def lacks_room(self) -> bool:
-        return any(verdict in NO_ROOM for verdict in self.verdicts)
+        return "full" in self.verdicts

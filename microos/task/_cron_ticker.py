@@ -29,14 +29,13 @@ from microos._endpoints.endpoint import Endpoint
 from microos.errors import LimitError, UnavailableError, UncertainError
 from microos.sync._leader_task import BoundLeaderTask, LeaderTask
 from microos.sync._lock import Lease
-from microos.task._commands import NO_ROOM, Verdict
+from microos.task._commands import Verdict
 from microos.task._cron import CronExpression, CronSchedule
 from microos.task._function import takes_tick
 from microos.task._inspector import TaskInspector
 from microos.task._record import TIME_MAX, service_of
 from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleRecord, ScheduleSpec
 from microos.task._state_machine import TaskStateMachine
-from microos.task._submission import charged_machine
 
 TIMEOUT = 5.0
 POLL_INTERVAL = 0.05
@@ -165,17 +164,16 @@ class _Ticker:
             # Without a further tick, `next_tick` returns infinity, which a command can't carry.
             next_tick=min(self._expression.next_tick(now), TIME_MAX - 1),
             missed=missed,
-            machine=charged_machine(self._kernel),
         )
         if tick is None:
             verdict = await self._commit(command)
         else:
             verdict = await self._enqueue(command, tick)
 
-        if verdict in NO_ROOM:
+        if verdict == "full":
             raise LimitError(
                 f"cannot run the schedule of {self._name}: its share of `task.quota` is used up, "
-                f"the service or this machine already has {limits.SERVICE_SCHEDULES_MAX} "
+                f"the service already has {limits.SERVICE_SCHEDULES_MAX} "
                 f"schedules, or the cluster has {limits.SCHEDULES_MAX}"
             )
         # A command is ignored if another one moved the cursor first. It has then skipped no ticks.

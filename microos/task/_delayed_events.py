@@ -25,7 +25,7 @@ from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError, OverloadedError, RejectedError, UncertainError
 from microos.event._record import EventRecord, decode_record
 from microos.event._writer import EventWriter
-from microos.task._commands import NO_ROOM, DelayEvent, SettleDelayedEvents
+from microos.task._commands import DelayEvent, SettleDelayedEvents
 from microos.task._record import TaskRecord
 from microos.task._state_machine import TaskStateMachine
 from microos.task._store import TaskStore
@@ -78,7 +78,7 @@ class DelayedEvents:
                 result = await self._store.submit(batch, timeout)
                 if result.lacks_room:
                     # The state machine stores no event after the first one that doesn't fit.
-                    stored += sum(verdict not in NO_ROOM for verdict in result.verdicts)
+                    stored += sum(verdict != "full" for verdict in result.verdicts)
                     raise quota_error(f"cannot delay an event on {topic!r}", result)
             except MicroosError as error:
                 if not stored:

@@ -46,7 +46,6 @@ from microos.rpc.failure import frame_to_error, shown_fields
 from microos.rpc.messages import FailureFrame
 from microos.task._commands import ChangeTask, RescheduleTask, TaskAction
 from microos.task._current import running_attempt
-from microos.task._progress import UNDECODABLE
 from microos.task._record import (
     FINISHED,
     TaskAttempt,
@@ -448,13 +447,13 @@ def _masked(value: Any, digests: SecretDigests) -> Any:
 
 
 def _untyped(data: bytes, *, is_json: bool = False) -> Any:
-    """Decode a stored value for display. Any client can have sent it, so it may be malformed."""
+    """Decode a stored value for display. A malformed one must not hide the other details."""
     try:
         if is_json:
             return msgspec.json.decode(data)
         return UNTYPED.decode(data) if data else None
     except (RemoteProtocolError, ValueError, RecursionError):
-        return UNDECODABLE
+        return "(cannot be decoded)"
 
 
 def _arguments_by_name(data: bytes) -> dict[str | int, Any]:

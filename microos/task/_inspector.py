@@ -39,7 +39,6 @@ from microos.task._record import (
     task_key,
 )
 from microos.task._schedules import ScheduleRecord
-from microos.task._state_machine import require_runs
 from microos.task._store import TaskStore
 from microos.task._summary import ScheduleStatus, TaskCounts
 from microos.task._table import keys_until
@@ -163,8 +162,6 @@ class TaskInspector:
             _decode_question,
             _decode_reading,
             self._respond,
-            authorize=self._authorize,
-            redact=self._redact,
         )
         if not kernel.settings.client:
             kernel.telemetry.add_cluster_metrics("tasks", self._collect_metrics)
@@ -179,7 +176,7 @@ class TaskInspector:
     async def is_known(self, name: str, timeout: float) -> bool:
         """Return whether a worker declares a function, or any of its tasks are stored."""
         request = FindFunction(name)
-        self._authorize(request)
+        self.kernel.access.require("task.write", name)
         if self._knows(name):  # Only a denial needs the latest state.
             return True
         return (await self._queries.query(request, self._clock.now() + timeout)).is_known
@@ -203,17 +200,9 @@ class TaskInspector:
         return frozenset(each.name for each in (await self.summarize(timeout)).counts)
 
     async def read(self, request: ListTasks | SelectTasks, timeout: float) -> TaskReading:
-        self._authorize(request)
+        for name in sorted(request.names):
+            self.kernel.access.require("task.read", name)
         return await self._queries.query(request, self._clock.now() + timeout)
-
-    def _authorize(self, request: TaskQuestion) -> None:
-        if isinstance(request, ListTasks | SelectTasks):
-            for name in sorted(request.names):
-                self.kernel.access.require("task.read", name)
-        elif isinstance(request, FindFunction):
-            self.kernel.access.require("task.write", request.name)
-        elif isinstance(request, ReadSchedule):
-            require_runs(self.kernel.access, request.name)
 
     def _redact(self, reading: TaskReading) -> TaskReading:
         """Remove the functions and topics that the caller may not read from a summary."""

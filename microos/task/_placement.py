@@ -13,9 +13,6 @@ Four rules narrow down the candidates, busy or not, so a task may wait beside a 
 Only the first rule can leave no candidate at all. Everything else is a preference among those that
 are free (`Placement._preference`).
 
-The registrations of 0.4.0 have no fingerprint, and nothing is learned about their workers. Its log
-entries therefore replay to the same assignments, on which its fencing numbers depend.
-
 Models: Envoy's outlier detection, and nginx's smooth weighted round robin.
 """
 

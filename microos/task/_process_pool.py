@@ -31,7 +31,6 @@ from typing import TYPE_CHECKING
 import trio
 
 from microos._base import platform
-from microos._base.codec import encode
 from microos._base.forks import close_in_children
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import BootId, NodeId, PortRange
@@ -162,7 +161,7 @@ class ProcessPool:
     async def _supervise(self, child: _Child) -> None:
         """Run a child until it has exited, and then clean up what it left in the cluster."""
         try:
-            await child.run(self.launcher, await self.child_setup())
+            await child.run(self.launcher, self.child_setup())
         except (OSError, MicroosError) as error:
             child.failure = ChildFailed(str(error), "")
         finally:
@@ -172,7 +171,7 @@ class ProcessPool:
             child.has_exited.set()
             child.wake()
         has_died_in_cluster = child.is_ready and child.status != 0
-        if has_died_in_cluster and self.kernel.local.credentials is None:
+        if has_died_in_cluster:
             # It couldn't say goodbye, and the others would take it for a node that has failed.
             self.kernel.members.forget(NodeId(child.node_id))
         if child.boots:
@@ -190,40 +189,15 @@ class ProcessPool:
             with suppress(OSError):
                 await workers.remove_boots(child.boots)
 
-    async def child_setup(self) -> ChildSetup:
+    def child_setup(self) -> ChildSetup:
         """Return the first message to a new child, which includes its way into the cluster."""
         kernel = self.kernel
-        settings = self._client_settings()
-
-        if kernel.admission is not None:
-            # We are a member of a cluster with join tokens. Only members have the cluster's keys,
-            # so the child joins as an untrusted client. The token has two uses, because the child
-            # opens a second node if the application uses a lazy one while it is being imported.
-            services = [service.name for service in self.application.services]
-            token = await kernel.admission.create_token(
-                services,
-                ttl=START_TIMEOUT,
-                uses=2,
-                timeout=EXIT_TIMEOUT,
-                client_only=True,
-                for_child=True,
-            )
-            settings = settings.replace(join_token=token, secret=None)
-            credential = None
-        elif kernel.registered is not None:
-            # We are an untrusted client of such a cluster, so the child shares our credential.
-            credential = encode(kernel.registered.credentials)
-        else:
-            # Without join tokens, the settings are all that the child needs.
-            credential = None
-
         user = kernel.runtime.user_credential
         workers = kernel.runtime.workers
         has_agent = kernel.readiness.needs_directory_member
         return ChildSetup(
             application=self.application,
-            settings=settings,
-            credential=credential,
+            settings=self._client_settings(),
             credential_dir=None if user is None else user.data_dir,
             agent_dir=workers.directory if workers and has_agent else None,
             log_levels=log_levels(),

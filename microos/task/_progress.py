@@ -8,12 +8,9 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import DECODE_ERRORS
 from microos._base.jsonable import to_jsonable
 from microos._base.values import UNTYPED
 from microos._base.values.secrets import add_marker, mask, split_marker
-
-UNDECODABLE = "(cannot be decoded)"
 
 DEPTH_MAX = 16
 
@@ -40,14 +37,7 @@ def encode_progress(value: Any) -> bytes:
 
 
 def decode_progress(data: bytes) -> Any:
-    """An untrusted worker can store any bytes, which must not break a listing of other tasks."""
-    if not data:
-        return None
-    try:
-        plain = msgspec.json.decode(data)
-    except DECODE_ERRORS:
-        return UNDECODABLE
-    return plain if _can_be_listed(plain) else UNDECODABLE
+    return msgspec.json.decode(data) if data else None
 
 
 def _can_be_listed(plain: Any, depth: int = 0) -> bool:

@@ -419,8 +419,8 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     was_handed_back: bool = False
     """Whether a worker has failed to start a child process for the next attempt."""
     routing: TaskRouting = _NO_ROUTING
-    machine: str = ""
-    """The untrusted machine whose share of the quota the task counts against, if any."""
+    reserved: str = ""
+    """Unused. It keeps the later fields at their positions in stored data."""
 
     # Sagas (`_sagas.py`).
     steps: tuple[StoredStep, ...] = ()
@@ -506,9 +506,9 @@ _SHORT_HEADER = encode([None] * _TAIL_START)[:_ARRAY_HEADER_SIZE]
 
 
 def encode_task(task: TaskRecord) -> bytes:
-    """Encode a record, leaving out the fields that 0.4.0 lacked if all of them are empty.
+    """Encode a record, leaving out the fields from `routing` on if all of them are empty.
 
-    Sizes decide what fits the quota, so replaying a log of 0.4.0 must produce the same ones.
+    Sizes decide what fits the quota, so another encoding would change how stored entries replay.
     """
     # Either result is a copy, which is half the size, because the encoder over-allocates.
     data = memoryview(encode(task))

@@ -12,12 +12,11 @@ first task with that ID. That task's success is final, so any member that knows 
 Every other outcome may have been undone by a `retry` or by a new task with the same ID, and is
 confirmed with a barrier before it is reported.
 
-This module only reports outcomes. Whenever anything else happens, such as a denial or an unknown
+This module only reports outcomes. Whenever anything else happens, such as an error or an unknown
 ID, it wakes the callers without one, and each of them finds out with a lookup of its own.
 """
 
 from contextvars import Context
-from functools import partial
 from itertools import islice
 from math import inf
 from typing import Annotated, NamedTuple
@@ -27,7 +26,6 @@ import trio
 
 from microos._base import limits
 from microos._base.codec import Decoder
-from microos._base.security.access import Actor, actor, on_behalf_of
 from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos.errors import MicroosError
 from microos.task._record import FINISHED, TaskId, TaskName, TaskRecord, task_key
@@ -80,28 +78,19 @@ class _ResultWaiter:
         self.outcome: TaskOutcome | None = None
 
 
-class _PollGroup:
-    """The tasks that this node awaits with one token, because a request can carry only one."""
-
-    def __init__(self, sender: Actor | None) -> None:
-        self.sender = sender
-        self.waiters: dict[_Wanted, _ResultWaiter] = {}
-        self.unpolled: dict[_Wanted, None] = {}
-        self.polls: dict[trio.CancelScope, list[_Wanted]] = {}
-        """The polls in flight, oldest first."""
-        self.is_starting = False
-        """Whether a poll has been spawned, and has yet to take its tasks from `unpolled`."""
-
-
 class TaskResults:
     """Lets this node's callers wait for outcomes, and serves other nodes' polls."""
 
     def __init__(self, store: TaskStore) -> None:
         self._store = store
         self._kernel = store.kernel
-        self._groups: dict[str, _PollGroup] = {}
-        """By access token."""
-        self._polls = MemberQuery(
+        self._waiters: dict[_Wanted, _ResultWaiter] = {}
+        self._unpolled: dict[_Wanted, None] = {}
+        self._polls: dict[trio.CancelScope, list[_Wanted]] = {}
+        """The polls in flight, oldest first."""
+        self._is_starting = False
+        """Whether a poll has been spawned, and has yet to take its tasks from `_unpolled`."""
+        self._queries = MemberQuery(
             store.kernel,
             "microos.task.result",
             Decoder[AwaitTasks](AwaitTasks),
@@ -109,27 +98,18 @@ class TaskResults:
             self._respond,
             tolerates_lag=lambda request: True,
             wait=POLL_WAIT,
-            authorize=self._authorize,
         )
 
     async def wait(self, name: str, id: str, *, is_original: bool) -> TaskOutcome | None:
         """Return a task's outcome once it has finished, or None if the caller must look it up."""
-        # A trusted node authorizes its callers itself, so its requests carry no access token.
-        is_untrusted = self._kernel.local.is_untrusted
-        access_token = self._kernel.access.request_token() if is_untrusted else ""
-        group = self._groups.get(access_token)
-        if group is None:
-            group = _PollGroup(sender=actor.get() if is_untrusted else None)
-            self._groups[access_token] = group
-
         # Callers that wait for the same task share one waiter, and only the first starts a poll.
         wanted = _Wanted(name, id, is_original)
-        waiter = group.waiters.get(wanted)
+        waiter = self._waiters.get(wanted)
         is_first_caller = waiter is None
         if waiter is None:
             waiter = _ResultWaiter()
-            group.waiters[wanted] = waiter
-            self._poll_soon(group, [wanted])
+            self._waiters[wanted] = waiter
+            self._poll_soon([wanted])
 
         waiter.callers += 1
         try:
@@ -138,10 +118,10 @@ class TaskResults:
             # The last caller removes the waiter, unless waking it has done so already. In that
             # case, the entry may by now be a later caller's.
             waiter.callers -= 1
-            if waiter.callers == 0 and group.waiters.get(wanted) is waiter:
-                del group.waiters[wanted]
-            if not group.waiters:
-                self._close_group(access_token, group)
+            if waiter.callers == 0 and self._waiters.get(wanted) is waiter:
+                del self._waiters[wanted]
+            if not self._waiters:
+                self._cancel_polls()
 
         outcome = waiter.outcome
         if outcome is None:
@@ -152,78 +132,80 @@ class TaskResults:
         # task. Only a success is sure to be current, because it can't be retried.
         return None
 
-    def _close_group(self, token: str, group: _PollGroup) -> None:
-        """Forget a group without waiters and cancel its polls, unless another caller has."""
-        if self._groups.get(token) is group:
-            del self._groups[token]
-            for scope in group.polls:
-                scope.cancel()
+    def _cancel_polls(self) -> None:
+        for scope in self._polls:
+            scope.cancel()
 
-    def _poll_soon(self, group: _PollGroup, tasks: list[_Wanted]) -> None:
+    def _poll_soon(self, tasks: list[_Wanted]) -> None:
         """Poll for tasks together with any others that are requested before the poll starts."""
-        group.unpolled.update(dict.fromkeys(tasks))
-        self._start_poll_if_needed(group)
+        self._unpolled.update(dict.fromkeys(tasks))
+        self._start_poll_if_needed()
 
-    def _start_poll_if_needed(self, group: _PollGroup) -> None:
-        if group.is_starting or not group.unpolled:
+    def _start_poll_if_needed(self) -> None:
+        if self._is_starting or not self._unpolled:
             return
-        group.is_starting = True
+        self._is_starting = True
         # A poll serves many callers, so it must not inherit the first one's trace.
-        has_started = Context().run(self._kernel.tasks.spawn, partial(self._poll, group))
+        has_started = Context().run(self._kernel.tasks.spawn, self._poll)
         if not has_started:  # The node has stopped.
-            _wake_all(group, list(group.waiters))
+            self._wake_all(list(self._waiters))
 
-    async def _poll(self, group: _PollGroup) -> None:
+    async def _poll(self) -> None:
         """Poll once, wake the callers whose tasks have ended, and queue the other tasks again."""
-        group.is_starting = False
-        tasks = self._take_unpolled(group)
-        self._start_poll_if_needed(group)  # Any tasks that didn't fit need another poll.
+        self._is_starting = False
+        tasks = self._take_unpolled()
+        self._start_poll_if_needed()  # Any tasks that didn't fit need another poll.
         if not tasks:
             return  # All of their callers have left.
 
-        waiters_at_start = [group.waiters[wanted] for wanted in tasks]
+        waiters_at_start = [self._waiters[wanted] for wanted in tasks]
         outcomes: dict[int, TaskOutcome | None] = {}  # By position in `tasks`.
-        # We are cancelled, and get no outcomes, if all of the group's callers leave, or if a newer
-        # poll takes our tasks over.
-        with trio.CancelScope() as scope, on_behalf_of(group.sender):
-            group.polls[scope] = tasks
+        # We are cancelled, and get no outcomes, if all callers leave, or if a newer poll takes our
+        # tasks over.
+        with trio.CancelScope() as scope:
+            self._polls[scope] = tasks
             try:
-                outcomes = dict(await self._polls.query(AwaitTasks(tasks), inf))
+                outcomes = dict(await self._queries.query(AwaitTasks(tasks), inf))
             except MicroosError:
                 # Each caller finds out what the error means for its own task with a lookup.
-                _wake_all(group, tasks)
+                self._wake_all(tasks)
                 return
             finally:
                 # If our entry is gone, `_take_unpolled` has moved our tasks to a newer poll.
-                is_taken_over = group.polls.pop(scope, None) is None
+                is_taken_over = self._polls.pop(scope, None) is None
 
         for position, wanted in enumerate(tasks):
-            if group.waiters.get(wanted) is not waiters_at_start[position]:
+            if self._waiters.get(wanted) is not waiters_at_start[position]:
                 continue  # Its callers have left, and any new ones have a poll of their own.
             if position in outcomes:
-                _wake(group, wanted, outcomes[position])
+                self._wake(wanted, outcomes[position])
             elif not is_taken_over:
                 # The task is still unfinished, and no other poll covers it.
-                self._poll_soon(group, [wanted])
+                self._poll_soon([wanted])
 
-    def _take_unpolled(self, group: _PollGroup) -> list[_Wanted]:
+    def _take_unpolled(self) -> list[_Wanted]:
         """Return the tasks for a new poll, which absorbs an older one if there are too many."""
-        tasks = list(islice(group.unpolled, TASKS_PER_POLL))
+        tasks = list(islice(self._unpolled, TASKS_PER_POLL))
         for wanted in tasks:
-            del group.unpolled[wanted]
-        if len(group.polls) >= POLLS_MAX:
+            del self._unpolled[wanted]
+        if len(self._polls) >= POLLS_MAX:
             room = TASKS_PER_POLL - len(tasks)
-            oldest = next((each for each in group.polls if len(group.polls[each]) <= room), None)
+            oldest = next((each for each in self._polls if len(self._polls[each]) <= room), None)
             if oldest is not None:
                 oldest.cancel()
-                tasks += group.polls.pop(oldest)
-        return [each for each in dict.fromkeys(tasks) if each in group.waiters]
+                tasks += self._polls.pop(oldest)
+        return [each for each in dict.fromkeys(tasks) if each in self._waiters]
+
+    def _wake(self, wanted: _Wanted, outcome: TaskOutcome | None) -> None:
+        if (waiter := self._waiters.pop(wanted, None)) is not None:
+            waiter.outcome = outcome
+            waiter.is_woken.set()
+
+    def _wake_all(self, tasks: list[_Wanted]) -> None:
+        for wanted in tasks:
+            self._wake(wanted, None)
 
     # Request handlers, which run on nodes with a Raft log replica.
-
-    def _authorize(self, request: AwaitTasks) -> None:
-        for name in dict.fromkeys(wanted.name for wanted in request.tasks):
-            self._kernel.access.require("task.read", name)
 
     async def _respond(self, request: AwaitTasks) -> _Outcomes:
         keys = [task_key(wanted.name, wanted.id) for wanted in request.tasks]
@@ -263,14 +245,3 @@ def _is_final(task: TaskRecord | None, wanted: _Wanted) -> bool:
     if task is None or task.has_own_id:
         return False
     return wanted.is_original and task.state == "succeeded"
-
-
-def _wake(group: _PollGroup, wanted: _Wanted, outcome: TaskOutcome | None) -> None:
-    if (waiter := group.waiters.pop(wanted, None)) is not None:
-        waiter.outcome = outcome
-        waiter.is_woken.set()
-
-
-def _wake_all(group: _PollGroup, tasks: list[_Wanted]) -> None:
-    for wanted in tasks:
-        _wake(group, wanted, None)

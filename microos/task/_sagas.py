@@ -58,14 +58,14 @@ def record_step(tasks: TaskTable, request: RecordStep, now: float) -> Verdict:
     task.steps += (step,)
     task.interruptions = 0  # Recycled workers mustn't fail a task that is making progress.
     key = task_key(request.name, request.id)
-    if tasks.exceeded_share(key, task, RUNNING_SHARE_OF_FREE_SPACE):
+    if tasks.exceeds_share(key, task, RUNNING_SHARE_OF_FREE_SPACE):
         return "full"
     tasks.put(key, task)
     return "done"
 
 
 def add_compensation(
-    tasks: TaskTable, request: AddCompensation, *, now: float, serial: int, machine: str
+    tasks: TaskTable, request: AddCompensation, *, now: float, serial: int
 ) -> Verdict:
     task = fenced_task(tasks, request)
     if task is None:
@@ -88,11 +88,10 @@ def add_compensation(
         serial=serial,
         state="blocked",
         routing=TaskRouting(task.routing.region),
-        machine=machine,
         compensates=CompensatedTask(request.id, request.name),
         next_compensation=task.compensations[-1].key if task.compensations else "",
     )
-    if tasks.exceeded_share(key, compensation, RUNNING_SHARE_OF_FREE_SPACE):
+    if tasks.exceeds_share(key, compensation, RUNNING_SHARE_OF_FREE_SPACE):
         return "full"
     tasks.put(key, compensation)
     stored = StoredCompensation(

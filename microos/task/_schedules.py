@@ -36,10 +36,6 @@ class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True):
     """The ID of the last task that the schedule enqueued."""
     missed: Number = 0
     overlapped: Number = 0
-    machine: str = ""
-    """The untrusted machine that last advanced it, if any."""
-    is_orphan: bool = False
-    """Whether that machine is gone, so that the schedule gives way if another needs its room."""
 
     def has_expired(self, now: float) -> bool:
         return self.next_tick + RETENTION < now
@@ -62,5 +58,3 @@ class AdvanceSchedule(msgspec.Struct, frozen=True, array_like=True, tag=3):
     next_tick: UnixTime
     missed: Annotated[int, msgspec.Meta(ge=0, le=limits.CRON_MISSED_MAX)] = 0
     run: ScheduledRun | None = None
-    machine: str | None = None
-    """See `TaskBatch`."""

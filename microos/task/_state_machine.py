@@ -30,16 +30,13 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import encode_in_parts
-from microos._base.security.access import Authorizer, current_client
-from microos._base.types import SessionId, pack_position, registered_id
-from microos.errors import LimitError, RemoteProtocolError
-from microos.event._log.state_machine import EventStateMachine, PublishEvents
+from microos._base.types import SessionId, pack_position
+from microos.errors import RemoteProtocolError
 from microos.event._record import decode_record
 from microos.raft.entry import CommandStamp
-from microos.raft.state_machine import AdmissionChange, TypedStateMachine
+from microos.raft.state_machine import TypedStateMachine
 from microos.task._commands import (
     ACCEPTED,
-    NO_ROOM,
     AddCompensation,
     AdvanceTasks,
     AttemptOutcome,
@@ -142,8 +139,6 @@ class _TaskSnapshot(msgspec.Struct, frozen=True, array_like=True):
     workers: WorkerTableState = msgspec.field(default_factory=WorkerTableState)
     dependencies: DependenciesState = msgspec.field(default_factory=DependenciesState)
     schedules: dict[str, ScheduleRecord] = {}
-    limits_work: bool = False
-    client_functions: dict[str, dict[str, None]] = {}
 
 
 class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
@@ -169,13 +164,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         self.workers = WorkerTable(state.workers)
         self.dependencies = Dependencies(state.dependencies)
         self.schedules = dict(state.schedules)
-        self._is_past_0_4_0 = state.limits_work
-        """False while the log has only entries of 0.4.0, which must replay without a limit."""
-        self._client_functions = dict(state.client_functions)
-        """The functions that each untrusted machine has named. Some may no longer be in use."""
 
-        self._machine = ""
-        """The untrusted machine that has sent the current command, if any."""
         self._work = 0
         # What the current command has changed.
         self._finished: list[str] = []
@@ -192,25 +181,11 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             workers=self.workers.state,
             dependencies=self.dependencies.state,
             schedules=self.schedules,
-            limits_work=self._is_past_0_4_0,
-            client_functions=self._client_functions,
         )
 
     def snapshot_parts(self) -> Iterable[bytes]:
         # The order of the dicts is part of the state, and the same on every replica.
         return encode_in_parts(self.dump(), "tasks", "records")
-
-    def authorize(self, command: Command, access: Authorizer) -> None:
-        if isinstance(command, AdvanceSchedule):
-            require_runs(access, command.name)
-        elif isinstance(command, TaskBatch) and command.operations:
-            for operation in command.operations:
-                _authorize_operation(operation, access)
-            _check_size(command)
-        else:
-            return super().authorize(command, access)
-        if command.machine != registered_id(current_client()):
-            access.reject("tasks", "the command is attributed to another machine")
 
     # Commands.
 
@@ -219,9 +194,6 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     ) -> TaskVerdicts:
         """Apply one command, and then assign whatever tasks it has made runnable."""
         self._begin(stamp)
-        if isinstance(command, TaskBatch | AdvanceSchedule) and command.machine is not None:
-            self._machine = command.machine
-            self._is_past_0_4_0 = True
 
         # Replicas must not read their own clocks, so the Unix time comes from the commands.
         verdicts: tuple[Verdict, ...] = ()
@@ -262,15 +234,6 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         self.workers.forget_undeclared(self.uptime)
         return (self._conclude(),)
 
-    def on_admission_changed(self, change: AdmissionChange) -> tuple[object, ...]:
-        """Forget the machines that are gone. Their tasks were acknowledged, and so they stay."""
-        for machine in sorted(self._client_functions.keys() - change.admitted):
-            del self._client_functions[machine]
-        for name, schedule in self.schedules.items():
-            if schedule.machine and schedule.machine not in change.admitted:
-                self.schedules[name] = msgspec.structs.replace(schedule, is_orphan=True)
-        return ()
-
     def _begin(self, stamp: CommandStamp) -> None:
         """Bring the serial number and the uptime up to the log entry that is being applied."""
         self._serial = max(self._serial, pack_position(stamp.epoch, stamp.index))
@@ -286,12 +249,11 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             if sessions:
                 self.workers.forget_undeclared(self.uptime)
         self._log_time = stamp.time
-        self._machine = ""
         self._work = 0
 
     @property
     def _has_worked_enough(self) -> bool:
-        return self._is_past_0_4_0 and self._work >= WORK_MAX
+        return self._work >= WORK_MAX
 
     def _conclude(self) -> TasksChanged:
         """Do whatever the command has made possible, and return what has changed."""
@@ -318,7 +280,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 continue
             # `publish_many` reports that a prefix was stored, so a small event must not slip in.
             verdict = rejection or self._delay_event(operation)
-            if verdict in NO_ROOM:
+            if verdict == "full":
                 rejection = verdict
             yield verdict
 
@@ -346,7 +308,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             case RescheduleTask():
                 return self._reschedule(operation)
             case RegisterWorker():
-                return self._register_worker(session, operation)
+                self.workers.register(session, operation, self.uptime)
             case PauseWorker():
                 self._pause_worker(session, operation)
         return "done"
@@ -384,10 +346,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             expires=request.expires,
             after=tuple(dependency_keys),
             routing=TaskRouting(request.region),
-            machine=self._machine,
         )
-        if not self._claim_functions([request.name]):
-            return "machine_full"
         return self._admit(key, task)
 
     def _enqueue_once(self, request: EnqueueTask) -> Verdict:
@@ -412,7 +371,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             self._work += len(self.tasks.functions()) + lookups
             if any(reference.name for reference in missing):
                 return "unknown_dependency"
-            if self._is_past_0_4_0 and lookups > limits.TASK_ID_SEARCH_MAX:
+            if lookups > limits.TASK_ID_SEARCH_MAX:
                 return "too_many_ids"
             for reference in missing:
                 candidates = self.tasks.keys_with_id(reference.id, services)
@@ -421,33 +380,12 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 keys[reference] = candidates[0]
         return [keys[reference] for reference in after]
 
-    def _claim_functions(self, names: list[str]) -> bool:
-        """Count functions against the sender's machine, or return False if it has too many.
-
-        Timers, searches and metrics visit every function, so a client can't invent them freely.
-        """
-        if not self._machine:
-            return True
-        claimed = self._client_functions.setdefault(self._machine, {})
-        new = [name for name in names if name not in claimed]
-        if len(claimed) + len(new) > limits.CLIENT_TASK_NAMES_MAX:
-            self.workers.forget_undeclared(self.uptime)
-            in_use = self.tasks.functions().union(self.workers.state.turns, names)
-            self._work += len(in_use)
-            for name in sorted(claimed.keys() - in_use):
-                del claimed[name]
-        if len(claimed) + len(new) > limits.CLIENT_TASK_NAMES_MAX:
-            return False
-        claimed.update(dict.fromkeys(new))
-        return True
-
     def _admit(self, key: str, task: TaskRecord) -> Verdict:
-        """Store a new, replaced or retried task, if its function and machine have room for it."""
+        """Store a new, replaced or retried task, if its function has room for it."""
         task.serial = self._next_serial()
         has_kept_space = task.compensates is not None
-        if not has_kept_space and (exceeded := self.tasks.exceeded_share(key, task)):
-            # An operator who retries a client's task mustn't be told that their machine is full.
-            return "machine_full" if self._machine and exceeded == "machine" else "full"
+        if not has_kept_space and self.tasks.exceeds_share(key, task):
+            return "full"
         self.dependencies.unblock(key)  # The task that this one replaces may have been blocked.
 
         unmet: list[str] = []
@@ -511,12 +449,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     # Compensations.
 
     def _add_compensation(self, request: AddCompensation) -> Verdict:
-        if not self._claim_functions([request.function]):
-            return "machine_full"
         serial = self._next_serial()
-        return add_compensation(
-            self.tasks, request, now=self._wall_time, serial=serial, machine=self._machine
-        )
+        return add_compensation(self.tasks, request, now=self._wall_time, serial=serial)
 
     def _settle_compensations(self, key: str, task: TaskRecord) -> None:
         """Discard or release the compensations that have waited for a task to finish."""
@@ -595,11 +529,9 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             attempts=task.attempts,
             history=task.history,
             routing=task.routing,
-            machine=self._machine or task.machine,
             steps=task.steps,
             compensates=task.compensates,
-            # 0.4.0's entries must produce records of the same size as before.
-            retried_origin=task.origin if self._is_past_0_4_0 else None,
+            retried_origin=task.origin,
         )
         return self._admit(key, fresh)
 
@@ -700,14 +632,6 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
     # Workers and their attempts.
 
-    def _register_worker(self, session: int, request: RegisterWorker) -> Verdict:
-        if self._machine and not self.workers.has_room_for(request, self._machine, session):
-            return "machine_full"
-        if not self._claim_functions([function.name for function in request.functions]):
-            return "machine_full"
-        self.workers.register(session, request, self._machine, self.uptime)
-        return "done"
-
     def _pause_worker(self, session: int, request: PauseWorker) -> None:
         if not self.workers.pause(session, request.generation):
             return
@@ -731,7 +655,6 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         key = task_key(report.name, report.id)
         attempt = self.workers.attempt(report.fence)
         if attempt is not None:
-            # Only the name in the report has been authorized, so the attempt must belong to it.
             if attempt.key == key and attempt.function.name == report.name:
                 self._end_attempt(report.fence, report.outcome)
             return
@@ -761,10 +684,9 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         key = attempt.key
         task = self.tasks[key]
         task.is_overdue = False
-        # A client may have withdrawn the function while the attempt was running.
+        # The worker may have withdrawn the function while the attempt was running.
         is_declared = session in self.workers.declarations.get(task.name, ())
-        is_legacy = not attempt.function.fingerprint  # 0.4.0's entries must replay as before.
-        if is_declared and not is_legacy:
+        if is_declared:
             self._learn(task, session, attempt, outcome, is_worker_lost=is_worker_lost)
         match outcome.kind:
             case "succeeded":
@@ -786,9 +708,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             case "expired":
                 _undo_start(task)
                 self._expire(key, task)
-            case (
-                _
-            ):  # It has failed, crashed, been interrupted or rejected, or (in 0.4.0) mismatched.
+            case _:  # It has failed, crashed, or been interrupted or rejected.
                 self._record_failure(key, task, attempt.function, outcome)
 
     def _learn(
@@ -872,7 +792,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         else:
             reason = "failed"
             task.failures += 1
-            is_retryable = outcome.kind == "failed"  # As opposed to rejected or mismatched.
+            is_retryable = outcome.kind == "failed"  # As opposed to rejected.
             may_retry = is_retryable and task.failures < function.attempts
 
         self._add_to_history(task, reason, outcome.error)
@@ -898,9 +818,6 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             error = outcome.error
             task.data = outcome.data  # This is the encoded error, which `TaskHandle.result` raises.
 
-        # A task whose arguments didn't fit the function never ran. Hold on to it, so that it can be
-        # retried once a compatible function has been deployed.
-        task.is_held = outcome.kind == "mismatched"
         self._finish(key, task, "failed", error, reason)
 
     def _wait_again(self, key: str, task: TaskRecord, outcome: AttemptOutcome) -> None:
@@ -914,7 +831,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
     def _shorten_errors_if_full(self, key: str, task: TaskRecord) -> None:
         """An outage can make a whole backlog fail, whose errors must not outgrow the quota."""
-        if self.tasks.exceeded_share(key, task):
+        if self.tasks.exceeds_share(key, task):
             task.error = task.error[:BRIEF_ERROR_LENGTH]
             task.traceback = ""
             task.history = ()
@@ -1030,7 +947,6 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             enqueued=request.due,  # `due` differs from this once the event has been postponed.
             due=request.due,
             has_own_id=request.has_own_id,
-            machine=self._machine,
         )
         return self._admit(key, record)
 
@@ -1067,10 +983,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         if command.expected_cursor != cursor:
             return "ignored"
         if stored is None:
-            own = [each for each in self.schedules.values() if each.machine == self._machine]
-            if self._machine and len(own) >= limits.SERVICE_SCHEDULES_MAX:
-                return "machine_full"
-            if not self._make_room_for_schedule(name):
+            if not self._has_room_for_schedule(name):
                 return "full"
             stored = ScheduleRecord(command.spec, command.cursor, command.next_tick)
 
@@ -1080,8 +993,6 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             cursor=command.cursor,
             next_tick=command.next_tick,
             missed=stored.missed + command.missed,
-            machine=self._machine,
-            is_orphan=False,
         )
         run = command.run
         if run is None:
@@ -1098,24 +1009,16 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         verdict = self._enqueue(request)
         if verdict != "done":
             # The cursor stays, so that the tick can be tried again.
-            return verdict if verdict in NO_ROOM else "full"
+            return "full"
         self.schedules[name] = msgspec.structs.replace(advanced, last_run=run_id)
         return "done"
 
-    def _make_room_for_schedule(self, name: str) -> bool:
-        """Return whether a new schedule fits, if necessary in place of an orphan."""
-        schedules = self.schedules
-        siblings = [each for each in schedules if service_of(each) == service_of(name)]
-        if len(siblings) >= limits.SERVICE_SCHEDULES_MAX:
-            rivals = siblings
-        elif len(schedules) >= limits.SCHEDULES_MAX:
-            rivals = list(schedules)
-        else:
-            return True
-        orphans = [each for each in rivals if schedules[each].is_orphan]
-        if orphans:
-            del schedules[min(orphans)]
-        return bool(orphans)
+    def _has_room_for_schedule(self, name: str) -> bool:
+        """Return whether both the cluster and the function's service may have another schedule."""
+        if len(self.schedules) >= limits.SCHEDULES_MAX:
+            return False
+        siblings = [each for each in self.schedules if service_of(each) == service_of(name)]
+        return len(siblings) < limits.SERVICE_SCHEDULES_MAX
 
     def _is_unfinished(self, name: str, id: str) -> bool:
         task = self.tasks.get(task_key(name, id))
@@ -1172,45 +1075,3 @@ def _dependency_problem(key: str, state: TaskState | None) -> str:
     else:
         fate = "no longer exists"
     return f"its dependency {id_of(key)!r} {fate}"
-
-
-def require_runs(access: Authorizer, name: str) -> None:
-    """Raise `UnauthorizedError` unless the current actor may act as a function's service."""
-    if not access.runs(service_of(name)):
-        access.reject(f"task {name!r}", "only its own service may run it")
-
-
-def _check_size(batch: TaskBatch) -> None:
-    """Reject a batch that takes long to decode. `BatchWriter` then sends its requests singly."""
-    items = 0
-    for operation in batch.operations:
-        if isinstance(operation, EnqueueTask):
-            items += len(operation.after)
-        elif isinstance(operation, RegisterWorker):
-            items += len(operation.functions)
-    if items > 2 * WORK_MAX:
-        raise LimitError(
-            f"a command may list {2 * WORK_MAX} dependencies and functions, got {items}; split it",
-            reason="count",
-        )
-
-
-def _authorize_operation(operation: TaskOperation, access: Authorizer) -> None:
-    match operation:
-        case DelayEvent():
-            EventStateMachine().authorize(PublishEvents((operation.record,)), access)
-        case EnqueueTask() | ChangeTask() | RescheduleTask():
-            access.require("task.write", operation.name)
-        case FinishAttempt() | UpdateAttempt() | RecordStep():
-            require_runs(access, operation.name)
-        case AddCompensation():
-            require_runs(access, operation.name)
-            access.require("task.write", operation.function)
-        case RegisterWorker():
-            access.require_own_name("task worker", operation.node_name)
-            if operation.node_id != current_client():
-                access.reject("task worker", "it is attributed to another node")
-            for function in operation.functions:
-                require_runs(access, function.name)
-        case PauseWorker():
-            pass  # It affects only the worker of the client's own session.

@@ -36,7 +36,6 @@ from microos.task._record import (
     task_key,
 )
 from microos.task._state_machine import TasksChanged, TaskStateMachine
-from microos.task._submission import charged_machine
 
 POLL_WAIT = 10.0
 """Seconds after which a long poll returns even though nothing has happened."""
@@ -94,10 +93,6 @@ class TaskStore:
             Decoder[TaskLookup](TaskLookup),
             Decoder[FoundTask | None](FoundTask | None),
             self._look_up,
-            # Access is granted by function, but a lookup may have only an ID. So we let every
-            # request through, and check the function that the response names.
-            authorize=lambda lookup: None,
-            redact=self._require_readable,
             final=RejectedError,
         )
         self._rooms = MemberQuery(
@@ -106,7 +101,6 @@ class TaskStore:
             Decoder[str](TaskName),
             Decoder[int](int),
             self._measure_room,
-            authorize=lambda name: kernel.access.require("task.write", name),
         )
 
         # A client keeps no copy of the state, and sends its lookups to a member instead.
@@ -150,7 +144,7 @@ class TaskStore:
         operations = tuple(each for request in requests for each in request)
         result = await self.kernel.log.execute(
             TaskStateMachine,
-            TaskBatch(operations, self._clock.wall(), charged_machine(self.kernel)),
+            TaskBatch(operations, self._clock.wall()),
             timeout=timeout,
             session=session,
             # A worker whose disk is full keeps its lease, so it must be able to report as well.
@@ -170,6 +164,8 @@ class TaskStore:
             UnauthorizedError: If the caller may not read the task.
             ConflictError: If the lookup has no name, and several services use the ID.
         """
+        # Access is granted by function, but a lookup may have only an ID. So we check the function
+        # that the response names.
         return self._require_readable(await self._lookups.query(lookup, deadline))
 
     def require_cluster(self, name: str) -> None:

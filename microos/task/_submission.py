@@ -5,10 +5,8 @@ from __future__ import annotations
 from numbers import Real
 from typing import cast
 
-from microos._base import limits
 from microos._base.arguments import require_seconds
 from microos._base.clock import Clock
-from microos._base.types import is_untrusted, registered_id
 from microos._base.values.times import Duration, Instant, is_datetime, to_seconds, to_unix_time
 from microos._kernel.kernel import Kernel
 from microos.errors import LimitError
@@ -21,11 +19,6 @@ ID_BYTES = 12
 def new_id(kernel: Kernel) -> str:
     """Return a random ID for a task or a delayed event."""
     return kernel.runtime.entropy(ID_BYTES).hex()
-
-
-def charged_machine(kernel: Kernel) -> str:
-    """Return the `machine` of this node's commands."""
-    return registered_id(kernel.node_id) if is_untrusted(kernel.node_id) else ""
 
 
 def due_time(clock: Clock, delay: Duration | None, at: Instant | None) -> float:
@@ -75,13 +68,6 @@ def expiry_time(clock: Clock, expires: Duration | Instant | None) -> float | Non
 
 def quota_error(problem: str, result: TaskVerdicts) -> LimitError:
     """Return the error for a result that `lacks_room`."""
-    if "machine_full" in result.verdicts:
-        return LimitError(
-            f"{problem}: this machine has used up its share of the task quota, or has tasks of "
-            f"{limits.CLIENT_TASK_NAMES_MAX} functions; add workers, delete tasks, or raise "
-            "`task.quota` on the voters",
-            reason="quota",
-        )
     largest = result.largest
     if not largest:
         return LimitError(f"{problem}: it is too large for `task.quota`", reason="quota")

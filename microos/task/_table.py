@@ -1,6 +1,6 @@
 """Stores the records of tasks and delayed events, with their indexes and their quota.
 
-    waiting or running    never removed, and limited by `exceeded_share`
+    waiting or running    never removed, and limited by `exceeds_share`
     failed compensation   the same, because somebody still has to retry it
     finished              whole until `result_ttl`, or until its space is needed
     remembered            only its ID and outcome (`_finished_ids.py`), outside of the quota
@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from math import inf
 from struct import Struct
-from typing import Any, Literal, TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
@@ -46,7 +46,6 @@ SHARE_OF_FREE_SPACE = 7
 """A function's backlog may take this many times the space that it leaves free.
 
 One function alone can therefore use 7/8 of the quota, and there is always room for the next.
-The same goes for all that an untrusted machine submits, because it can invent functions.
 
 Source: Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches"
 (IEEE/ACM Transactions on Networking, 1998).
@@ -66,12 +65,6 @@ RESULTS_RESERVE = 1 / 8
 
 Without it, one function's failures could fill the quota, and every new result would be dropped by
 the very command that stores it.
-"""
-
-MACHINE_FINISHED_SHARE = 1 / 2
-"""The part of that space beyond which an untrusted machine's finished tasks are evicted first.
-
-They can't count as backlog: old results would then keep the machine from enqueuing anything.
 """
 
 REMOVALS_MAX = 4096
@@ -107,19 +100,17 @@ class TaskTableState(msgspec.Struct, array_like=True):
 
 @dataclass
 class _FinishedTasks:
-    """Indexes of finished tasks, oldest first, and the bytes that those tasks take."""
+    """Indexes of finished tasks, oldest first, and the bytes that the completed ones take."""
 
     completed: Index = field(default_factory=SortedList)
     """The tasks that have succeeded or been cancelled."""
     failed: Index = field(default_factory=SortedList)
     held: Index = field(default_factory=SortedList)
     """The failed tasks whose arguments didn't fit the function. They aren't in `failed`."""
-    size: int = 0
     completed_size: int = 0
 
     def account(self, key: str, task: TaskRecord, size: int) -> None:
         """Add a task, or remove it if `size` is negative."""
-        self.size += size
         if task.state == "failed":
             index = self.held if task.is_held else self.failed
         else:
@@ -132,6 +123,7 @@ class _FinishedTasks:
             index.remove(entry)
 
     def first_to_evict(self, space: int) -> Index:
+        """Return the index whose oldest task has to make room next (see `RESULTS_RESERVE`)."""
         if self.failed and self.completed_size <= RESULTS_RESERVE * space:
             return self.failed
         return self.completed or self.failed or self.held
@@ -154,8 +146,6 @@ class TaskTable:
         """`backlog_size`, broken down by function or topic."""
         self._saga_backlogs: Counter[str] = Counter()
         """The part of `backlogs` whose tasks have stored a step or a compensation."""
-        self._machine_backlogs: Counter[str] = Counter()
-        """The part of `backlog_size` that each untrusted machine has submitted."""
         self.counts: Counter[tuple[str, str]] = Counter()
         """The number of tasks by function and state, and the others in `TaskCounts`."""
 
@@ -174,10 +164,6 @@ class TaskTable:
         self.compensating: Index = SortedList()
         """The compensations that have been released and haven't finished, oldest first."""
         self._finished = _FinishedTasks()
-        self._machine_finished: dict[str, _FinishedTasks] = {}
-        """The part of `_finished` that each untrusted machine has submitted."""
-        self._machines_by_size = SortedList()
-        """The size and the key of each item of `_machine_finished`, largest last."""
 
         for key, data in state.records.items():
             self._index(key, decode_task(data), data)
@@ -279,26 +265,18 @@ class TaskTable:
 
     # The quota.
 
-    def exceeded_share(
-        self, key: str, task: TaskRecord, factor: int = SHARE_OF_FREE_SPACE
-    ) -> Literal["machine", "function"] | None:
-        """Return whose share has no room for an unfinished task in place of the key's current one.
+    def exceeds_share(self, key: str, task: TaskRecord, factor: int = SHARE_OF_FREE_SPACE) -> bool:
+        """Return whether a function lacks room for an unfinished task in place of the key's own.
 
         A change that needs no more space is allowed even if the share is already exceeded.
         """
-        growth = machine_growth = _cost(key, task, encode_task(task))
+        growth = _cost(key, task, encode_task(task))
         if (data := self.state.records.get(key)) is not None:
             before = decode_task(data)
             if before.state not in FINISHED:
                 growth -= _cost(key, before, data)
-                if before.machine == task.machine:
-                    machine_growth = growth
         share = factor * (self.state.limits.quota - self.backlog_size - growth)
-        if task.machine and machine_growth > max(0, share - self._machine_backlogs[task.machine]):
-            return "machine"
-        if growth > max(0, share - self.backlogs[task.name]):
-            return "function"
-        return None
+        return growth > max(0, share - self.backlogs[task.name])
 
     def may_run_steps(self, task: TaskRecord) -> bool:
         if task.is_saga or task.compensates is not None:
@@ -319,7 +297,7 @@ class TaskTable:
     def evict(self, now: float) -> None:
         """Reduce finished tasks to their outcomes until the quota is met."""
         for _ in range(REMOVALS_MAX):
-            index = self._first_to_evict()
+            index = self._finished.first_to_evict(self.state.limits.quota - self.backlog_size)
             if self.size <= self.state.limits.quota or not index:
                 break
             key = key_of(index[0])
@@ -333,15 +311,6 @@ class TaskTable:
                 if ids is self._own_ids:
                     self._count_forgotten(now, ids.oldest_time)
                 ids.remove_oldest()
-
-    def _first_to_evict(self) -> Index:
-        """Return the index whose oldest task has to make room next (see `RESULTS_RESERVE`)."""
-        space = self.state.limits.quota - self.backlog_size
-        if self._machines_by_size:
-            size, machine = self._machines_by_size[-1]
-            if size > MACHINE_FINISHED_SHARE * space:
-                return self._machine_finished[machine].first_to_evict(space)
-        return self._finished.first_to_evict(space)
 
     def _count_forgotten(self, now: float, finished_at: float) -> None:
         age = max(0.0, now - finished_at)
@@ -406,12 +375,8 @@ class TaskTable:
             if task.steps or task.compensations:
                 arguments = sum(each.size for each in task.compensations)
                 add_to(self._saga_backlogs, task.name, size + count * arguments)
-            if task.machine:
-                add_to(self._machine_backlogs, task.machine, size)
         else:
             self._finished.account(key, task, size)
-            if task.machine:
-                self._account_to_machine(key, task, size)
         if not is_event_key(key):
             add_to(self.counts, (task.name, task.state), count)
         if task.is_held and task.compensates is None:
@@ -426,14 +391,6 @@ class TaskTable:
             add_to(self.counts, (task.name, "overdue"), count)
         if task.was_handed_back and task.state not in FINISHED:
             add_to(self.counts, (task.name, "handed_back"), count)
-
-    def _account_to_machine(self, key: str, task: TaskRecord, size: int) -> None:
-        finished = self._machine_finished.pop(task.machine, None) or _FinishedTasks()
-        self._machines_by_size.discard((finished.size, task.machine))
-        finished.account(key, task, size)
-        if finished.size:
-            self._machine_finished[task.machine] = finished
-            self._machines_by_size.add((finished.size, task.machine))
 
     def _entries(self, key: str, task: TaskRecord) -> Iterator[tuple[Index, bytes]]:
         """Yield the indexes in which an unfinished task belongs, each with its entry."""

@@ -769,7 +769,7 @@ def enqueue_error(request: EnqueueTask, verdict: Verdict, result: TaskVerdicts) 
                 f"{problem}: the dependencies of {request.id!r} form a cycle, or are too many to "
                 "rule one out; change `after`, or choose another ID"
             )
-        case _:  # Only the verdicts in `NO_ROOM` remain.
+        case _:  # Only `full` remains.
             return quota_error(problem, result)
 
 

@@ -15,7 +15,7 @@ from microos._base import limits
 from microos._base.backoff import Backoff
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import INTERNAL
-from microos._base.types import BootId, NodeId, SessionId, is_untrusted
+from microos._base.types import BootId, NodeId, SessionId
 from microos.errors import MicroosError
 from microos.gossip.members import MemberState
 from microos.raft.diagnostics import BecameLeader
@@ -183,7 +183,7 @@ class TaskTimer:
     def _is_suspected(self, session: int) -> bool:
         group = self._kernel.log.group
         owner = None if group is None else group.state_machines.sessions().get(SessionId(session))
-        if owner is None or is_untrusted(owner.node_id):  # Untrusted clients don't gossip.
+        if owner is None:
             return False
         # Sessions outlast a restart of the whole cluster. Gossip then reports no failure, because
         # it has never heard of the old workers, or knows only their successors.

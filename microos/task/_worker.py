@@ -23,13 +23,12 @@ from typing import Literal, NoReturn, Protocol
 import msgspec
 import trio
 
-from microos._base import limits
 from microos._base.task_pool import TaskPool
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos.discovery._eligibility import Eligibility, Standing
-from microos.errors import LimitError, MicroosError, RejectedError, UnavailableError, UncertainError
+from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
 from microos.task._assignments import Assignment, AssignmentFeed, PollAssignments, WorkerNews
 from microos.task._attempt import (
     Attempt,
@@ -234,7 +233,7 @@ class TaskWorker:
         ]
         request = RegisterWorker(
             generation=self._generation,
-            node_id=self._kernel.node_id,
+            reserved="",
             node_name=self._kernel.name,
             functions=tuple(functions),
             host=self._children.host if self._children else "",
@@ -421,14 +420,7 @@ class TaskWorker:
         """Commit operations as one command, retrying until it is either applied or rejected."""
         while True:
             with suppress(UnavailableError, UncertainError):
-                result = await self._store.submit(operations, TIMEOUT, session)
-                if "machine_full" in result.verdicts:
-                    raise LimitError(
-                        f"an untrusted machine may have {limits.CLIENT_PROCESSES_MAX} task workers "
-                        f"and {limits.CLIENT_TASK_NAMES_MAX} functions, with at most "
-                        f"{limits.CLIENT_DECLARATIONS_MAX} declarations; admit another machine",
-                        reason="count",
-                    )
+                await self._store.submit(operations, TIMEOUT, session)
                 return
             await self._sleep(RETRY_DELAY)
 

@@ -11,7 +11,6 @@ from math import ceil, inf
 
 import msgspec
 
-from microos._base import limits
 from microos.task._commands import FunctionSpec, RegisterWorker
 from microos.task._record import Declines, Number, TaskRecord
 from microos.task._table import add_to
@@ -32,7 +31,7 @@ class AssignedAttempt(msgspec.Struct, array_like=True, gc=False):
     is_isolated: bool
     is_cancelled: bool = False
     assigned_at: float | None = None
-    """On the uptime. The snapshots of 0.4.0 lack it."""
+    """On the uptime. `WorkerTable.assign` sets it."""
     compensations: tuple[str, ...] = ()
     """The keys of the compensations that are waiting for this cancelled attempt to end."""
 
@@ -67,8 +66,6 @@ class WorkerRecord(msgspec.Struct, array_like=True):
     last_fence: Number = 0
     track_records: dict[str, TrackRecord] = {}
     """By function."""
-    machine: str = ""
-    """The worker's machine, if that is untrusted."""
 
 
 class FunctionTurn(msgspec.Struct, array_like=True, gc=False):
@@ -120,7 +117,6 @@ class WorkerTable:
         self._running_on: Counter[tuple[int, str]] = Counter()
         self._processes_on: Counter[int] = Counter()
         self._isolated_on: Counter[int] = Counter()
-        self._running_on_machine: Counter[str] = Counter()
         self.offers: dict[str, dict[int, FunctionSpec]] = {}
         """For each function, the active workers that declare it, oldest session first."""
         self.declarations: dict[str, dict[int, FunctionSpec]] = {}
@@ -167,23 +163,10 @@ class WorkerTable:
 
     # Workers.
 
-    def has_room_for(self, registration: RegisterWorker, machine: str, session: int) -> bool:
-        """Return whether an untrusted machine may add or replace a worker. Cost: O(workers)."""
-        declared = [
-            len(worker.registration.functions)
-            for other, worker in self.state.workers.items()
-            if worker.machine == machine and other != session
-        ]
-        if len(declared) >= limits.CLIENT_PROCESSES_MAX:
-            return False
-        return sum(declared) + len(registration.functions) <= limits.CLIENT_DECLARATIONS_MAX
-
-    def register(
-        self, session: int, registration: RegisterWorker, machine: str, now: float
-    ) -> None:
+    def register(self, session: int, registration: RegisterWorker, now: float) -> None:
         worker = self.state.workers.get(session)
         if worker is None:
-            self.state.workers[session] = WorkerRecord(registration, machine=machine)
+            self.state.workers[session] = WorkerRecord(registration)
             self._index(session)
         elif registration.generation > worker.registration.generation:
             self._unindex(session)
@@ -207,8 +190,6 @@ class WorkerTable:
         if worker is None or generation < worker.registration.generation:
             return False
         if generation > worker.registration.generation:
-            if not any(function.fingerprint for function in worker.registration.functions):
-                return False  # This is how 0.4.0 applied the entry.
             # The pause has overtaken a new standing, whose registration must not undo it.
             worker.registration = msgspec.structs.replace(
                 worker.registration, generation=generation
@@ -222,8 +203,7 @@ class WorkerTable:
         """Remove a worker whose attempts have all been released."""
         self._unindex(session)
         for function in self.state.workers.pop(session).registration.functions:
-            if function.fingerprint:
-                self.state.turns[function.name].note_departure(function.fingerprint, now)
+            self.state.turns[function.name].note_departure(function.fingerprint, now)
 
     def forget_undeclared(self, now: float) -> None:
         """Drop the turns that are no longer needed. Cost: O(functions)."""
@@ -339,15 +319,10 @@ class WorkerTable:
         if is_isolated and self._isolated_on[session]:
             return False
         worker = self.state.workers[session]
-        if worker.machine and self._is_saturated(worker.machine):
-            return False
         processes = self._processes_on[session] + resting
         if function.uses_process and processes >= self._process_capacity(worker.registration):
             return False
         return self._running_on[session, function.name] + resting < function.concurrency
-
-    def _is_saturated(self, machine: str) -> bool:
-        return self._running_on_machine[machine] >= limits.CLIENT_ATTEMPTS_MAX
 
     def assign(self, session: int, fence: int, attempt: AssignedAttempt, now: float) -> None:
         name = attempt.function.name
@@ -381,16 +356,12 @@ class WorkerTable:
         self._freed.add(session)
         # The attempt has also counted against limits that hold up other workers.
         self.state.stalled.pop(attempt.function.name, None)
-        if worker.machine and self._is_saturated(worker.machine):
-            self.state.stalled.clear()
         self._count(session, attempt, -1)
 
     def _count(self, session: int, attempt: AssignedAttempt, change: int) -> None:
         name = attempt.function.name
         add_to(self._running, name, change)
         add_to(self._running_on, (session, name), change)
-        if machine := self.state.workers[session].machine:
-            add_to(self._running_on_machine, machine, change)
         if attempt.function.uses_process:
             add_to(self._processes_on, session, change)
         if attempt.is_isolated:

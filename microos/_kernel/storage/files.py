@@ -55,10 +55,11 @@ RECOVERY_ADVICE = (
 )
 
 SMALL_MAX = 4 * limits.MIB
-FORMAT = 4
+FORMAT = 5
 """The version of data directories and backups. Raising it keeps earlier releases out of them."""
 
-READABLE_FORMATS = range(3, FORMAT + 1)
+READABLE_FORMATS = range(4, FORMAT + 1)
+"""Each release also reads the files of the previous minor release."""
 
 _NUMBERS_AND_SUFFIXES = re.compile(r"[0-9a-f]{16}(-[0-9a-f]{16})?(\.(wal|snap|broken))?(\.new)?")
 
@@ -85,10 +86,7 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
     label: str | None = ""
     """The cluster label from the settings, or None if it was lost with a damaged file."""
     is_log_pending: bool = False
-    """Whether this ID has yet to create its log in this epoch. If not, a missing log is lost.
-
-    0.4.0 didn't write this field, but created the log as soon as it had saved the cluster's ID.
-    """
+    """Whether this ID has yet to create its log in this epoch. If not, a missing log is lost."""
 
 
 _decode_identity: Decoder[DirectoryIdentity] = Decoder(DirectoryIdentity)
@@ -129,14 +127,24 @@ async def load_identity(disk: Disk) -> DirectoryIdentity | None:
             file=IDENTITY,
         ) from error
 
-    if identity.format not in READABLE_FORMATS:
+    require_readable_format(
+        identity.format,
+        "the data directory",
+        remedy="run the release that last used it and upgrade one minor version at a time, or use "
+        "an empty data directory",
+    )
+    return identity
+
+
+def require_readable_format(format: int, what: str, *, remedy: str) -> None:
+    """Raise `StorageError` with reason `foreign` unless this release reads a format version."""
+    if format not in READABLE_FORMATS:
+        origin = "a later release" if format > FORMAT else "microos 0.4 or earlier"
         raise StorageError(
-            f"the data directory uses format version {identity.format}, but this release of "
-            f"microos only supports versions {READABLE_FORMATS[0]} to {FORMAT}; run the release "
-            "that last used the directory, or use an empty data directory",
+            f"{what} is from {origin} (format version {format}), but this release only reads "
+            f"versions {READABLE_FORMATS[0]} to {FORMAT}; {remedy}",
             reason="foreign",
         )
-    return identity
 
 
 async def _require_no_log(disk: Disk) -> None:

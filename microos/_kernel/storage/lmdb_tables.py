@@ -94,8 +94,6 @@ class LmdbTables:
 
     def load(self, name: str) -> LoadedTable:
         path = str(self._directory / name)
-        if name.count("-") == 1:
-            raise OSError("microos 0.4.0 has saved it, and an upgrade doesn't keep in-memory keys")
         _require_sound_structure(path)
         _, state = _map_state(path)
         with _as_os_errors():

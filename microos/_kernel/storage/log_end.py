@@ -16,12 +16,9 @@ from typing import NamedTuple
 
 from microos._base.hashing import crc32
 from microos._kernel.storage.disk import Disk
-from microos._kernel.storage.files import DirectoryIdentity, read_file, wrap_os_errors
+from microos._kernel.storage.files import DirectoryIdentity, read_file
 
 LOG_END = "log-end"
-
-_FIRST_FORMAT = 4
-"""The first version of the data directory that has this file."""
 
 _POSITION = struct.Struct("<QQ")
 _CRC = struct.Struct("<I")
@@ -53,15 +50,3 @@ async def read_log_end(disk: Disk, identity: DirectoryIdentity) -> LogEnd:
         if data == encode_log_end(end, identity):
             return end
     return LogEnd()
-
-
-async def remove_leftover_log_end(disk: Disk, identity: DirectoryIdentity) -> None:
-    """Remove the file from a directory whose format predates it.
-
-    The format is raised before the file is first written. So an older copy has been restored over
-    this directory, and the file describes the log that the copy replaced.
-    """
-    with wrap_os_errors(LOG_END):
-        if identity.format < _FIRST_FORMAT and LOG_END in await disk.names():
-            await disk.remove(LOG_END)
-            await disk.sync()  # Otherwise, a power cut could bring it back under the new format.

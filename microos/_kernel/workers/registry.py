@@ -33,7 +33,7 @@ class WorkerRegistration(msgspec.Struct, frozen=True):
     """A digest of each cluster secret."""
     services: tuple[str, ...]
     protocol: int = 0
-    """The version of the wire protocol, which 0.4.0 didn't record."""
+    """The version of the wire protocol."""
     pid_namespace: str = ""
     """Where `pid` is valid. Each container numbers its processes from 1."""
     role: ProcessRole = "worker"

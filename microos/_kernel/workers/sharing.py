@@ -22,13 +22,11 @@ from microos._base.backoff import Backoff
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import Address, BootId, NodeId, parse_address, parse_port_range
 from microos._kernel.kernel import Kernel
-from microos._kernel.membership.ring_ownership import OwnershipStateMachine
 from microos._kernel.workers.lifetime import dismiss_companions
 from microos._kernel.workers.pacing import ReadPacer
 from microos._kernel.workers.registry import Registrations, WorkerRegistration, WorkerRegistry
 from microos.errors import MicroosError, ShutdownError, StorageError
 from microos.gossip.members import MemberState
-from microos.ring.epochs import DecommissionOwners
 from microos.settings import Settings
 from microos.settings._settings import client_settings, without_first_port
 
@@ -287,7 +285,7 @@ class DirectorySharing:
         for path, sibling in ended.items():
             if sibling is not None:
                 is_other_node = sibling.node_id not in ("", member.node_id)
-                if is_other_node and not await _retire(member, sibling.node_id):
+                if is_other_node and not _retire(member, sibling.node_id):
                     continue  # It hasn't been removed from the cluster yet.
                 if sibling.may_still_run or unclosed_boots.intersection(sibling.boots):
                     continue  # Its sessions are still open.
@@ -356,15 +354,14 @@ async def _close_sessions(
     return unclosed_boots
 
 
-async def _retire(member: Kernel, node_id: NodeId) -> bool:
+def _retire(member: Kernel, node_id: NodeId) -> bool:
     """Remove an exited worker from the cluster, and return whether the removal is complete.
 
     Each call takes at most one step, so call this function again until it returns True.
     """
     if not member.readiness.is_ready:
-        return False  # The ring that this member knows isn't final yet.
+        return False  # This member may not have heard of the worker yet.
 
-    # First, gossip must consider the worker gone.
     states = {each.node_id: each.state for each in member.members.all()}
     state = states.get(node_id)
     if state is MemberState.ALIVE:
@@ -374,22 +371,4 @@ async def _retire(member: Kernel, node_id: NodeId) -> bool:
         member.members.forget(node_id)  # Announce that it has left, and check again next time.
         return False
 
-    # The workers of version 0.4.0 owned keys, so the ring may still be waiting for this one.
-    _, ring_state = member.ring.current()
-    owners = tuple(
-        owner
-        for owner in ring_state.owners()
-        if owner.node_id == node_id and owner not in ring_state.decommissioned
-    )
-    if not owners:
-        return True
-    if state is MemberState.LEFT:
-        return False  # The leader removes an owner that has left.
-
-    # After a full cluster restart, gossip doesn't know the worker at all, so we have to remove it
-    # ourselves. The next call finds out whether that has worked.
-    with suppress(MicroosError):
-        await member.log.execute(
-            OwnershipStateMachine, DecommissionOwners(owners), timeout=RETRY_DELAY
-        )
-    return False
+    return True

@@ -13,12 +13,13 @@ from microos._base.clock import SystemClock
 from microos._base.types import pack_position
 from microos._kernel.consensus.disk.files import NodeFiles
 from microos._kernel.consensus.disk.salvage import SalvagedLog, salvage_identity, salvage_log
+from microos._kernel.consensus.disk.upgrade import require_replayable
 from microos._kernel.formation.recovery import NO_STATE, RecoveryReport, rebuild_state
 from microos._kernel.kernel import Kernel
 from microos._kernel.local_node import open_local_node
 from microos._kernel.runtime import Runtime, system
 from microos._kernel.storage.disk import Disk
-from microos._kernel.storage.files import CorruptionError, DirectoryIdentity, load_identity
+from microos._kernel.storage.files import FORMAT, CorruptionError, DirectoryIdentity, load_identity
 from microos._kernel.storage.system import SystemDisk
 from microos._kernel.storage.unsupported import reject_join_token_directory
 from microos._node.internals import features_of
@@ -53,6 +54,8 @@ async def recover_in_runtime(
 ) -> RecoveryReport:
     """Like `recover`, but use the disk of the given runtime."""
     identity = await _identity(runtime.disk)
+    if identity.format != FORMAT:
+        await require_replayable(runtime.disk, identity)
     log = await salvage_log(runtime.disk, identity)
     # No vote carries over to the new epoch, so a node can take back the ID that it gave up in a
     # quarantine. The state still knows it by that one.

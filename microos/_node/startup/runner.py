@@ -155,7 +155,7 @@ class RunnerUser:
             await self._kernel.readiness.wait_ready(inf)
         async with self._starting:
             if not stopping.is_reached and self._registry.own.runner:
-                setup = await self._setup()
+                setup = self._setup()
                 runner = Companion(
                     setup.directory, self._name, setup.main, self._environment, self._server_pid
                 )
@@ -167,8 +167,8 @@ class RunnerUser:
             async with self._starting:
                 pass
 
-    async def _setup(self) -> RunnerSetup:
-        child = await self._pool.child_setup()
+    def _setup(self) -> RunnerSetup:
+        child = self._pool.child_setup()
         origins = [*self._origins, *child.application.origins]
         # Unlike a child, the runner may outlive every member's current address.
         seeds = tuple(dict.fromkeys([*child.settings.seeds, *self._kernel.settings.seeds]))

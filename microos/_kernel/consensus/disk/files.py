@@ -45,7 +45,6 @@ from microos._kernel.storage.files import (
     wrap_os_errors,
     write_small,
 )
-from microos._kernel.storage.log_end import remove_leftover_log_end
 from microos._kernel.storage.snapshot import (
     RELEASE_MEMORY_ABOVE,
     decode_snapshot,
@@ -117,10 +116,7 @@ class NodeFiles:
         if identity is None:
             identity = _new_identity(runtime, label, cluster=b"", epoch=0)
             await save_identity(runtime.disk, identity)
-        if identity.label is None:  # `microos-node recover` has rebuilt the identity from the log.
-            identity = msgspec.structs.replace(identity, label=label)
-            await save_identity(runtime.disk, identity)
-        if identity.label != label:
+        if identity.label not in (label, None):
             raise StorageError(
                 f"the data directory belongs to cluster {identity.label!r}, not {label!r}; to keep "
                 f"its data, set MICROOS_CLUSTER={identity.label} on every node, or else use a "
@@ -128,8 +124,14 @@ class NodeFiles:
                 reason="foreign",
             )
         if identity.format != FORMAT:
-            await remove_leftover_log_end(runtime.disk, identity)
+            # See `_open_log` for why this is imported here.
+            from microos._kernel.consensus.disk.upgrade import require_replayable
+
+            await require_replayable(runtime.disk, identity)
             # The earlier release would misread what we are about to write, so keep it out.
+            await save_identity(runtime.disk, identity)
+        if identity.label is None:  # `microos-node recover` has rebuilt the identity from the log.
+            identity = msgspec.structs.replace(identity, label=label)
             await save_identity(runtime.disk, identity)
         return cls(runtime, identity)
 
