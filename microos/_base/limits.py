@@ -214,8 +214,6 @@ LOCK_NAME_LENGTH = 256
 LOCKS_MAX = 1_000_000
 LOCK_WAITERS_MAX = 10_000
 LOCK_OWNERS_MAX = 10_000
-CLIENT_LOCKS_MAX = 16_384
-"""The number of locks that an untrusted machine holds or awaits. One entry may free them all."""
 LOCK_REASON_LENGTH = 1000
 FORCED_RELEASES = 1000
 """The number of forced lock releases that the cluster remembers, for the audit log."""
@@ -597,18 +595,6 @@ The minimum keeps a few writes to unavailable keys from holding up those to othe
 KV_COORDINATED_MAX = 65_536
 """The maximum number of conditional writes that a node coordinates on behalf of its peers."""
 
-KV_CLIENT_OPERATIONS_MAX = 16_384
-"""The maximum number of operations that an owner runs for the untrusted clients of one machine."""
-
-KV_CLIENT_WATERMARKS_MAX = 1024
-"""The number of an untrusted machine's data paths whose late duplicates a coordinator detects."""
-
-KV_DELEGATED_MAX = 16
-"""The maximum number of gets or puts in one request from an untrusted client."""
-
-KV_CLIENT_WATCHED_BUCKETS_MAX = 1024
-"""The number of buckets in an untrusted client's change stream. Keys in others are polled."""
-
 KV_OUTCOMES_MAX = 16_384
 """The number of conditional write results that a coordinator caches to deduplicate retries.
 
@@ -631,8 +617,10 @@ KV_ENGINE_QUEUE_MAX = 65_536
 """The number of a node's requests that may wait for one external engine."""
 
 KV_ENGINE_PAGE = 250_000
-KV_ENGINE_GATEWAY_PAGE = 8192
-"""The keys that a scan collects in one pass over an engine, for this node and for a client."""
+"""The number of keys that a scan collects in one pass over an engine."""
+
+KV_ENGINE_BUCKETS_MAX = 8192
+"""The number of bucket names after which a listing of an engine's buckets collects no more."""
 
 KV_WATCHERS_MAX = 500_000
 """The maximum number of key watches that a replica owner tracks.
@@ -821,7 +809,6 @@ assert RPC_METADATA_MAX < RPC_FRAME_MAX - RPC_CHUNK
 assert 4 * KV_OPERATIONS_MAX * KV_OPERATION_BYTES <= KV_BACKLOG_BYTES
 assert RING_SLOTS & RING_SLOTS - 1 == 0
 assert RING_SLOTS * RING_REPLICAS * 2 < 1 << 16
-assert KV_DELEGATED_MAX * (KV_VALUE_MAX + KV_NAME_MAX + KIB) < RPC_BODY_MAX
 assert KV_PAGE_BYTES + KV_PAGE_NAMES * (KV_NAME_MAX + 64) < RPC_BODY_MAX
 assert 3 * RPC_BODY_MAX < RPC_REASSEMBLY_MAX < RPC_REASSEMBLY_TOTAL
 assert 4 * (HANDLER_ERROR_LENGTH + TRACEBACK_LENGTH) < RPC_FRAME_MAX

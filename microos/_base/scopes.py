@@ -24,14 +24,6 @@ class CancelScopes:
         """Iterate over the scopes, oldest first."""
         return iter(self._tags)
 
-    def by_tag(self) -> dict[object, list[trio.CancelScope]]:
-        """Group the scopes that haven't been cancelled by their tags, oldest first."""
-        groups: dict[object, list[trio.CancelScope]] = {}
-        for scope, tag in self._tags.items():
-            if not scope.cancel_called:
-                groups.setdefault(tag, []).append(scope)
-        return groups
-
     @contextmanager
     def open(self, tag: object = None) -> Iterator[trio.CancelScope]:
         """Run the block in a new scope that belongs to this set until the block exits."""

@@ -154,8 +154,6 @@ class Kernel:
             local=local,
             tasks=self.tasks,
             telemetry=self.telemetry,
-            access=self.access,
-            denials=self.denials,
             transport=self.transport,
             members=self.members,
             state_machines=self.state_machines,

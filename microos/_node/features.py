@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from microos._base.callbacks import do_nothing
 from microos._kernel.execution.portal.front_ends import FrontEnds
 from microos._kernel.kernel import Kernel
 from microos._node.calls import CallStarter
@@ -35,7 +34,6 @@ from microos.kv._durable.store import DurableStore
 from microos.kv._engines.bucket import BucketEngines
 from microos.kv._kv import Kv
 from microos.kv._memory.driver import StoreDriver
-from microos.kv._memory.gateway import StoreGateway
 from microos.kv._memory.losses import DataLossReporter
 from microos.kv._memory.saved_keys import SavedKeys
 from microos.log._levels import LevelOverrides
@@ -323,12 +321,9 @@ def _build_store(kernel: Kernel) -> tuple[Buckets, Kv]:
     """Create the three places where a bucket can live, and the interfaces to them."""
     settings = kernel.settings
     ring_store = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
-    if settings.kv.backend or settings.kv.backends:
-        engines = BucketEngines(kernel, ring_store)
-        durable_store = DurableStore(kernel, engines.require_embedded)
-    else:
-        engines = None
-        durable_store = DurableStore(kernel, do_nothing)
+    has_engines = settings.kv.backend or settings.kv.backends
+    engines = BucketEngines(kernel, ring_store) if has_engines else None
+    durable_store = DurableStore(kernel)
 
     losses = DataLossReporter(kernel, ring_store)
     if ring_store.mirror is not None:
@@ -337,8 +332,6 @@ def _build_store(kernel: Kernel) -> tuple[Buckets, Kv]:
     buckets = Buckets(kernel, ring_store, durable_store, near_cache, settings.kv.timeout, engines)
     loaders = LoaderWatch(kernel.local, kernel.members)
     kv = Kv(kernel, buckets, losses.state_machine, loaders)
-    if settings.ring.participate:
-        StoreGateway(kernel, ring_store, durable_store).serve()
     return buckets, kv
 
 

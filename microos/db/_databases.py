@@ -247,8 +247,6 @@ class Databases(Handle):
                 certificate isn't trusted, or its file has an invalid format.
             UnavailableError: If a database that the cluster has never used stays unreachable or
                 read-only for three seconds.
-            UnauthorizedError: If this node's join token doesn't allow the service `db.NAME`, or if
-                the name is new and this node's account lacks the scope `microos:db:write`.
             ValueError: If an argument is invalid, or this node already serves `name`.
             ImportError: If the driver isn't installed. The message names the extra to install.
         """

@@ -25,10 +25,8 @@ from typing import Any, TypeVar
 from urllib.parse import quote, unquote, urlsplit
 
 import msgspec
-from msgspec.structs import replace
 
 from microos._base.security.access import ADMIN_READ, actor
-from microos._base.types import NodeId
 from microos._kernel.engines import STARTUP_RETRY_DELAY, STARTUP_TIMEOUT
 from microos._kernel.kernel import Kernel
 from microos._kernel.statistics import QueueStatistics
@@ -46,7 +44,6 @@ from microos.errors import (
     ConflictError,
     MicroosError,
     RejectedError,
-    UnauthorizedError,
     UnavailableError,
 )
 from microos.event._record import EventRecord
@@ -109,8 +106,6 @@ class ServedDatabase:
         self.service = f"db.{name}"
         """The name of the RPC service."""
         self.access = kernel.access
-        self.name_of = kernel.calls.name_of
-        """Returns the name of a node, given its ID."""
         self._kernel = kernel
         self._discovery = discovery
         self._config = config
@@ -407,14 +402,7 @@ class ServedDatabase:
                 self._require_replaceable(existing, is_persistent=is_persistent)
             return {**current, self.name: DatabaseAssignment(id, self._node_name)}
 
-        try:
-            await update_unchecked(self._assignments, assign, CLAIM_TIMEOUT)
-        except UnauthorizedError as error:
-            raise UnauthorizedError(
-                f"node {self._node_name!r} is not authorized to register the database "
-                f"{self.name!r}; give its account (auth.client_id) the scope 'microos:db:write' "
-                "for its first start"
-            ) from error
+        await update_unchecked(self._assignments, assign, CLAIM_TIMEOUT)
 
     def _require_replaceable(self, existing: DatabaseAssignment, *, is_persistent: bool) -> None:
         """Raise `ConflictError` unless this node may take the name over from another database.
@@ -544,20 +532,14 @@ class _TableGuard:
             # The outbox holds the events of every topic.
             self._access.require_scope("db.outbox", ADMIN_READ)
 
-    def authorize_events(self, events: list[EventRecord]) -> list[EventRecord]:
-        """Check the events of a write, and return them as they are to be stored.
+    def authorize_events(self, events: list[EventRecord]) -> None:
+        """Check that the caller may publish the events of a write.
 
         This must happen now, because the relay won't know who the caller was.
         """
         for event in events:
             check_publishable(event.topic)
             require_write(self._access, event.topic)
-        caller = actor.get()
-        if caller is None or not caller.client:
-            return events
-        # An untrusted client could claim any origin.
-        origin = caller.source or self._served.name_of(NodeId(caller.client))
-        return [replace(event, origin=origin) for event in events]
 
 
 def build_database_service(served: ServedDatabase, writer: EventWriter) -> Service:
@@ -611,8 +593,8 @@ def build_database_service(served: ServedDatabase, writer: EventWriter) -> Servi
         events: list[EventRecord],
     ) -> int:
         guard.require("write", "put", schema)
-        authorized_events = guard.authorize_events(events) if events else events
-        request = WriteRequest(schema, id, data, mode, if_version, ttl, authorized_events)
+        guard.authorize_events(events)
+        request = WriteRequest(schema, id, data, mode, if_version, ttl, events)
         return await served.write(request)
 
     @service.rpc(internal=True, public=True)

@@ -432,8 +432,7 @@ class Bucket(Handle, Generic[T]):
                 (compare-and-set). Passing 0 is equivalent to `if_absent=True`.
             version: To retry a write idempotently, pass the version from the `UncertainError` that
                 it raised. The retry never overwrites a newer value. This works only for the
-                cluster's in-memory buckets, can't be combined with a condition, and isn't available
-                to untrusted clients.
+                cluster's in-memory buckets, and can't be combined with a condition.
             consistency: `"quorum"` or `"one"`. Defaults to the bucket's consistency level.
                 Conditional writes always use a quorum, and passing `"one"` raises `TypeError`.
             timeout: Seconds to wait. By default, a value of more than 4 KiB waits for as long as
@@ -444,7 +443,7 @@ class Bucket(Handle, Generic[T]):
             NoQuorumError: If too few replicas are available. Nothing was written.
             UncertainError: If too few replicas acknowledged the write, which may still take effect.
                 For an unconditional write to an in-memory bucket, `facts["version"]` holds the
-                version to retry with, unless this is an untrusted client.
+                version to retry with.
             LimitError: If the key or value is too large (reason `size`), or the store is full
                 (reason `quota`).
             OverloadedError: If the write timed out while queued behind other operations.

@@ -13,7 +13,7 @@ payloads. The chunks of the system state machine come first and include the snap
 position.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from io import BytesIO
 from itertools import chain
 
@@ -22,7 +22,7 @@ import msgspec
 from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import xxh3
-from microos._base.types import Index, NodeId, SessionId, registered_id
+from microos._base.types import Index, SessionId
 from microos.errors import RemoteProtocolError
 from microos.raft.entry import (
     CommandStamp,
@@ -50,7 +50,7 @@ from microos.raft.sessions import (
     SystemResult,
     decode_system_command,
 )
-from microos.raft.state_machine import AdmissionChange, DeferrableEvent, StateMachine, rejected
+from microos.raft.state_machine import DeferrableEvent, StateMachine, rejected
 
 SYSTEM = 0
 """ID of the system state machine, which stores sessions, the applied index and configuration."""
@@ -139,8 +139,6 @@ class CompositeStateMachine:
         """The current cluster version; see `sessions.CLUSTER_VERSION`."""
         self.tenures: tuple[Tenure, ...] = ()
         """The most recent leaders' tenures, oldest first, which identify this history."""
-        self.changed_at: dict[int, Index] = {}
-        """The last index at which each state machine may have changed."""
 
     def begin(self, mark: SnapshotMark) -> None:
         """Advance the empty state to `mark`, the initial snapshot of a new cluster."""
@@ -247,25 +245,8 @@ class CompositeStateMachine:
             )
 
         outcome = state_machine.apply(SessionId(command.session), command.body, stamp)
-        self.changed_at[command.state_machine] = stamp.index
         events.extend((command.state_machine, event) for event in outcome.events)
-        if outcome.admission_change is not None:
-            # The command may have revoked a machine's access, which concerns all state machines.
-            self._release_revoked(outcome.admission_change, stamp, events)
         return outcome.result
-
-    def _release_revoked(
-        self, change: AdmissionChange, stamp: CommandStamp, events: list[tuple[int, object]]
-    ) -> None:
-        """End the sessions of revoked machines, and then release whatever else they hold."""
-        infos = self._sessions.infos.items()
-        ended = tuple(id for id, info in infos if registered_id(info.node_id) in change.revoked)
-        if ended:
-            self._apply_system_command(ExpireSessions(ended), stamp, events)
-        for number, state_machine in self._state_machines.items():
-            for event in state_machine.on_admission_changed(change):
-                self.changed_at[number] = stamp.index
-                events.append((number, event))
 
     def _apply_system_command(
         self, body: SystemCommand, stamp: CommandStamp, events: list[tuple[int, object]]
@@ -295,9 +276,8 @@ class CompositeStateMachine:
     ) -> None:
         """Release what these sessions held, such as locks, at the same index at which they end."""
         for number, state_machine in self._state_machines.items():
-            for event in state_machine.on_sessions_ended(ended, stamp):
-                self.changed_at[number] = stamp.index
-                events.append((number, event))
+            released = state_machine.on_sessions_ended(ended, stamp)
+            events.extend((number, event) for event in released)
 
     # Reads.
 
@@ -383,66 +363,11 @@ class CompositeStateMachine:
             RemoteProtocolError: If the chunks are invalid or belong to an unknown state machine.
                 The state is unusable afterward.
         """
-        empty_states = dict.fromkeys(self._state_machines, b"")
-        self._load(empty_states | self._reassemble(chunks))
-
-    def projection_chunks(self, node_id: NodeId, projections: Mapping[int, bytes]) -> list[bytes]:
-        """Return the chunks that an untrusted client receives instead of a snapshot.
-
-        Args:
-            node_id: The client, which only gets to see its own sessions.
-            projections: The part of each state machine that the client may read, by number.
-        """
-        # Only a member ever returns a cached result, so the client's sessions come without them.
-        own_sessions = tuple(
-            SessionSnapshot(session_id, info, acknowledged=0, results=())
-            for session_id, info in self._sessions.infos.items()
-            if info.node_id == node_id
-        )
-        system = _SystemState(
-            index=self.applied,
-            time=self.time,
-            configuration=self.configuration,
-            sessions=own_sessions,
-            cluster_version=self.cluster_version,
-            tenures=self.tenures[-1:],  # Only the latest leader's.
-        )
-        chunks = list(_encode_chunks(SYSTEM, SYSTEM_VERSION, [encode(system)]))
-
-        for number, projection in projections.items():
-            version = self._state_machines[number].version
-            if projection:
-                chunks += _encode_chunks(number, version, [projection])
-            else:
-                # Without any chunk, `load_projections` would leave this state machine untouched.
-                chunks.append(encode(_SnapshotChunk(number, version, b"")))
-        return chunks
-
-    def load_projections(
-        self, chunks: Iterable[bytes], expand: Callable[[int, bytes], bytes]
-    ) -> tuple[tuple[int, object], ...]:
-        """Load what `projection_chunks` returned, and return events for changed state machines.
-
-        Args:
-            expand: Returns a state machine's projection, given its number and the data sent for it.
-
-        Raises:
-            RemoteProtocolError: As for `restore`.
-        """
         joined = self._reassemble(chunks)
-        for number, data in joined.items():
-            if number != SYSTEM:
-                joined[number] = expand(number, data)
-        self._load(joined)
-        return tuple((number, StateMachineRestored(self.applied)) for number in sorted(joined))
-
-    def _load(self, joined: Mapping[int, bytes]) -> None:
         system = _decode_system(joined.get(SYSTEM, b""))
         self._sessions.restore(system.sessions)
         for number, state_machine in self._state_machines.items():
-            if number in joined:
-                state_machine.restore(joined[number])
-                self.changed_at[number] = system.index
+            state_machine.restore(joined.get(number, b""))
         self.applied = system.index
         self.time = system.time
         self.configuration = system.configuration

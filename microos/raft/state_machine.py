@@ -8,22 +8,19 @@ exception halts the node, because stopping a replica is safer than letting it di
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
-from typing import Any, Generic, Protocol, TypeAlias, TypeVar, get_args
+from typing import Generic, Protocol, TypeVar, get_args
 
 import msgspec
 
 from microos._base.codec import Decoder, encode
 from microos._base.exceptions import error_from_name, public_error_name
-from microos._base.types import NodeId, SessionId
+from microos._base.types import SessionId
 from microos.errors import MicroosError, RemoteProtocolError
 from microos.raft.entry import CommandStamp
 
 C = TypeVar("C")
 R = TypeVar("R")
 S = TypeVar("S")
-
-Authorizer: TypeAlias = Any
-"""The `Authorizer` of `_base/security/access.py`, which a protocol core can't import."""
 
 
 class CommandRejected(msgspec.Struct, frozen=True, array_like=True, tag=0):
@@ -71,13 +68,6 @@ class SessionEvent(DeferrableEvent):
         return session == self.session
 
 
-class AdmissionChange(msgspec.Struct, frozen=True):
-    """The machines of a cluster with join tokens. One that has left is in neither set."""
-
-    admitted: frozenset[NodeId]
-    revoked: frozenset[NodeId]
-
-
 class CommandOutcome(msgspec.Struct, frozen=True):
     """The result of a command and the events it emitted."""
 
@@ -85,8 +75,6 @@ class CommandOutcome(msgspec.Struct, frozen=True):
     """The encoded result or `CommandRejected`, which is cached for retries."""
     events: tuple[object, ...] = ()
     """Events for local listeners. They are delivered in log order and never persisted."""
-    admission_change: AdmissionChange | None = None
-    """Set if the command has changed the admitted machines. Revoked ones lose what they hold."""
 
 
 class StateMachine(Protocol):
@@ -107,9 +95,6 @@ class StateMachine(Protocol):
         self, sessions: tuple[SessionId, ...], stamp: CommandStamp
     ) -> tuple[object, ...]:
         """Release the resources held by the ended sessions, and return the resulting events."""
-
-    def on_admission_changed(self, change: AdmissionChange) -> tuple[object, ...]:
-        """Release what revoked machines hold beyond their sessions, and return the events."""
 
     def snapshot_parts(self) -> Iterable[bytes]:
         """Serialize the current state. Equal states must produce identical bytes.
@@ -144,8 +129,6 @@ class TypedStateMachine(ABC, Generic[C, R, S]):
     number: int
     name: str
     version = 1
-    projection_version = 0
-    """Increment this when `projection` changes for a local reason, not through a command."""
 
     _decode_command: Decoder[C]
     _decode_result: Decoder[R | CommandRejected]
@@ -181,27 +164,6 @@ class TypedStateMachine(ABC, Generic[C, R, S]):
     def check(self) -> None:
         """Assert all invariants."""
 
-    # Untrusted clients. Both methods run on a member, with the client as the current actor.
-
-    def authorize(self, command: C, access: Authorizer) -> None:
-        """Raise `UnauthorizedError` unless the client may submit `command`. By default it can't."""
-        access.reject(f"{self.name}: {type(command).__name__}", "only members may submit it")
-
-    def projection(self, access: Authorizer) -> S:
-        """Return the part of the state that the client may read. By default there is none.
-
-        The client never applies commands. It loads each new projection, and its listeners then
-        receive `StateMachineRestored`.
-        """
-        return self._empty_state()
-
-    def is_urgent_for(self, client_id: str) -> bool:
-        """Return whether a client needs its next projection immediately, rather than in a batch."""
-        return True
-
-    def authorize_encoded(self, command: bytes, access: Authorizer) -> None:
-        self.authorize(self._decode_command(command), access)
-
     # The `StateMachine` protocol.
 
     def apply(self, session: SessionId, command: bytes, stamp: CommandStamp) -> CommandOutcome:
@@ -225,9 +187,6 @@ class TypedStateMachine(ABC, Generic[C, R, S]):
         self, sessions: tuple[SessionId, ...], stamp: CommandStamp
     ) -> tuple[object, ...]:
         return ()  # Most state machines hold no per-session state.
-
-    def on_admission_changed(self, change: AdmissionChange) -> tuple[object, ...]:
-        return ()
 
     def snapshot_parts(self) -> Iterable[bytes]:
         return [encode(self.dump())]

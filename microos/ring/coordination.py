@@ -30,7 +30,7 @@ from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.exceptions import error_from_name
-from microos._base.types import NodeId, Version, is_untrusted, registered_id
+from microos._base.types import NodeId, Version
 from microos.errors import MicroosError, OverloadedError
 from microos.ring.conditional_write import uncertain_error
 from microos.ring.entry import VERSION_SIZE, version_to_int
@@ -65,8 +65,6 @@ DUPLICATES_MAX = 16
 OUTCOME_TTL = 300.0
 """Seconds for which a write's outcome is kept. A later duplicate is reported as uncertain."""
 
-_Watermarks = OrderedDict[tuple[NodeId, int], int]
-
 
 class CoordinatorLinks:
     """Tracks the health of this node's direct links to coordinators."""
@@ -76,15 +74,12 @@ class CoordinatorLinks:
         """When each coordinator last responded directly."""
         self.forwarder: dict[NodeId, ReplicaOwner] = {}
         """For each coordinator that seems unreachable, the owner that last forwarded to it."""
-        self.failed_at: dict[NodeId, float] = {}
-        """When each owner last failed a delegated operation, unless it has responded since."""
 
     def retain(self, nodes: Container[NodeId]) -> None:
         """Discard the state for all nodes not in `nodes`."""
         self.responded_at = {
             node_id: at for node_id, at in self.responded_at.items() if node_id in nodes
         }
-        self.failed_at = {node_id: at for node_id, at in self.failed_at.items() if node_id in nodes}
         self.forwarder = {
             node_id: via for node_id, via in self.forwarder.items() if node_id in nodes
         }
@@ -212,9 +207,6 @@ class CoordinateOperation(RingOperation, eq=False, kw_only=True):
         if response.code & ReplicaCode.REJECTED:  # The owner has declined to forward the request.
             self._owner_failed(owner, now)
             return
-        if response.code & ReplicaCode.DENIED and self._may_have_written:
-            self._fail(now)  # Another copy of the request may have been accepted.
-            return
         # Remember which route worked, for the next requests to this coordinator.
         if owner == self._coordinator:
             self.links.responded_at[owner.node_id] = now
@@ -323,10 +315,8 @@ class CoordinatorDeduplicator:
         """For each operation number, the request ID and whether the request is a write."""
         self._outcomes: OrderedDict[RequestId, tuple[float, object]] = OrderedDict()
         """When each recent write ended, and its result, oldest first."""
-        self._watermarks: _Watermarks = OrderedDict()
+        self._watermarks: OrderedDict[tuple[NodeId, int], int] = OrderedDict()
         """For each requesting process, the highest operation number whose outcome was evicted."""
-        self._client_watermarks: OrderedDict[NodeId, _Watermarks] = OrderedDict()
-        """The same for each untrusted machine, whose invented IDs must only evict its own."""
 
     def join(self, request: CoordinateRequest, handle: int) -> bool:
         """Attach a duplicate request to the running original, and return whether it attached."""
@@ -353,10 +343,7 @@ class CoordinatorDeduplicator:
 
     def _may_be_evicted(self, request_id: RequestId) -> bool:
         node_id, boot, number = request_id
-        watermarks: _Watermarks | None = self._watermarks
-        if is_untrusted(node_id):
-            watermarks = self._client_watermarks.get(registered_id(node_id))
-        return watermarks is not None and number <= watermarks.get((node_id, boot), -1)
+        return number <= self._watermarks.get((node_id, boot), -1)
 
     def begin(self, request: CoordinateRequest, number: int) -> None:
         """Record that an operation has started executing a new request."""
@@ -389,22 +376,12 @@ class CoordinatorDeduplicator:
             self._raise_watermark(*evicted_id)
 
     def _raise_watermark(self, node_id: NodeId, boot: int, number: int) -> None:
-        # Both tables evict their least recently used item. Popping an item and inserting it again
+        # The table evicts its least recently used item. Popping an item and inserting it again
         # marks it as used.
-        if is_untrusted(node_id):
-            machine_id = registered_id(node_id)
-            watermarks = self._client_watermarks.pop(machine_id, OrderedDict())
-            self._client_watermarks[machine_id] = watermarks
-            if len(self._client_watermarks) > limits.REGISTERED_MAX:
-                self._client_watermarks.popitem(last=False)
-            limit = limits.KV_CLIENT_WATERMARKS_MAX
-        else:
-            watermarks = self._watermarks
-            limit = limits.KV_OUTCOMES_MAX
-        previous = watermarks.pop((node_id, boot), 0)
-        watermarks[node_id, boot] = max(number, previous)
-        if len(watermarks) > limit:
-            watermarks.popitem(last=False)
+        previous = self._watermarks.pop((node_id, boot), 0)
+        self._watermarks[node_id, boot] = max(number, previous)
+        if len(self._watermarks) > limits.KV_OUTCOMES_MAX:
+            self._watermarks.popitem(last=False)
 
 
 def coordinator_response(result: object, revision: int, stamp: int) -> CoordinateResponse:

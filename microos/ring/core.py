@@ -81,7 +81,7 @@ from microos.ring.sole_owner import GUESSES_MAX, UNCHECKED, GuessedPut, SoleOwne
 from microos.ring.store import EntryStore
 from microos.ring.transit import TransitClock
 from microos.ring.version_clock import VersionClock
-from microos.ring.watchers import ChangeStreamTable, KeyChangeStream
+from microos.ring.watchers import ChangeStreamTable
 from microos.ring.write_queue import ConditionalWriteQueues
 from microos.settings import KvSettings
 
@@ -761,10 +761,6 @@ class StoreCore:
         else:
             code = ReplicaCode.REJECTED
         return KeyChangesResponse(code, self.ring.revision, self.stamp())
-
-    def change_stream(self, node_id: NodeId) -> KeyChangeStream | None:
-        """Return the change stream that a node has open on this owner."""
-        return self._watchers.get(node_id)
 
     def _respond_to_polls(self) -> None:
         """Respond to the polls that have changes to report or have timed out."""

@@ -30,12 +30,9 @@ add about 100 bytes of overhead per entry.
 
 from __future__ import annotations
 
-from contextlib import suppress
 from math import ceil, inf
 
-from microos._base import limits
 from microos._base.types import NodeId, Version
-from microos.errors import RemoteProtocolError
 from microos.ring.ring import seed_of, slot_of
 
 HEADER_SIZE = 24
@@ -253,23 +250,6 @@ def slot_of_name(name: bytes) -> int:
     """Return the slot of the key with this storage name."""
     bucket, _, key = name.partition(SEPARATOR)
     return slot_of(seed_of(bucket.decode(errors="replace")), key)
-
-
-def bucket_of(name: bytes, *, is_prefix: bool = False) -> str:
-    """Return the bucket of a storage name that came from an untrusted client.
-
-    Args:
-        is_prefix: Whether the key may be empty.
-
-    Raises:
-        RemoteProtocolError: If no bucket handle could have produced the name.
-    """
-    bucket, separator, key = name.partition(SEPARATOR)
-    has_key = bool(separator if is_prefix else key) and len(key) <= limits.KV_KEY_MAX
-    if has_key and 0 < len(bucket) <= limits.KV_BUCKET_LENGTH:
-        with suppress(UnicodeDecodeError):
-            return bucket.decode()
-    raise RemoteProtocolError(f"expected a bucket name and a key, got {name[:40]!r}")
 
 
 def cost_of(name: bytes, entry: bytes) -> int:

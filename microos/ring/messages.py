@@ -27,11 +27,10 @@ requests start with these fields:
 | 16 | WatchKeysRequest | add keys to the sender's change stream, or remove them |
 | 17 | PollKeysRequest | wait for the next changes on that stream |
 | 18 | ForwardToCoordinator | forward kind 11 to a coordinator that the sender can't reach |
-| 19 | DelegateRequest | coordinate an untrusted client's reads, scan or unconditional writes |
 | 20 | GuessedWriteRequest | as the only owner, store an entry if its version is the highest |
 
-Trusted nodes send them on the `STORE` channel (`_kernel/calls/store_connection.py`). Each of its
-frames is an array of:
+Nodes send them on the `STORE` channel (`_kernel/calls/store_connection.py`). Each of its frames is
+an array of:
 
 | kind | item | purpose |
 |---|---|---|
@@ -39,13 +38,10 @@ frames is an array of:
 | 2 | ResponseEnvelope | the response to the request with that ID |
 | 3 | EnvelopeChunk | a part of an encoded envelope that is too large for one frame |
 
-An untrusted client may send only kinds 11 and 16 to 19, as calls that `kv/_memory/gateway.py`
-authorizes.
-
 Requests can be retried safely, with three restrictions: a `CoordinateRequest` must be retried on
-the same coordinator, watch and poll requests must be retried on a new stream, and a delegated or
-guessed write must not be retried. Each response contains all the information that the requester
-needs to decide whether the response counts toward a quorum.
+the same coordinator, watch and poll requests must be retried on a new stream, and a guessed write
+must not be retried. Each response contains all the information that the requester needs to decide
+whether the response counts toward a quorum.
 """
 
 from collections.abc import Callable, Iterable
@@ -105,8 +101,6 @@ class ReplicaCode:
     longer accurate (`transit.py`). In a `CoordinateResponse`, this flag instead means that the
     outcome isn't known yet. In both cases, the sender treats the request as lost.
     """
-    DENIED = 512
-    """The receiver didn't accept this copy of an untrusted client's `CoordinateRequest`."""
 
 
 class TimestampedMessage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, gc=False):
@@ -271,46 +265,6 @@ class PollKeysRequest(RingRequest, frozen=True, array_like=True, tag=17, gc=Fals
     """Milliseconds after which the poll returns even if nothing has changed."""
 
 
-class DelegatedGet(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    name: _Name
-
-
-class DelegatedGetMany(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    names: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=limits.KV_BATCH_MAX)]
-
-
-class DelegatedPut(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    name: _Name
-    value: Annotated[bytes, msgspec.Meta(max_length=limits.KV_VALUE_MAX)] | None
-    """The encoded value, or None to delete the key."""
-    ttl_ms: Annotated[int, msgspec.Meta(ge=0, le=EXPIRY_MAX)]
-    is_evictable: bool
-
-
-class DelegatedScan(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    prefix: Annotated[bytes, msgspec.Meta(max_length=limits.KV_NAME_MAX)]
-    """A prefix within one bucket, or empty to get the bare prefix of each readable bucket."""
-    after: Annotated[bytes, msgspec.Meta(max_length=limits.KV_NAME_MAX)]
-
-
-DelegatedWork = DelegatedGet | DelegatedGetMany | DelegatedPut | DelegatedScan
-
-
-class DelegateRequest(RingRequest, frozen=True, array_like=True, tag=19):
-    work: Annotated[
-        tuple[DelegatedWork, ...], msgspec.Meta(min_length=1, max_length=limits.KV_DELEGATED_MAX)
-    ]
-    """One operation, or several gets or puts, which are independent of each other."""
-    consistency_one: bool
-    budget_ms: _U64
-    """How long the receiver may take."""
-
-
-ClientRingRequest = (
-    DelegateRequest | CoordinateRequest | ForwardToCoordinator | WatchKeysRequest | PollKeysRequest
-)
-"""The requests that an untrusted client may send."""
-
 AnyRingRequest = (
     KeyReadRequest
     | KeyWriteRequest
@@ -390,23 +344,6 @@ class CoordinateResponse(RingResponse, frozen=True, array_like=True, tag=6, gc=F
     """The result of an increment."""
 
 
-class DelegatedResult(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """The outcome of one delegated operation."""
-
-    version: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
-    entry: _Entry | None = None
-    error: tuple[str, str, str] | None = None
-    """The exception's class name, message and reason."""
-    entries: tuple[_Entry | bool | None, ...] = ()
-    """The result of a `DelegatedGetMany`, with False for each key that must be read by itself."""
-    page: tuple[list[_Name], bool] | None = None
-    """The result of a `DelegatedScan`: the names, and whether they are the last."""
-
-
-class DelegateResponse(RingResponse, frozen=True, array_like=True, tag=12):
-    results: Annotated[tuple[DelegatedResult, ...], msgspec.Meta(min_length=1)]
-
-
 class MultiReadResponse(RingResponse, frozen=True, array_like=True, tag=8):
     """The version and flags (the "head") of each requested key, in request order."""
 
@@ -453,8 +390,6 @@ class KeyChangesResponse(RingResponse, frozen=True, array_like=True, tag=11):
     """The number of `WatchKeysRequest`s that the stream had processed when the poll returned."""
     is_complete: bool = False
     """Whether the stream is still open and has now reported every change."""
-    declined: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=limits.KV_WATCH_BATCH)] = ()
-    """The keys that weren't added to an untrusted client's stream, such as unreadable ones."""
 
 
 AnyRingResponse = (
@@ -467,7 +402,6 @@ AnyRingResponse = (
     | MultiWriteResponse
     | ScanKeysResponse
     | KeyChangesResponse
-    | DelegateResponse
 )
 
 
@@ -548,5 +482,3 @@ def check_versions(message: RingRequest | RingResponse | None) -> None:
 
 decode_store_frame = Decoder[StoreFrame](StoreFrame)
 decode_envelope = Decoder[Envelope](Envelope)
-decode_client_request = Decoder[ClientRingRequest](ClientRingRequest)
-decode_response = Decoder[AnyRingResponse](AnyRingResponse)

@@ -40,8 +40,6 @@ class KeyChangeStream:
         """The number of `WatchKeysRequest`s that have been processed."""
         self.slots: dict[bytes, int] = {}
         """The slot of each watched name."""
-        self.buckets: dict[str, None] = {}
-        """If the node is an untrusted client, every bucket in which it has watched a key."""
         self.changed: OrderedDict[bytes, None] = OrderedDict()
         """The watched keys that have changed and will be reported by the next poll."""
         self.poll: int | None = None
@@ -77,9 +75,6 @@ class ChangeStreamTable:
     def names(self) -> Container[bytes]:
         """A live collection of the watched names."""
         return self._by_name
-
-    def get(self, node_id: NodeId) -> KeyChangeStream | None:
-        return self._streams.get(node_id)
 
     def update(self, node_id: NodeId, request: WatchKeysRequest, now: float) -> int:
         """Add and remove watched keys, returning OK, FULL, or REJECTED for an unknown stream."""

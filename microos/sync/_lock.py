@@ -77,7 +77,7 @@ from microos.sync._messages import (
     ReleaseLock,
     lock_resource,
 )
-from microos.sync._state_machine import LockStateMachine, require_force_release
+from microos.sync._state_machine import LockStateMachine
 
 RELEASE_TIMEOUT = 5.0
 """Seconds that `Lock.__aexit__` waits for the release to be committed.
@@ -219,8 +219,6 @@ class Sync(Handle):
         """The open `watch_leader` iterators, by election name."""
         self._leader_callbacks: list[Callable[[], None]] = []
         """Called when any election may have a new leader. Unlike watches, they skip none."""
-        self._previous_leaders = state_machine.leaders() if kernel.local.is_untrusted else {}
-        """On an untrusted client, the token of each election's leader in the last projection."""
 
         kernel.access.on_change(self._watches.check)
         kernel.telemetry.add_queues(self._queues)
@@ -403,7 +401,8 @@ class Sync(Handle):
             )
 
         kernel = self._kernel
-        require_force_release(kernel.access, namespace, name)
+        kernel.access.require_scope("unlock", "microos:lock:write")
+        kernel.access.require("lock.write", lock_resource(namespace, name))
         unix_ms = int(kernel.runtime.clock.wall() * 1000)
         context = AuditContext(unix_ms, kernel.access.actor(), self._node_name)
         command = ForceRelease(namespace, name, FencingToken(token), context, reason)
@@ -479,20 +478,10 @@ class Sync(Handle):
         elif isinstance(event, StateMachineRestored):
             for lock in list(self._locks.values()):
                 lock._refresh(self._state_machine)
-            for name in self._restored_elections():
+            for name in list(self._watches):
                 self._watches.notify(name)
             for callback in self._leader_callbacks:
                 callback()
-
-    def _restored_elections(self) -> list[str]:
-        """Return the watched elections whose leader may have changed with the restored state."""
-        if not self._kernel.local.is_untrusted:
-            return list(self._watches)
-        # An untrusted client restores a projection whenever any lock in it changes.
-        before = self._previous_leaders
-        after = self._state_machine.leaders()
-        self._previous_leaders = after
-        return [name for name in self._watches if before.get(name) != after.get(name)]
 
     def _queues(self) -> tuple[QueueStatistics, ...]:
         bound = limits.LOCK_WAITERS_MAX
@@ -760,7 +749,6 @@ class Lock(Handle):
             self._kernel.tasks.spawn(partial(self._cancel_again, session, cancel, last))
 
     def _acquire_command(self) -> AcquireLock:
-        client_id = self._kernel.node_id if self._kernel.local.is_untrusted else ""
         host, pid = self._holder
         return AcquireLock(
             namespace=self._namespace,
@@ -770,7 +758,6 @@ class Lock(Handle):
             limit=self._limit,
             node=self._sync._node_name,
             time=int(self._clock.wall() * 1e6),
-            client_id=client_id,
             host=host[: limits.LABEL_LENGTH],
             pid=pid,
             warn_after=self._warn_after,

@@ -41,8 +41,8 @@ class AcquireLock(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The name of the owner's node."""
     time: Annotated[int, Meta(ge=0)] = 0
     """The current time on the owner's node, in microseconds of Unix time."""
-    client_id: str = ""
-    """The node ID of an untrusted owner, whose projection must include its own claims."""
+    reserved: str = ""
+    """Unused. It keeps the later fields at their positions in stored data."""
     host: Annotated[str, Meta(max_length=limits.LABEL_LENGTH)] = ""
     """The name of the owner's machine."""
     pid: Annotated[int, Meta(ge=0)] = 0

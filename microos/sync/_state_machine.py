@@ -36,15 +36,14 @@ builds locks on watched keys, we keep the queue in the state machine.
 """
 
 import math
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from itertools import islice
 
 import msgspec
 
 from microos._base import limits
-from microos._base.security.access import ADMIN_READ, Authorizer, actor, current_client
 from microos._base.security.audit import AuditSnapshot, AuditTrail
-from microos._base.types import FencingToken, SessionId, pack_position, registered_id
+from microos._base.types import FencingToken, SessionId, pack_position
 from microos.errors import ConflictError, LimitError, OverloadedError, RejectedError
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import TypedStateMachine
@@ -72,9 +71,6 @@ from microos.sync._messages import (
 
 NUMBER = 1
 
-PROJECTION_AUDIT_RECORDS = 100
-"""The number of audit records that an untrusted client receives, if it may read them."""
-
 _Key = tuple[str, str]
 """A lock's namespace and name."""
 
@@ -95,8 +91,8 @@ class _LockClaim(msgspec.Struct, frozen=True, array_like=True):
     """The name of the claimant's node."""
     clock: int
     """The offset from Raft log time to Unix time on the claimant's clock, in microseconds."""
-    client_id: str = ""
-    """See `AcquireLock`."""
+    reserved: str = ""
+    """Unused. It keeps the later fields at their positions in stored data."""
     time: int = 0
     """The Raft log time at which the lock was granted or the waiter was queued, in microseconds."""
     host: str = ""
@@ -131,10 +127,16 @@ class _LockSnapshot(msgspec.Struct, frozen=True, array_like=True):
     gave_up: int = 0
 
 
+class _Revocation(msgspec.Struct, frozen=True, array_like=True):
+    """An owner that has lost its lock to a forced release."""
+
+    claimant: _Owner
+
+
 class _LockTableSnapshot(msgspec.Struct, frozen=True, array_like=True):
     last_token: FencingToken = FencingToken(0)
     locks: tuple[_LockSnapshot, ...] = ()
-    revoked: tuple[tuple[_Owner, str], ...] = ()
+    revoked: tuple[_Revocation, ...] = ()
     audit: AuditSnapshot | None = None
 
 
@@ -147,17 +149,15 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
     def __init__(self) -> None:
         self._locks: dict[_Key, _LockState] = {}
         """The locks that have at least one owner."""
-        self._claims_by_session: dict[SessionId, dict[tuple[_Key, int], str]] = {}
-        """Each session's claims, by key and owner number, with the machine that they count for."""
-        self._claims_by_machine: Counter[str] = Counter()
-        """How many those are for each untrusted machine, and under "" for the trusted nodes."""
+        self._claims_by_session: dict[SessionId, dict[tuple[_Key, int], None]] = {}
+        """The key and the owner number of each session's claims."""
         self._last_token = FencingToken(0)
         """The token of the most recent grant of any lock."""
-        self._revoked: dict[_Owner, str] = {}
-        """The owners that most recently lost a lock by force, each with its `client_id`.
+        self._revoked: dict[_Owner, None] = {}
+        """The owners that most recently lost a lock by force, oldest first.
 
         A waiter whose node skips both the grant and the forced release, because it restores a
-        snapshot or a projection, would otherwise keep waiting forever.
+        snapshot, would otherwise keep waiting forever.
         """
         self.audit = AuditTrail(limits.FORCED_RELEASES)
         self.granted_at = 0
@@ -276,15 +276,15 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
             )
 
         claimant = (evicted.session, evicted.owner)
-        self._remember_revoked(claimant, evicted.client_id)
+        self._remember_revoked(claimant)
         self._audit_forced_release(body, evicted, stamp)
         events.append(LockLost(*key, *claimant, body.token, evicted.node))
         self._remove_owner(key, claimant, stamp, events)
         return LockReleased(freed=True)
 
-    def _remember_revoked(self, claimant: _Owner, client_id: str) -> None:
+    def _remember_revoked(self, claimant: _Owner) -> None:
         """Record an eviction for a node that restores a snapshot, and so misses `LockLost`."""
-        self._revoked[claimant] = client_id
+        self._revoked[claimant] = None
         if len(self._revoked) > limits.FORCED_RELEASES:
             oldest = next(iter(self._revoked))
             del self._revoked[oldest]
@@ -379,17 +379,12 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         return self._last_token
 
     def _index_claim(self, key: _Key, claim: _LockClaim) -> None:
-        machine = registered_id(claim.client_id)
-        self._claims_by_session.setdefault(claim.session, {})[key, claim.owner] = machine
-        self._claims_by_machine[machine] += 1
+        self._claims_by_session.setdefault(claim.session, {})[key, claim.owner] = None
 
     def _unindex_claim(self, key: _Key, claimant: _Owner) -> None:
         session, owner = claimant
         claims = self._claims_by_session[session]
-        machine = claims.pop((key, owner))
-        self._claims_by_machine[machine] -= 1
-        if not self._claims_by_machine[machine]:
-            del self._claims_by_machine[machine]
+        del claims[key, owner]
         if not claims:
             del self._claims_by_session[session]
 
@@ -454,94 +449,18 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
                 usage.append(LockUsage(info, max(0.0, age), warn_after, lock.gave_up))
         return usage
 
-    def leaders(self) -> dict[str, int]:
-        """Return the fencing token of each election's leader. Cost: O(locks)."""
-        return {
-            name: owner.number
-            for (namespace, name), lock in self._locks.items()
-            if namespace == LEADERS
-            for owner in lock.owners.values()
-        }
-
-    # Untrusted clients.
-
-    def authorize(self, command: Command, access: Authorizer) -> None:
-        match command:
-            case AcquireLock():
-                _authorize_acquire(command, access)
-                self._require_room(command)
-            case ForceRelease():
-                _authorize_force_release(command, access)
-            case ReleaseLock() | CancelAcquire():
-                pass  # A client may always give up the claims of its own session.
-
-    def _require_room(self, command: AcquireLock) -> None:
-        if self._claims_by_machine[registered_id(command.client_id)] >= limits.CLIENT_LOCKS_MAX:
-            raise LimitError(
-                f"cannot acquire lock {command.name!r}: an untrusted machine may hold or await at "
-                f"most {limits.CLIENT_LOCKS_MAX} locks; release unused locks first",
-                reason="count",
-            )
-
-    def projection(self, access: Authorizer) -> _LockTableSnapshot:
-        """Return the part of the state that the current client may see."""
-        client_id = current_client()
-        locks = self._visible_locks(access, client_id)
-
-        # With the real `_last_token`, the projection would change whenever any lock is granted,
-        # including those that this client can't see.
-        last_token = max((owner.number for lock in locks for owner in lock.owners), default=0)
-        # A client learns only of its own evictions.
-        revoked = tuple(
-            (owner, holder_id)
-            for owner, holder_id in self._revoked.items()
-            if holder_id == client_id
-        )
-        # Only forced releases are audited, so without any there is nothing to send.
-        audit = None
-        if self._revoked and access.has_scope("audit", ADMIN_READ):
-            audit = self.audit.tail(PROJECTION_AUDIT_RECORDS)
-        return _LockTableSnapshot(FencingToken(last_token), tuple(locks), revoked, audit)
-
-    def _visible_locks(self, access: Authorizer, client_id: str) -> list[_LockSnapshot]:
-        """Return the locks that a client may read, and its own leases on the others."""
-        locks: list[_LockSnapshot] = []
-        for key, lock in self._locks.items():
-            if access.may_see("lock.read", lock_resource(*key)):
-                locks.append(_snapshot_of(key, lock))
-                continue
-            leases = tuple(owner for owner in lock.owners.values() if owner.client_id == client_id)
-            if leases:
-                locks.append(_LockSnapshot(*key, leases, self._anonymous_rival(*key)))
-        return locks
-
-    def _anonymous_rival(self, namespace: str, name: str) -> tuple[_LockClaim, ...]:
-        """Return a waiter that reveals only the best rank, which tells a leader when to resign."""
-        best = self.best_candidate(name) if namespace == LEADERS else None
-        if best is None:
-            return ()
-        return (
-            _LockClaim(SessionId(0), owner=0, number=0, limit=1, node="", clock=0, rank=best.rank),
-        )
-
-    def is_urgent_for(self, client_id: str) -> bool:
-        """Only waiters are in a hurry, and a projection per client and handover is expensive."""
-        queues = (lock.waiters.values() for lock in self._locks.values() if lock.waiters)
-        return any(waiter.client_id == client_id for queue in queues for waiter in queue)
-
     # Snapshots and invariants.
 
     def dump(self) -> _LockTableSnapshot:
         locks = [_snapshot_of(key, lock) for key, lock in self._locks.items()]
-        revoked = tuple(self._revoked.items())
+        revoked = tuple(map(_Revocation, self._revoked))
         return _LockTableSnapshot(self._last_token, tuple(locks), revoked, self.audit.snapshot())
 
     def load(self, state: _LockTableSnapshot) -> None:
         locks: dict[_Key, _LockState] = {}
         self.audit = AuditTrail(limits.FORCED_RELEASES, state.audit)
-        self._revoked = dict(state.revoked)
+        self._revoked = dict.fromkeys(each.claimant for each in state.revoked)
         self._claims_by_session = {}
-        self._claims_by_machine = Counter()
         self._last_token = state.last_token
         for frozen in state.locks:
             key = (frozen.namespace, frozen.name)
@@ -573,7 +492,6 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
                 assert (key, owner_number) in self._claims_by_session[session]
                 claim_count += 1
         assert claim_count == sum(len(claims) for claims in self._claims_by_session.values())
-        assert claim_count == self._claims_by_machine.total()
         assert all(self._claims_by_session.values())
 
 
@@ -586,7 +504,6 @@ def _new_claim(session: SessionId, body: AcquireLock, stamp: CommandStamp) -> _L
         limit=min(body.limit, limits.LOCK_OWNERS_MAX),
         node=body.node,
         clock=body.time - stamp.time,
-        client_id=body.client_id,
         time=stamp.time,
         host=body.host,
         pid=body.pid,
@@ -611,42 +528,10 @@ def _check_lock(lock: _LockState) -> None:
         assert len(lock.owners) >= min(first.limit, _lowest_owner_limit(lock))
 
 
-def _authorize_acquire(command: AcquireLock, access: Authorizer) -> None:
-    name = lock_resource(command.namespace, command.name)
-    access.require("lock.write", name)
-    resource = f"lock.write/{name}"
-    access.require_own_name(resource, command.node)
-    if command.client_id != current_client():
-        access.reject(resource, "it is attributed to another node")
-    service, _, _ = name.rpartition(".")
-    if command.namespace == LEADERS and service and not access.runs(service):
-        access.reject(
-            resource,
-            f"elections named SERVICE.TASK are reserved for their service, and the client's "
-            f"join token doesn't allow the service {service!r}",
-        )
-
-
-def _authorize_force_release(command: ForceRelease, access: Authorizer) -> None:
-    require_force_release(access, command.namespace, command.name)
-    client = actor.get()
-    assert client is not None
-    # The client writes its own audit record, so it must not be able to blame somebody else.
-    access.require_own_name("unlock", command.audit_context.node)
-    if command.audit_context.by not in (access.actor(), client.source):
-        access.reject("unlock", "its audit record names another author")
-
-
 def _snapshot_of(key: _Key, lock: _LockState) -> _LockSnapshot:
     owners = tuple(lock.owners.values())
     waiters = tuple(lock.waiters.values())
     return _LockSnapshot(*key, owners, waiters, lock.gave_up)
-
-
-def require_force_release(access: Authorizer, namespace: str, name: str) -> None:
-    """Raise `UnauthorizedError` unless the current actor may force the release of a lock."""
-    access.require_scope("unlock", "microos:lock:write")
-    access.require("lock.write", lock_resource(namespace, name))
 
 
 def _lowest_owner_limit(lock: _LockState) -> int:

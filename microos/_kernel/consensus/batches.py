@@ -7,7 +7,7 @@ Sharing a command must not change the outcome of a request, which leads to three
 
 - The items of one request stay together, in order, in the same command.
 - If a command is rejected, its requests are retried one by one, so that only the culprit fails.
-- A command has one session and carries one token, so requests that differ in either never share it.
+- A command has one session, so requests in different sessions never share it.
 
 A request that has no company is committed by its caller. Those that arrive in the meantime queue up
 behind it, and one task commits them, a batch at a time. The application's event loop has queues of
@@ -29,7 +29,6 @@ from microos._base import limits
 from microos._base.alarm import TimerAlarm
 from microos._base.callbacks import do_nothing
 from microos._base.exceptions import copy_error
-from microos._base.security.access import Actor, actor, on_behalf_of
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.execution.handle import current_front_end, in_caller
@@ -111,7 +110,7 @@ class BatchWriter(Generic[T, R]):
         self._requests: dict[_BatchedRequest[T, R], None] = {}
         """The `submit` calls in progress, in all threads."""
         self._queues: dict[object, _RequestQueue[T, R]] = {}
-        """The busy queues, by event loop, session and token. Only its own loop uses a queue."""
+        """The busy queues, by event loop and session. Only its own loop uses a queue."""
         self._timeouts = 0
         kernel.telemetry.add_queues(self._statistics)
 
@@ -132,10 +131,7 @@ class BatchWriter(Generic[T, R]):
         request: _BatchedRequest[T, R] = _BatchedRequest(
             items, encoded, self._clock.now() + timeout
         )
-
-        # A trusted node has authorized the request itself, so its commands carry no token.
-        sender = actor.get() if kernel.local.is_untrusted else None
-        target = _BatchTarget(self._clock.now, self._commit, session, sender)
+        target = _BatchTarget(self._clock.now, self._commit, session)
 
         front_end = current_front_end.get()
         try:
@@ -165,8 +161,7 @@ class BatchWriter(Generic[T, R]):
         # Without a data path, this is the node's own event loop.
         calls = self._kernel.calls if path is None else path.calls
         scheduler = cast(TaskScheduler, calls.scheduler)
-        token = None if target.sender is None else self._kernel.access.request_token()
-        key = scheduler, target.session, token
+        key = scheduler, target.session
 
         # If a queue is open, whoever opened it sees to it that this request is committed.
         queue = self._queues.get(key)
@@ -200,12 +195,11 @@ class BatchWriter(Generic[T, R]):
 
 
 class _BatchTarget(msgspec.Struct, Generic[T, R]):
-    """Commits the requests that have a session and a token in common."""
+    """Commits the requests that have a session in common."""
 
     now: Callable[[], float]
     commit_batch: CommitBatch[T, R]
     session: NodeSession | None
-    sender: Actor | None
 
     async def commit(self, requests: list[_BatchedRequest[T, R]]) -> None:
         """Commit requests that fit into one command, and set their outcomes."""
@@ -213,8 +207,7 @@ class _BatchTarget(msgspec.Struct, Generic[T, R]):
         # The command lasts as long as its most patient request. The queue expires the others.
         timeout = max([request.deadline for request in requests]) - self.now()
         try:
-            with on_behalf_of(self.sender):
-                results = await self.commit_batch(items, timeout, self.session)
+            results = await self.commit_batch(items, timeout, self.session)
         except Exception as error:
             if len(requests) == 1:
                 requests[0].outcome = error

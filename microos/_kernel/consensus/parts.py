@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from microos._base.security.access import Authorizer
 from microos._kernel.consensus.state_machines import StateMachineRegistry
-from microos._kernel.denials import DenialLog
-from microos._kernel.gateway import ClientGateway
 from microos._kernel.local_node import LocalNode
 from microos._kernel.membership.directory import MemberDirectory
 from microos._kernel.tasks import NodeTasks
@@ -21,9 +18,6 @@ class GroupParts(msgspec.Struct, frozen=True):
     local: LocalNode
     tasks: NodeTasks
     telemetry: NodeTelemetry
-    access: Authorizer
-    denials: DenialLog
     transport: NodeTransport
     members: MemberDirectory
     state_machines: StateMachineRegistry
-    gateway: ClientGateway

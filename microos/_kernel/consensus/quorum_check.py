@@ -26,7 +26,6 @@ from microos._base.codec import Decoder, encode
 from microos._base.scopes import CancelScopes
 from microos._base.types import NodeId
 from microos._kernel.calls.driver import CallDriver
-from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.local_node import LocalNode
 from microos._kernel.membership.directory import MemberDirectory
@@ -84,10 +83,6 @@ class QuorumCheck:
         self.restarts_voter = False
         """Whether the agent of this process is being replaced, so that an outage is temporary."""
         calls.serve_inline(PING, lambda body, sender, responder: self._pong(sender))
-        calls.serve_untrusted(PING, self._serve_untrusted)
-
-    async def _serve_untrusted(self, call: IncomingCall) -> bytes:
-        return self._pong(call.caller)
 
     def _pong(self, sender: NodeId) -> bytes:
         pong = QuorumPong(

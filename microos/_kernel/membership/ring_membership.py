@@ -197,13 +197,6 @@ class RingMembership:
         ready = [member.node_id for member in able if health_of(member).phase == "ready"]
         return ready or [member.node_id for member in able]
 
-    def lacks_log(self, node_id: NodeId) -> bool:
-        """Return whether a member has announced that it has no log replica. Cost: O(members)."""
-        return any(
-            member.node_id == node_id and not self._advert(member).has_log
-            for member in self._membership.members
-        )
-
     def group(self) -> dict[NodeId, MemberHealth]:
         """Return the autopilot's view of the potential Raft group members. Cost: O(members)."""
         return {

@@ -149,10 +149,7 @@ class DurableBucket(Bucket[T]):
         return entry is not None and not is_tombstone(entry)
 
     async def _reject_keys_in_memory(self, deadline: float) -> None:
-        kernel = self._kernel
-        if kernel.local.is_untrusted and not kernel.access.may_see("kv.read", self.name):
-            return  # The owners wouldn't list the keys, which this client could delete anyway.
-        if kernel.ring.current()[0].number and await self._has_keys_in_memory(deadline):
+        if self._kernel.ring.current()[0].number and await self._has_keys_in_memory(deadline):
             raise RejectedError(
                 f"bucket {self.name!r} already contains in-memory keys and cannot be opened with "
                 "durable=True; copy the keys to a durable bucket with a different name, or "

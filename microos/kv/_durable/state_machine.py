@@ -23,7 +23,7 @@ Invariants:
   so a busy counter would otherwise starve every `update` and `expire` of that key.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from itertools import islice, takewhile
 from typing import Annotated, Any
 
@@ -31,11 +31,9 @@ import msgspec
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
 from microos._base import limits
-from microos._base.callbacks import do_nothing
 from microos._base.codec import DECODE_ERRORS, encode, encode_in_parts
-from microos._base.security.access import Authorizer
 from microos._base.types import SessionId, pack_position, unpack_position
-from microos.errors import LimitError, RejectedError, RemoteProtocolError
+from microos.errors import LimitError, RejectedError
 from microos.kv._durable.ttl_clock import EpochTerm, RecordWallClock, ResumeTtlClock, TtlClock
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import DeferrableEvent, TypedStateMachine
@@ -44,11 +42,9 @@ from microos.ring.entry import (
     HEADER_SIZE,
     SEPARATOR,
     VERSION_SIZE,
-    bucket_of,
     cost_of,
     expiry_of,
     is_tombstone,
-    name_of,
     pack_entry,
     to_wire,
     value_of,
@@ -172,9 +168,7 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
     number = KEYS_STATE_MACHINE
     name = "durable buckets"
 
-    def __init__(self, require_embedded: Callable[[str], None] = do_nothing) -> None:
-        self.require_embedded = require_embedded
-        """Rejects an untrusted client's request for a bucket that is on an external engine."""
+    def __init__(self) -> None:
         self.load(_DurableSnapshot())
 
     def load(self, state: _DurableSnapshot) -> None:
@@ -210,18 +204,6 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
 
     def snapshot_parts(self) -> Iterable[bytes]:
         return encode_in_parts(self.dump(), "entries")
-
-    def authorize(self, command: Command, access: Authorizer) -> None:
-        if isinstance(command, DurableIncrement):
-            names = [command.name]
-            access.require("kv.read", bucket_of(command.name))  # The result reveals the value.
-        elif isinstance(command, DurableWrite) and command.items:
-            names = [name for name, _ in command.items]
-        else:
-            return super().authorize(command, access)
-        for bucket in dict.fromkeys(map(bucket_of, names)):
-            access.require("kv.write", bucket)
-            self.require_embedded(bucket)
 
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
@@ -451,17 +433,6 @@ class DurableNames(TypedStateMachine[DeclareDurableBucket, DurableWritten, list[
     def __init__(self) -> None:
         self.names: frozenset[str] = frozenset()
         """The reserved names. The set is replaced, never mutated, so reading it is thread-safe."""
-
-    def authorize(self, command: DeclareDurableBucket, access: Authorizer) -> None:
-        if bucket_of(name_of(command.bucket, b""), is_prefix=True) != command.bucket:
-            raise RemoteProtocolError(f"invalid bucket name {command.bucket!r}")
-        access.require("kv.write", command.bucket)
-
-    def projection(self, access: Authorizer) -> list[str]:
-        may_see = access.may_see
-        return [
-            name for name in self.dump() if may_see("kv.read", name) or may_see("kv.write", name)
-        ]
 
     def execute(
         self,

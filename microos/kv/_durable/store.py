@@ -18,7 +18,7 @@ an update to proceed without a turn, or after its turn has expired.
 """
 
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Annotated
@@ -31,7 +31,6 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.codec import Decoder
 from microos._base.hashing import xxh3
-from microos._base.security.access import on_behalf_of
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._base.types import NodeId, unpack_position
 from microos._kernel.calls.data_path import DataPath
@@ -43,7 +42,6 @@ from microos.errors import (
     MicroosError,
     NoQuorumError,
     RejectedError,
-    UnauthorizedError,
     UnavailableError,
 )
 from microos.kv._durable.expiry import DurableExpiry
@@ -62,7 +60,7 @@ from microos.kv._durable.state_machine import (
     TtlClockPaused,
 )
 from microos.ring.conditional_write import UPDATE_HOLD
-from microos.ring.entry import SEPARATOR, bucket_of, expiry_of
+from microos.ring.entry import SEPARATOR, expiry_of
 
 TURN_WAIT = 1.0
 """Seconds after which an update stops queueing behind others and proceeds, risking a conflict."""
@@ -78,9 +76,6 @@ RETRY_DELAY = 0.1
 
 PAUSED_CLOCK_DELAY = 0.01
 """Seconds before resubmitting a write that arrived before the leader had resumed the TTL clock."""
-
-DENIED_POLL_DELAY = 1.0
-"""Seconds between rereads of all watched keys while a member denies the poll."""
 
 _Revision = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -167,17 +162,13 @@ def _is_first_attempt(turn: BeginUpdateTurn) -> bool:
 
 
 class DurableStore:
-    """Provides a node with access to durable buckets, and serves other nodes' requests.
+    """Provides a node with access to durable buckets, and serves other nodes' requests."""
 
-    Args:
-        require_embedded: See `DurableStateMachine`.
-    """
-
-    def __init__(self, kernel: Kernel, require_embedded: Callable[[str], None]) -> None:
+    def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._settings = kernel.settings.kv
-        self.state_machine = DurableStateMachine(require_embedded)
+        self.state_machine = DurableStateMachine()
         self.declared = DurableNames()
         """The names that have been reserved for durable buckets."""
         self._expiry = DurableExpiry(kernel, self.state_machine)
@@ -209,8 +200,6 @@ class DurableStore:
             _decode_response,
             self._serve_read_query,
             prepare=self._prepare_read,
-            authorize=self._authorize_read,
-            redact=self._redact,
         )
         self._turn_query = MemberQuery(
             kernel,
@@ -221,7 +210,6 @@ class DurableStore:
             tolerates_lag=_is_first_attempt,
             prepare=self._prepare_turn,
             wait=TURN_WAIT,
-            authorize=self._authorize_turn,
         )
         self._poll_query = MemberQuery(
             kernel,
@@ -230,7 +218,6 @@ class DurableStore:
             _decode_changes,
             self._changes_after,
             wait=POLL_WAIT,
-            authorize=self._authorize_poll,
         )
 
         kernel.state_machines.register(self.declared)
@@ -304,10 +291,8 @@ class DurableStore:
         return turn.name not in self.state_machine.contended and turn.name not in self._turns
 
     def _is_in_touch_with(self, leader: NodeId) -> bool:
-        """Return whether this node exchanges messages with the leader anyway, and may query it."""
+        """Return whether this node exchanges messages with the leader anyway."""
         log = self._kernel.log
-        if self._kernel.local.is_untrusted:
-            return False
         return log.is_local or leader == log.followed
 
     async def end_update(self, name: bytes, member: NodeId | None, deadline: float) -> bytes | None:
@@ -391,8 +376,7 @@ class DurableStore:
         self._watched_buckets[bucket] += 1
         try:
             if not self._is_polling:
-                with on_behalf_of(None):  # The task serves all watchers.
-                    self._is_polling = self._kernel.tasks.spawn(self._poll)
+                self._is_polling = self._kernel.tasks.spawn(self._poll)
             yield changed
         finally:
             del self._watchers[name_hash][changed]
@@ -414,11 +398,6 @@ class DurableStore:
                 poll = PollDurableChanges(revision, list(self._watched_buckets))
                 try:
                     changes = await self._poll_query.query(poll, self._clock.now() + 3 * POLL_WAIT)
-                except UnauthorizedError:
-                    # Access to one of the buckets is denied, but the error doesn't say which.
-                    # Wake all watchers, so that the affected ones fail when they reread their key.
-                    self._wake_all_watchers()
-                    delay = DENIED_POLL_DELAY
                 except MicroosError:
                     delay = RETRY_DELAY
                 else:
@@ -447,36 +426,6 @@ class DurableStore:
                 changed.set()
 
     # Request handlers, which run on nodes with a Raft log replica.
-
-    def _require(self, operation: str, buckets: Iterable[str]) -> None:
-        for bucket in dict.fromkeys(buckets):
-            self._kernel.access.require(operation, bucket)
-            self.state_machine.require_embedded(bucket)
-
-    def _authorize_read(self, request: DurableReadRequest) -> None:
-        match request:
-            case DurableGet(names):
-                self._require("kv.read", map(bucket_of, names))
-            case DurableScan(prefix):
-                self._require("kv.read", [bucket_of(prefix, is_prefix=True)])
-            case EndUpdateTurn(name):
-                self._authorize_update(name)
-            case GetDurableUsage():
-                pass  # `_redact` removes the names of unreadable buckets.
-
-    def _authorize_poll(self, poll: PollDurableChanges) -> None:
-        self._require("kv.read", poll.buckets)
-
-    def _authorize_turn(self, turn: BeginUpdateTurn) -> None:
-        self._authorize_update(turn.name)
-
-    def _authorize_update(self, name: bytes) -> None:
-        for operation in ("kv.write", "kv.read"):
-            self._require(operation, [bucket_of(name)])
-
-    def _redact(self, response: DurableReadResponse) -> DurableReadResponse:
-        readable = filter(partial(self._kernel.access.may_see, "kv.read"), response.usage.buckets)
-        return replace(response, usage=replace(response.usage, buckets=tuple(readable)))
 
     def _on_event(self, event: object) -> None:
         """Record what the state machine has changed, and wake whoever is waiting for that."""

@@ -1,11 +1,9 @@
 """Buckets that the `kv.backend` and `kv.backends` settings assign to an external engine.
 
-    trusted node       bucket ─▶ authorize ─────────────────────────────────▶ `EngineClient`
-    untrusted client   bucket ─▶ `GatewayEngineClient` ─▶ a member: authorize ─▶ its `EngineClient`
+    bucket ─▶ authorize ─▶ `EngineClient` ─▶ the engine
 
-An untrusted client never connects to an engine, because the credentials would let it bypass the
-policy. Its settings only tell it which buckets are external. The platform's own buckets always stay
-in the cluster, so that monitoring keeps working while an engine is down.
+The platform's own buckets always stay in the cluster, so that monitoring keeps working while an
+engine is down.
 
 Updates are compare-and-set loops (`_kernel/combiner.py`), and watches poll.
 """
@@ -17,7 +15,6 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from functools import partial
 from itertools import count
 from typing import Any, TypeVar, cast
 
@@ -25,23 +22,16 @@ import msgspec
 
 from microos._base import limits
 from microos._base.backoff import Backoff
-from microos._base.exceptions import error_from_name, public_error_name
-from microos._base.security.access import RESERVED_PREFIXES, actor
+from microos._base.security.access import RESERVED_PREFIXES
 from microos._base.types import Version
 from microos._kernel.calls.data_path import DataPath
-from microos._kernel.consensus.ask_member.operations import MemberOperation
 from microos._kernel.execution.handle import Executor, in_caller, run_inline
 from microos._kernel.kernel import Kernel
 from microos._kernel.large_writes import LargeWriteQueue
 from microos.errors import (
-    ConflictError,
     MicroosError,
     RejectedError,
-    RemoteProtocolError,
-    SettingsError,
-    UnauthorizedError,
     UnavailableError,
-    UncertainError,
 )
 from microos.kv._bucket import Bucket, BucketOptions, is_visible, require_access
 from microos.kv._bulk import BulkWrite, batches, bulk_operation_of
@@ -54,7 +44,6 @@ from microos.kv._engines.client import (
     EngineWrite,
 )
 from microos.kv._memory.driver import StoreDriver, create_large_write_queue
-from microos.ring.conditional_write import conflict
 from microos.ring.entry import (
     NO_VERSION,
     VERSION_SIZE,
@@ -75,21 +64,8 @@ WATCH_BACKOFF = Backoff(0.005, 0.5)
 """The delays between a watch's polls. They start short, because `cached` watches its claims."""
 
 
-class GatewayFailure(msgspec.Struct, frozen=True, array_like=True):
-    """The error of one key in a request through the gateway."""
-
-    name: str
-    message: str
-    reason: str
-    found: bytes = NO_VERSION
-    """The key's version, if the error is a conflict."""
-
-
-GatewayResults = list[bytes | GatewayFailure | None]
-
-
 class BucketEngines:
-    """Assigns a node's buckets to engines, and serves those buckets to untrusted clients.
+    """Assigns a node's buckets to engines.
 
     Raises:
         SettingsError: If a backend is invalid.
@@ -99,11 +75,10 @@ class BucketEngines:
         self.kernel = kernel
         self.driver = driver
         self._has_reported_near_cache = False
-        self._through_gateway = GatewayEngineClient(kernel, self._serve)
         self._clients_by_url: dict[str, EngineClient] = {}
-        self._routes: list[tuple[str, EngineClient | GatewayEngineClient | None]] = []
+        self._routes: list[tuple[str, EngineClient | None]] = []
         """Each `fnmatch` pattern and its engine client, with the most specific pattern first."""
-        self.large_writes: dict[EngineClient | GatewayEngineClient, LargeWriteQueue] = {}
+        self.large_writes: dict[EngineClient, LargeWriteQueue] = {}
         """Each engine has a queue of its own, so that its outage doesn't hold up the others."""
 
         settings = kernel.settings.kv
@@ -121,21 +96,16 @@ class BucketEngines:
             queue = create_large_write_queue(self.kernel, f"{setting}.large_writes")
             self.large_writes[engine_client] = queue
 
-    def _client_for_url(self, setting: str, url: str) -> EngineClient | GatewayEngineClient | None:
+    def _client_for_url(self, setting: str, url: str) -> EngineClient | None:
         if url == "cluster":
             return None
-        if self.kernel.local.is_untrusted:
-            return self._through_gateway  # It never connects to an engine, even if it has a URL.
-        if url == "member":
-            problem = "only an untrusted client goes through a member; give the URL"
-            raise SettingsError([f"{setting}: {problem}"])
         if url not in self._clients_by_url:
             self._clients_by_url[url] = EngineClient(self.kernel, setting, url)
         engine_client = self._clients_by_url[url]
         self.kernel.engines.add(setting, url, engine_client.backend.ping)
         return engine_client
 
-    def engine_client_of(self, bucket: str) -> EngineClient | GatewayEngineClient | None:
+    def engine_client_of(self, bucket: str) -> EngineClient | None:
         """Return the client of the engine that stores a bucket, or None if the cluster does."""
         if isinstance(bucket, str) and not bucket.startswith(RESERVED_PREFIXES):
             for pattern, engine_client in self._routes:
@@ -145,16 +115,6 @@ class BucketEngines:
 
     def is_external(self, bucket: str) -> bool:
         return self.engine_client_of(bucket) is not None
-
-    def require_embedded(self, bucket: str) -> None:
-        """Reject an untrusted client that looks for an external bucket in the cluster."""
-        caller = actor.get()
-        if caller is not None and caller.client and self.is_external(bucket):
-            raise UnauthorizedError(  # Clients retry other errors on the next member.
-                f"the members store bucket {bucket!r} on an external engine; give this client the "
-                "same kv.backend and kv.backends settings, with `member` in place of each URL",
-                reason="bucket_kind",
-            )
 
     def bucket(
         self, options: BucketOptions, durable: bool, evict: bool = False, near_cache: bool = False
@@ -177,9 +137,7 @@ class BucketEngines:
             problems: If given, skip each engine that fails, and append its error to this list. Each
                 engine then gets a share of `wait`, so that a hung one leaves time for the others.
         """
-        request = EngineScan(
-            bucket="", is_durable=False, prefix=b"", after=b"", limit=limits.KV_ENGINE_GATEWAY_PAGE
-        )
+        request = EngineScan(bucket="", is_durable=False, prefix=b"", after=b"")
         engine_clients = dict.fromkeys(client for _, client in self._routes if client is not None)
         wait_per_engine = wait if problems is None else wait / (len(engine_clients) + 1)
         buckets: list[str] = []
@@ -196,106 +154,12 @@ class BucketEngines:
             buckets += [name for name in names if self.engine_client_of(name) is engine_client]
         return [name for name in buckets if is_visible(self.kernel.access, name)]
 
-    async def _serve(self, request: EngineRequest, wait: float) -> GatewayResults:
-        """Run an untrusted client's request. The client is the current actor."""
-        try:
-            if isinstance(request, EngineScan) and not request.bucket:
-                return [name.encode() for name in await self.find_buckets(wait)]
-            engine_client = self._authorize(request)
-            if isinstance(request, EngineRead):
-                request = msgspec.structs.replace(request, keys=request.keys[: limits.KV_BATCH_MAX])
-            results = await engine_client.run(None, request, wait)
-        except (UnavailableError, UncertainError) as error:
-            if error.reason == "stopped":
-                raise
-            # Raising would make the client retry on each member, as if this one had failed.
-            result_count = len(request.values) if isinstance(request, EngineWrite) else 1
-            results = [error] * result_count
-        return _pack_results(results)
-
-    def _authorize(self, request: EngineRequest) -> EngineClient | GatewayEngineClient:
-        """Check an untrusted client's request, and return the engine client that should run it."""
-        if not request.bucket or "\0" in request.bucket:
-            raise RemoteProtocolError(f"invalid bucket name {request.bucket!r}")
-        if isinstance(request, EngineWrite):
-            require_access(self.kernel.access, "kv.write", request.bucket)
-            if request.amount is not None:  # The result of an increment reveals the value.
-                require_access(self.kernel.access, "kv.read", request.bucket)
-        else:
-            require_access(self.kernel.access, "kv.read", request.bucket)
-
-        engine_client = self.engine_client_of(request.bucket)
-        if engine_client is None:
-            raise RejectedError(
-                f"the members store bucket {request.bucket!r} in the cluster; correct this "
-                "client's kv.backend and kv.backends settings",
-                reason="bucket_kind",
-            )
-        return engine_client
-
 
 def _precedence(assignment: str) -> tuple[bool, int]:
     """Order `PATTERN=URL` items: exact names first, and then the patterns with the most text."""
     pattern, _, _ = assignment.partition("=")
     literal_length = len(pattern.replace("*", ""))
     return "*" in pattern, -literal_length
-
-
-def _pack_results(results: list[BackendResult]) -> GatewayResults:
-    """Convert results for an untrusted client, stopping once the response is large enough."""
-    packed: GatewayResults = []
-    size = 0
-    for result in results:
-        if isinstance(result, MicroosError):
-            version = cast(int, result.facts.get("version", 0)).to_bytes(VERSION_SIZE)
-            name = public_error_name(result)
-            packed.append(GatewayFailure(name, str(result), result.reason, version))
-            continue
-        packed.append(result)
-        size += len(result or b"")
-        if size > limits.KV_BULK_BYTES:
-            break  # The client asks for the remaining keys again.
-    return packed
-
-
-class GatewayEngineClient:
-    """Stands in for every `EngineClient` on an untrusted client."""
-
-    read_max = limits.KV_BATCH_MAX
-    page_max = limits.KV_ENGINE_GATEWAY_PAGE
-
-    def __init__(
-        self, kernel: Kernel, serve: Callable[[EngineRequest, float], Awaitable[GatewayResults]]
-    ) -> None:
-        operation: Any = partial(MemberOperation, kernel, response_type=GatewayResults)
-        self._reads = operation("kv.engine.read", EngineRead, handler=serve, idempotent=True)
-        # A scan may take longer than an attempt of an idempotent operation.
-        self._others = operation("kv.engine.write", EngineWrite | EngineScan, handler=serve)
-
-    async def run(
-        self, path: DataPath | None, request: EngineRequest, wait: float
-    ) -> list[BackendResult]:
-        operation = self._reads if isinstance(request, EngineRead) else self._others
-        call = operation.run(request, wait)
-        if path is not None:
-            call = path.scheduler.in_node(call)
-        try:
-            results: GatewayResults = await call
-        except UncertainError as error:
-            if isinstance(request, EngineWrite):
-                raise
-            # A scan changes nothing, so it is safe to retry however far it got.
-            raise UnavailableError(f"the member didn't finish the scan: {error}") from error
-        return [
-            _error_of(request, each) if isinstance(each, GatewayFailure) else each
-            for each in results
-        ]
-
-
-def _error_of(request: EngineRequest, failure: GatewayFailure) -> MicroosError:
-    if isinstance(request, EngineWrite) and failure.name == ConflictError.__name__:
-        return conflict(version_to_int(request.condition or b""), version_to_int(failure.found))
-    return error_from_name(failure.name, failure.message, failure.reason)
 
 
 def _checked(results: list[BackendResult]) -> list[Any]:
@@ -313,7 +177,7 @@ class EngineBucket(Bucket[T]):
         self,
         options: BucketOptions,
         engines: BucketEngines,
-        engine_client: EngineClient | GatewayEngineClient,
+        engine_client: EngineClient,
         *,
         durable: bool,
         evict: bool,
@@ -373,9 +237,8 @@ class EngineBucket(Bucket[T]):
     ) -> Sequence[bytes | None]:
         self._check("kv.read")
         entries: list[bytes | None] = []
-        while len(entries) < len(keys):
-            # A member may truncate its response, so start at the first key without an entry.
-            batch = keys[len(entries) : len(entries) + self._engine_client.read_max]
+        for start in range(0, len(keys), limits.KV_BULK_KEYS):
+            batch = keys[start : start + limits.KV_BULK_KEYS]
             request = EngineRead(self.name, self._is_durable, batch)
             entries += await self._run("get_many", request, wait)
         return entries
@@ -463,10 +326,9 @@ class EngineBucket(Bucket[T]):
 
     async def _scan_page(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
         self._check("kv.read")
-        limit = self._engine_client.page_max
-        request = EngineScan(self.name, self._is_durable, prefix, after, limit)
+        request = EngineScan(self.name, self._is_durable, prefix, after)
         keys = await self._run("scan", request, wait)
-        return ScanPage(keys, len(keys) < limit)
+        return ScanPage(keys, len(keys) < limits.KV_ENGINE_PAGE)
 
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
         request = EngineRead(self.name, self._is_durable, (key,))

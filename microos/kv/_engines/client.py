@@ -22,12 +22,11 @@ from functools import partial
 from math import inf
 from queue import Empty, SimpleQueue
 from random import Random
-from typing import Annotated, Any
+from typing import Any
 from urllib.parse import quote, unquote_to_bytes
 
 import msgspec
 import trio
-from msgspec import Meta
 
 from microos._base import limits
 from microos._base.extras import missing_extra
@@ -43,14 +42,12 @@ from microos.errors import (
     UncertainError,
 )
 from microos.kv._engines.backend import (
-    COUNTER_MAX,
     BackendOperation,
     BackendResult,
     BackendWrite,
     BucketBackend,
 )
 from microos.kv._memory.coordinator import stopped_error
-from microos.ring.entry import EXPIRY_MAX, VERSION_SIZE
 from microos.settings import Settings
 
 WORKERS = 4
@@ -65,41 +62,36 @@ LISTING_REUSE = 20.0
 result of a pass that took over `SLOW_LISTING` seconds is reused for `LISTING_REUSE` times as long.
 """
 
-_Key = Annotated[bytes, Meta(min_length=1, max_length=limits.KV_KEY_MAX)]
-_Prefix = Annotated[bytes, Meta(max_length=limits.KV_KEY_MAX)]
-_Value = Annotated[bytes, Meta(max_length=limits.KV_VALUE_MAX)]
 
+class _BucketRequest(msgspec.Struct, frozen=True):
+    """The fields common to all requests."""
 
-class _BucketRequest(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The constraints on a request's fields apply when it comes from an untrusted client."""
-
-    bucket: Annotated[str, Meta(max_length=limits.KV_BUCKET_LENGTH)]
+    bucket: str
     is_durable: bool
 
 
 class EngineRead(_BucketRequest, frozen=True):
     """Returns each key's entry, or None."""
 
-    keys: Annotated[Sequence[_Key], Meta(max_length=limits.KV_BULK_KEYS)]
+    keys: Sequence[bytes]
 
 
 class EngineWrite(_BucketRequest, frozen=True):
     """Returns each key's new version. The fields are those of `BackendWrite`."""
 
-    values: Annotated[Sequence[tuple[_Key, _Value | None]], Meta(max_length=limits.KV_BULK_KEYS)]
-    ttl_ms: Annotated[int, Meta(ge=0, le=EXPIRY_MAX)] | None
-    condition: Annotated[bytes, Meta(min_length=VERSION_SIZE, max_length=VERSION_SIZE)] | None
+    values: Sequence[tuple[bytes, bytes | None]]
+    ttl_ms: int | None
+    condition: bytes | None
     is_evictable: bool
-    amount: Annotated[int, Meta(ge=-COUNTER_MAX, le=COUNTER_MAX)] | None = None
+    amount: int | None = None
     keeps_expiry: bool = False
 
 
 class EngineScan(_BucketRequest, frozen=True):
     """Returns the first keys in order or, if `bucket` is empty, the names of the buckets."""
 
-    prefix: _Prefix
-    after: _Prefix
-    limit: Annotated[int, Meta(ge=1, le=limits.KV_ENGINE_GATEWAY_PAGE)]
+    prefix: bytes
+    after: bytes
 
 
 EngineRequest = EngineRead | EngineWrite | EngineScan
@@ -135,9 +127,6 @@ class EngineClient:
     Raises:
         SettingsError: If the URL is invalid, or its extra isn't installed.
     """
-
-    read_max = limits.KV_BULK_KEYS
-    page_max = limits.KV_ENGINE_PAGE
 
     def __init__(self, kernel: Kernel, setting: str, url: str) -> None:
         self._kernel = kernel
@@ -313,9 +302,9 @@ class EngineClient:
             keys = (name[len(bucket_prefix) :] for name in names)
             candidates.update(key for key in keys if key > request.after)
             # Only the lowest keys can be on the page. Dropping the others bounds memory usage.
-            if len(candidates) > 2 * request.limit:
-                candidates = set(sorted(candidates)[: request.limit])
-        return sorted(candidates)[: request.limit]
+            if len(candidates) > 2 * limits.KV_ENGINE_PAGE:
+                candidates = set(sorted(candidates)[: limits.KV_ENGINE_PAGE])
+        return sorted(candidates)[: limits.KV_ENGINE_PAGE]
 
     def _list_buckets(self) -> list[bytes]:
         """Finish the pass even if the caller gives up, so that the next caller can reuse it."""
@@ -328,7 +317,7 @@ class EngineClient:
         for names in self.backend.scan(b""):
             if self._is_closed:
                 raise stopped_error()
-            if len(quoted_buckets) < limits.KV_ENGINE_GATEWAY_PAGE:
+            if len(quoted_buckets) < limits.KV_ENGINE_BUCKETS_MAX:
                 quoted_buckets.update(name.partition(b":")[0] for name in names)
         buckets = [unquote_to_bytes(bucket) for bucket in quoted_buckets]
 

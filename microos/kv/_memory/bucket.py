@@ -59,7 +59,11 @@ class RingBucket(Bucket[T]):
         if self._access.guards_data or self._is_reserved:
             require_access(self._access, operation, self.name)
         if self.name in self._durable.names:
-            raise durable_bucket_error(self.name)
+            raise RejectedError(
+                f"bucket {self.name!r} is durable; open it with durable=True, or choose a "
+                "different name for the in-memory bucket",
+                reason="bucket_kind",
+            )
 
     def _invalidate(self, keys: Iterable[bytes]) -> None:
         """Drop keys from the near cache. Every write must call this, whatever its outcome."""
@@ -426,11 +430,3 @@ async def find_buckets(driver: StoreDriver, access: Authorizer, deadline: float)
         if buckets:
             after = buckets[-1] + b"\1"  # The separator is 0, so this skips its other keys.
     return visible
-
-
-def durable_bucket_error(bucket: str) -> RejectedError:
-    return RejectedError(
-        f"bucket {bucket!r} is durable; open it with durable=True, or choose a different name for "
-        "the in-memory bucket",
-        reason="bucket_kind",
-    )

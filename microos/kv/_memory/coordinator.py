@@ -30,7 +30,6 @@ from microos.errors import (
     RemoteProtocolError,
     UncertainError,
 )
-from microos.kv._memory.gateway_channel import GatewayChannel
 from microos.kv._memory.mirror import KeyMirror
 from microos.ring.core import StoreCore, StoreEffects
 
@@ -61,6 +60,7 @@ class StoreCoordinator:
         self.recorder = recorder
         self.durations = durations
         self._on_error = on_error
+        self._channel = calls.store
         self._core: StoreCore | None = None
         """The current core, or None until the subclass has created one."""
         self.mirror: KeyMirror | None = None
@@ -74,12 +74,6 @@ class StoreCoordinator:
             "kv.operations", scheduler, limits.KV_OPERATIONS_MAX, scheduler.waiter
         )
         """Limits the operations in flight. A large write counts as several."""
-
-        # Only an untrusted client has a request token. It has no access to the replicas, so it
-        # calls their gateway instead.
-        self._channel = (
-            calls.store if calls.request_token is None else GatewayChannel(calls, on_error)
-        )
 
     def _running_core(self) -> StoreCore:
         """Return the core on which to start an operation.
@@ -152,12 +146,12 @@ class StoreCoordinator:
             except OverloadedError as error:
                 return [error] * len(starters)
             try:
-                return await self.execute(starters)
+                return await self._run_together(starters)
             finally:
                 self.capacity.release(units)
 
-    async def execute(self, starters: Sequence[BeginOperation]) -> list[object]:
-        """Like `run_all`, but record no span, and leave it to the caller to limit concurrency."""
+    async def _run_together(self, starters: Sequence[BeginOperation]) -> list[object]:
+        """Start operations for which there is capacity, and wait for all of their results."""
         waiters: list[Waiter[object]] = [self.scheduler.waiter() for _ in starters]
         operation_numbers: list[int] = []
         core = self._running_core()

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from microos._base import limits
 from microos._base.alarm import Alarm
 from microos._base.telemetry.durations import SpanDurations
-from microos._base.types import NodeId, is_untrusted
+from microos._base.types import NodeId
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.calls.store_connection import REQUESTS_MAX
 from microos._kernel.combiner import UpdateCombiner
@@ -55,7 +55,6 @@ from microos.ring.core import (
     StoreCore,
     StoreEffects,
 )
-from microos.ring.delegation import DelegatingStoreCore
 from microos.ring.messages import (
     AnyRingResponse,
     RingRequest,
@@ -125,13 +124,10 @@ class _CoreFactory:
         self._settings = settings
         self._started_at = now
         self._started_at_wall = wall
-        self._core_class: type[StoreCore] = StoreCore
-        if is_untrusted(kernel.ring.owner.node_id):
-            self._core_class = DelegatingStoreCore  # It has no access to the replicas.
 
     def create(self, me: ReplicaOwner, last_operation: int, replica: Replica | None) -> StoreCore:
         random_stream = "kv" if me == self._kernel.ring.owner else "kv.path"
-        return self._core_class(
+        return StoreCore(
             me,
             self._settings,
             random=self._kernel.runtime.random(random_stream),
@@ -191,12 +187,12 @@ class StoreDriver(StoreCoordinator):
         self._alarm = Alarm(self.scheduler, self._deadline, self._wake)
         runtime = kernel.runtime
         self.updates: UpdateCombiner[bytes | None] = UpdateCombiner(
-            "kv.updates", runtime.random("kv.updates"), kernel.calls.request_token
+            "kv.updates", runtime.random("kv.updates")
         )
         self.large_writes = create_large_write_queue(kernel, "kv.large_writes")
         self._watches = KeyWatches(self.scheduler, lambda: self.core, self._channel.send)
         self.mirror_reader: MirrorReader | None = None
-        """Lets a trusted client read the keys of its directory's member in place."""
+        """Lets a client read the keys of its directory's member in place."""
         if runtime.tables is not None:
             self._use_tables(runtime.tables)
         self._register_hooks()
@@ -204,8 +200,7 @@ class StoreDriver(StoreCoordinator):
     def _use_tables(self, tables: TableDirectory) -> None:
         kernel = self._kernel
         if kernel.settings.client:
-            if not kernel.local.is_untrusted:
-                self.mirror_reader = MirrorReader(kernel, tables, self.durations)
+            self.mirror_reader = MirrorReader(kernel, tables, self.durations)
         elif kernel.settings.data_dir is not None or kernel.runtime.is_shared:
             self.mirror = KeyMirror(kernel, tables)
 
@@ -436,7 +431,7 @@ class StoreDriver(StoreCoordinator):
         request: RingRequest,
         sender: NodeId,
         later: Callable[[AnyRingResponse], object],
-        timeout_ms: float = inf,
+        timeout_ms: float,
     ) -> AnyRingResponse | None:
         """Return the response to a request, or return None and pass it to `later`.
 

@@ -17,7 +17,6 @@ import msgspec
 
 from microos._base import limits
 from microos._base.clock import next_second
-from microos._base.security.access import Authorizer
 from microos._base.types import SessionId
 from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError
@@ -94,9 +93,6 @@ class DataLossStateMachine(TypedStateMachine[Command, None, _DataLossSnapshot]):
 
     def dump(self) -> _DataLossSnapshot:
         return _DataLossSnapshot(self.holders, self.last)
-
-    def projection(self, access: Authorizer) -> _DataLossSnapshot:
-        return _DataLossSnapshot(last=self.last)
 
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]

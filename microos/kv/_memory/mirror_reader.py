@@ -34,7 +34,7 @@ class _OpenMirror(NamedTuple):
 
 
 class MirrorReader:
-    """Serves a trusted client's reads without a request, in whichever thread they are made."""
+    """Serves a client's reads without a request, in whichever thread they are made."""
 
     def __init__(self, kernel: Kernel, tables: TableDirectory, durations: SpanDurations) -> None:
         self._kernel = kernel

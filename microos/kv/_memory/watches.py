@@ -87,7 +87,7 @@ class _WatchedKey:
         self.leases: dict[ReplicaOwner, StreamLease] = {}
         """The leases of the owners that are certain to report the next change to their header."""
         self.declined_by: ReplicaOwner | None = None
-        """An owner that declined to watch this key for lack of room or authorization."""
+        """An owner that declined to watch this key for lack of room."""
         self.waiters = 0
         self.reported = trio.lowlevel.ParkingLot()
 
@@ -342,16 +342,14 @@ class KeyWatches:
         """Make the waiters of declined keys fall back to rereading, and continue the stream."""
         if response.code == ReplicaCode.FULL:
             declined = [name for _, name in request.add]
-        else:
-            declined = list(response.declined)
-        for name in declined:
-            if name in stream.names:
-                self._keys[name].declined_by = stream.owner
-                self._keys[name].reported.unpark_all()
-        if declined and self.cache is not None:
-            self.cache.count_declined(len(declined))
-            retry = partial(self._resend, stream, declined)
-            self._clock.call_at(self._clock.now() + DECLINED_RETRY_DELAY, retry)
+            for name in declined:
+                if name in stream.names:
+                    self._keys[name].declined_by = stream.owner
+                    self._keys[name].reported.unpark_all()
+            if self.cache is not None:
+                self.cache.count_declined(len(declined))
+                retry = partial(self._resend, stream, declined)
+                self._clock.call_at(self._clock.now() + DECLINED_RETRY_DELAY, retry)
         stream.is_busy = False
         if not stream.is_polling:
             self._poll(stream)

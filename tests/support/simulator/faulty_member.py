@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
 
-from microos._base.codec import encode
+from microos._base.codec import Decoder, encode
 from microos._base.types import Address, Index, NodeId, Term
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.peer import DeferredResponder, InlineHandler
@@ -44,7 +44,6 @@ from microos.ring.messages import (
     RequestEnvelope,
     RingRequest,
     StoreFrame,
-    decode_response,
 )
 from microos.ring.reports import InSyncReport
 from microos.rpc.messages import Frame
@@ -87,6 +86,8 @@ HARMLESS_FIELDS: dict[str, Callable[[], Any]] = {
     "ended": lambda: (),
 }
 """Harmless values for the fields with which a member makes commitments or ends sessions."""
+
+_decode_response = Decoder[AnyRingResponse](AnyRingResponse)
 
 
 class FaultyMember:
@@ -194,7 +195,7 @@ class FaultyMember:
                 return right
             try:
                 # This process decodes its own frames too. Undecodable ones are sent separately.
-                wrong = decode_response(encode(self._store_fuzzer.of(AnyRingResponse)))
+                wrong = _decode_response(encode(self._store_fuzzer.of(AnyRingResponse)))
             except RemoteProtocolError:
                 return right
             return right if type(wrong) is type(right) else wrong

@@ -13,7 +13,6 @@ from math import inf
 from microos._base.types import Index, NodeId, Term
 from microos._kernel.consensus.disk.snapshot_transfer import ReceivedSnapshot
 from microos._kernel.consensus.disk.storage import RaftStorage
-from microos._kernel.consensus.member.command_guard import CommandGuard
 from microos._kernel.consensus.member.driver import RaftDriver
 from microos._kernel.consensus.member.requests import PendingBarrier, PendingCommands
 from microos._kernel.consensus.sessions.batch import BatchOutcome
@@ -157,7 +156,6 @@ class Member:
             raft,
             self.state_machines,
             storage,
-            CommandGuard(runtime, self.state_machines),
             send=self._send,
             send_snapshot=self._send_snapshot,
             on_event=lambda state_machine, event: self.on_event(state_machine, event),

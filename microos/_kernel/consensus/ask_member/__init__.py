@@ -1,7 +1,6 @@
 """Requests that any member can serve.
 
 `failover.py` sends a request to one member after another, in the order that `chooser.py` suggests.
-A feature declares a `MemberQuery` (`queries.py`) if the member must respond from current state, or
-a `MemberOperation` (`operations.py`) if an untrusted client needs a member's secrets. Telemetry,
-which must not wait for the cluster, calls `ask_member`.
+A feature declares a `MemberQuery` (`queries.py`) if the member must respond from current state.
+Telemetry, which must not wait for the cluster, calls `ask_member`.
 """

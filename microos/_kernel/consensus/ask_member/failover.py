@@ -1,4 +1,4 @@
-"""Sends a request to one member, and fails over to the others.
+"""Sends an idempotent request to one member, and fails over to the others.
 
     preferred members ─▶ this node, if it has a log ─▶ the member that it follows ─▶ any member
 
@@ -58,8 +58,7 @@ class MemberAsker:
     Args:
         endpoint: Names the request in error messages.
         is_final: Selects the errors that are raised instead of being retried on another member.
-        idempotent: Whether the request may be repeated if its outcome is unknown.
-        writes: Whether an idempotent request changes anything.
+        writes: Whether the request changes anything.
         timeouts: Seconds to wait for a member's response. Each expiry advances to the next value.
         wait: Additional seconds for each attempt, if the request is a long poll.
         delays: Seconds between a failure and the next attempt.
@@ -74,7 +73,6 @@ class MemberAsker:
         endpoint: str,
         *,
         is_final: Callable[[MicroosError], bool] = is_verdict,
-        idempotent: bool = True,
         writes: bool = False,
         timeouts: Backoff = UNTIL_DEADLINE,
         wait: float = 0.0,
@@ -86,10 +84,8 @@ class MemberAsker:
         self._clock = kernel.runtime.clock
         self._endpoint = endpoint
         self._is_final = is_final
-        self._is_idempotent = idempotent
         self._writes = writes
-        # Cutting an attempt short only helps if another one may follow.
-        self._timeouts = timeouts if idempotent else UNTIL_DEADLINE
+        self._timeouts = timeouts
         self._long_poll_wait = wait
         self._delays = delays
         self._waits_for_join = waits_for_join
@@ -135,7 +131,7 @@ class MemberAsker:
                         raise UnavailableError("no member is reachable")
                     return await attempt(member, attempt_deadline)
                 except MicroosError as error:
-                    if not self._may_retry(error):
+                    if self._is_final(error):
                         raise
                     if self._writes and isinstance(error, UncertainError):
                         # From now on, our error must not claim that nothing has changed. This makes
@@ -158,11 +154,6 @@ class MemberAsker:
 
     def forget_failures(self) -> None:
         self._chooser.forget_failures()
-
-    def _may_retry(self, error: MicroosError) -> bool:
-        if isinstance(error, UncertainError) and not self._is_idempotent:
-            return False  # The member may have carried the request out, and so would the next.
-        return not self._is_final(error)
 
     def _choose(self, prefer: Sequence[NodeId], excluded: set[NodeId]) -> NodeId | None:
         kernel = self._kernel

@@ -10,21 +10,17 @@ commands that clients and observers receive. These nodes modify such a state mac
 its own state is current, for example because its disk is full, also forwards its queries to other
 members. A query can opt out of the barrier with `tolerates_lag`, and is then responsible for
 its own consistency.
-
-Untrusted clients also use a `MemberQuery` to have a member run an idempotent operation for them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
 from functools import partial
 from math import inf
 from typing import Generic, TypeVar
 
 from microos._base.backoff import Backoff
 from microos._base.codec import Decoder, encode
-from microos._base.security.access import actor, on_behalf_of
 from microos._base.types import NodeId
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.incoming import IncomingCall
@@ -55,17 +51,10 @@ class MemberQuery(Generic[Q, R]):
             committed before `query` was called. It may run more than once for one request.
         tolerates_lag: Returns whether a request can be served from this member's state even if that
             is a few entries behind. The read barrier, which takes a round trip to a majority, is
-            then skipped unless the replica is stale or the caller is an untrusted client.
+            then skipped unless the replica is stale.
         prepare: Runs between the read barrier and `respond`, and may wait until the deadline that
             it is given.
         wait: The maximum number of seconds that `respond` waits, if it is a long poll.
-        authorize: Raises `UnauthorizedError` unless the current actor, an untrusted client, may
-            make a request. A long poll is authorized again before it returns. Without this
-            function, only trusted nodes can use the endpoint.
-        redact: Removes from a response whatever the current actor, an untrusted client, may not
-            read. `respond` itself runs without an actor.
-        keeps_actor: If true, `respond` runs with the untrusted client as the actor, because it can
-            only authorize the request once it has read the affected data.
         final: The errors that are raised to the caller instead of being retried on another member.
     """
 
@@ -80,9 +69,6 @@ class MemberQuery(Generic[Q, R]):
         tolerates_lag: Callable[[Q], bool] = lambda request: False,
         prepare: Callable[[Q, float], Awaitable[None]] | None = None,
         wait: float = 0.0,
-        authorize: Callable[[Q], None] | None = None,
-        redact: Callable[[R], R] = lambda response: response,
-        keeps_actor: bool = False,
         final: type[RejectedError] = UnauthorizedError,
     ) -> None:
         self._kernel = kernel
@@ -101,15 +87,11 @@ class MemberQuery(Generic[Q, R]):
         self._tolerates_lag = tolerates_lag
         self._prepare = prepare
         self._wait = wait
-        self._keeps_actor = keeps_actor
 
         # A client never holds the state, so it only asks. Any other node may have to respond.
         if not kernel.settings.client:
             # A draining member may be the only one, as when a single machine's agent is replaced.
             kernel.calls.serve(endpoint, self._serve, while_draining=True)
-            if authorize is not None:
-                serve = partial(self._serve_untrusted, authorize, redact)
-                kernel.gateway.serve(endpoint, serve, while_draining=True)
 
     async def query(self, request: Q, deadline: float, *, prefer: NodeId | None = None) -> R:
         """Run the query locally if possible, and otherwise on the first member that responds.
@@ -120,7 +102,6 @@ class MemberQuery(Generic[Q, R]):
 
         Raises:
             NoQuorumError: If no member could confirm its state in time, or this node has stopped.
-            UnauthorizedError: If this is an untrusted client, and the member denied the request.
         """
         preferred = () if prefer is None else (prefer,)
         return await self._asker.ask(partial(self._attempt, request), deadline, prefer=preferred)
@@ -144,32 +125,10 @@ class MemberQuery(Generic[Q, R]):
         request = self._decode_request(call.body)
         return encode(await self._confirm_and_respond(request, call.deadline))
 
-    async def _serve_untrusted(
-        self, authorize: Callable[[Q], None], redact: Callable[[R], R], call: IncomingCall
-    ) -> bytes:
-        request = self._decode_request(call.body)
-        # The barrier comes first, so that the request is authorized under the latest policy.
-        with on_behalf_of(None):
-            await self._kernel.log.member_barrier(call.deadline)
-        authorize(request)
-        responding_for = actor.get() if self._keeps_actor else None
-        counted = self._kernel.gateway.polling(call) if self._wait else nullcontext()
-        with counted, on_behalf_of(responding_for):
-            response = await self._prepare_and_respond(request, call.deadline)
-        if not self._wait:
-            return encode(redact(response))
-        # The client's token may have expired, or the policy changed, during a long poll.
-        with on_behalf_of(await self._kernel.gateway.authenticate(call)):
-            authorize(request)
-            return encode(redact(response))
-
     async def _confirm_and_respond(self, request: Q, deadline: float) -> R:
         log = self._kernel.log
         if log.is_stale or not log.is_local or not self._tolerates_lag(request):
             await log.member_barrier(deadline)
-        return await self._prepare_and_respond(request, deadline)
-
-    async def _prepare_and_respond(self, request: Q, deadline: float) -> R:
         if self._prepare is not None:
             await self._prepare(request, deadline)
         return await self._respond(request)

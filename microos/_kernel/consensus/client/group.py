@@ -45,7 +45,6 @@ from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock, next_second
 from microos._base.codec import encode
 from microos._base.scopes import CancelScopes
-from microos._base.security.access import Authorizer, actor
 from microos._base.types import Index, NodeId, Term
 from microos._kernel.calls.outgoing import CallerStreams, Outcome
 from microos._kernel.calls.streams import ItemReceiver
@@ -68,7 +67,6 @@ from microos._kernel.consensus.feed.protocol import (
     decode_commit_response,
     decode_index,
     decode_vacancy,
-    expand_projection,
     position_of,
 )
 from microos._kernel.consensus.freshness import Freshness
@@ -130,23 +128,6 @@ _DECLINE_ENTRIES = Index(0)
 
 
 @dataclass
-class ProjectionTokens:
-    """The tokens that determine an untrusted client's projections. Empty on other nodes."""
-
-    _access: Authorizer
-    _is_untrusted: bool
-    requested: str = ""
-    """The token with which the current stream was opened."""
-    loaded: str = ""
-    """The token for which the current projections were computed."""
-
-    @property
-    def current(self) -> str:
-        own = self._access.own
-        return own.token if own is not None and self._is_untrusted else ""
-
-
-@dataclass
 class StreamActivity:
     """What has arrived on one stream, which tells a slow link from a failed member."""
 
@@ -190,15 +171,11 @@ class _OpenFeed:
 
     member: NodeId
     messages: ItemReceiver[FeedResponse]
-    access_token: str
-    """On an untrusted client, the token for which the member computes the projections."""
     checked_at: float
     """When the freshness check that preceded the stream started."""
     read_index: Index
     """The result of that check, which covers everything that had been committed by then."""
     snapshot: _IncomingSnapshot = field(default_factory=_IncomingSnapshot)
-    projections: dict[int, bytes] = field(default_factory=dict)
-    """Each state machine's last projection, against which the next one is a delta."""
 
 
 @dataclass(eq=False, slots=True)
@@ -307,7 +284,6 @@ class ClientGroup:
         """The last index whose effects other threads can rely on. `applied` may be ahead."""
         self._in_flight: dict[object, None] = {}
         """The calls to the member, from any thread."""
-        self._tokens = ProjectionTokens(parts.access, parts.local.is_untrusted)
 
         # Sessions that are carried over still refer to the group that this one replaces.
         self.sessions = sessions or SessionManager(parts, self, self.state_machines)
@@ -425,7 +401,7 @@ class ClientGroup:
             idle=self._parts.local.settings.rpc.idle,
             at_caller=True,
         )
-        feed = _OpenFeed(member, messages, self._tokens.current, checked_at, read_index)
+        feed = _OpenFeed(member, messages, checked_at, read_index)
 
         # Ask the member to resume after our last entry, unless we need a snapshot. An observer that
         # has been added to the group needs a full one, from which it starts its log.
@@ -434,7 +410,6 @@ class ClientGroup:
             position, needs_all=self._must_begin_log, needs_snapshot=self._needs_snapshot
         )
 
-        self._tokens.requested = feed.access_token  # A new token will need a new stream.
         self.stream = StreamActivity(
             self._clock,
             self.stream.timeout,
@@ -469,9 +444,7 @@ class ClientGroup:
         """Make the call that fills `feed`, and end the feed with the call's outcome."""
         streams = CallerStreams(None, feed.messages)
         try:
-            await self._calls.attempt(
-                feed.member, FEED, encode(request), inf, token=feed.access_token, streams=streams
-            )
+            await self._calls.attempt(feed.member, FEED, encode(request), inf, streams=streams)
         except MicroosError as error:
             feed.messages.end(error)
         else:
@@ -699,8 +672,7 @@ class ClientGroup:
 
     def _has_overtaken(self, last_chunk: FeedSnapshotChunk) -> bool:
         """Return whether piggybacked entries have already taken the state beyond a snapshot."""
-        # An untrusted client's projections can change at the same index, as when its token does.
-        if self._needs_snapshot or self._parts.local.is_untrusted:
+        if self._needs_snapshot:
             return False
         return (
             last_chunk.cluster == self._origin.cluster
@@ -709,24 +681,18 @@ class ClientGroup:
         )
 
     def _load_snapshot(self, feed: _OpenFeed, last_chunk: FeedSnapshotChunk) -> None:
-        """Replace the state with a snapshot or, on an untrusted client, with new projections."""
+        """Replace the state with the snapshot that has arrived on a feed."""
         self.state_machines.epoch = last_chunk.epoch
 
         # If loading fails halfway, the next stream must not resume from what is left.
         self._needs_snapshot = True
-        if self._parts.local.is_untrusted:
-            expand = partial(expand_projection, feed.projections)
-            events = self.state_machines.load_projections(feed.snapshot.chunks, expand)
-            self._tokens.loaded = feed.access_token
-        else:
-            self.state_machines.restore(feed.snapshot.chunks)
-            events = self.state_machines.restored()
+        self.state_machines.restore(feed.snapshot.chunks)
         self._needs_snapshot = False
 
         # Only now that the state is complete may waiters and features learn of it.
         self._origin.loaded(last_chunk.cluster)
         self._has_state.set()
-        for state_machine, event in events:
+        for state_machine, event in self.state_machines.restored():
             self._registry.dispatch(state_machine, event)
 
     def _accept_source(self, member: NodeId) -> None:
@@ -876,18 +842,14 @@ class ClientGroup:
         Returns:
             False if the deadline expires, that history is replaced, or this node becomes a member.
         """
-        tokens = self._tokens
         # If the entry is late, we cancel the stream that we began to wait for. By then,
         # `self._stream_scope` may belong to another member, which isn't to blame.
         original_scope = self._stream_scope
         wake_at = min(deadline, self._clock.now() + self.stream.timeout)
 
-        # An untrusted client's reads also need the projections for its current token.
-        while self.state_machines.applied < index or tokens.loaded != tokens.current:
+        while self.state_machines.applied < index:
             if self._has_become_member or history_number != self._registry.history:
                 return False
-            if tokens.requested != tokens.current and self.source is not None:
-                self._restart_stream_with_current_token()
 
             with self._clock.timeout_at(wake_at) as timeout:
                 await self._applied_moved.park()
@@ -898,12 +860,6 @@ class ClientGroup:
                     original_scope.cancel()  # The member is lagging, so fail over to another.
                 wake_at = deadline  # Each wait causes at most one failover.
         return history_number == self._registry.history
-
-    def _restart_stream_with_current_token(self) -> None:
-        """Ask the same member for a new stream, so that the projections match the new token."""
-        self._next_member = self.source
-        self._tokens.requested = self._tokens.current  # Other waiters needn't restart it again.
-        self._stream_scope.cancel()
 
     # Committing. These methods run in the sender's thread, which may not be the node's. They only
     # read the stream's state, and leave any changes to `call_in_node`.
@@ -943,13 +899,7 @@ class ClientGroup:
         until = min(batch.deadline, commit.give_up_at)
         self._in_flight[commit] = None
         done = partial(self._attempt_ended, commit)
-        # On an untrusted client, `post` attaches the current actor's token. We may be in a
-        # callback, outside the submitter's context, so set the batch's actor explicitly.
-        reset_token = actor.set(batch.actor)
-        try:
-            cancel = batch.calls.post(member, COMMIT, body, until, done)
-        finally:
-            actor.reset(reset_token)
+        cancel = batch.calls.post(member, COMMIT, body, until, done)
         # If the call has already failed, `cancel_step` may belong to the timer for its retry.
         if commit in self._in_flight:
             commit.cancel_step = cancel
@@ -1023,9 +973,7 @@ class ClientGroup:
         batch = commit.batch
         if response.entries and not batch.is_on_path:
             commit.piggyback(response.entries)
-        is_visible = (
-            self._visible_index >= response.index and self._tokens.loaded == self._tokens.current
-        )
+        is_visible = self._visible_index >= response.index
         if is_visible and batch.history == self._registry.history:
             batch.finish(response.results)
         else:

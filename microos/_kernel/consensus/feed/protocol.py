@@ -9,7 +9,6 @@ import msgspec
 from microos._base import limits
 from microos._base.codec import Decoder
 from microos._base.types import INDEX_BITS, Index, NodeId
-from microos.errors import RemoteProtocolError
 from microos.raft.composite import CompositeStateMachine
 from microos.raft.entry import RaftEntry, SnapshotMark
 from microos.raft.lineage import Tenure, tenure_at
@@ -107,7 +106,7 @@ class CommitRequest(msgspec.Struct, frozen=True, array_like=True):
     commands: Annotated[
         list[bytes], msgspec.Meta(min_length=1, max_length=limits.COMMAND_BATCH_SIZE)
     ]
-    """The encoded `LogCommand`s. An untrusted client may only send one."""
+    """The encoded `LogCommand`s."""
     applied: _Position = Index(0)
     """The client's applied index, if it wants the next entries piggybacked on the response."""
 
@@ -120,32 +119,6 @@ class CommitResponse(msgspec.Struct, frozen=True, array_like=True):
     results: list[bytes]
     entries: tuple[RaftEntry, ...] = ()
     """The entries that follow `CommitRequest.applied`. The stream may repeat them."""
-
-
-ProjectionDelta = list[bytes | tuple[int, int]]
-"""A projection as a sequence of new data and (start, end) ranges of the stream's previous one."""
-
-_decode_delta: Decoder[ProjectionDelta] = Decoder(ProjectionDelta)
-
-
-def expand_projection(projections: dict[int, bytes], state_machine: int, delta: bytes) -> bytes:
-    """Apply an encoded `ProjectionDelta` to an entry of `projections`, and return the result.
-
-    Raises:
-        RemoteProtocolError: If the delta is malformed.
-    """
-    previous = projections.get(state_machine, b"")
-    projection = bytearray()
-    for part in _decode_delta(delta):
-        if isinstance(part, bytes):
-            projection += part
-        else:
-            start, end = part
-            projection += previous[start:end]
-        if len(projection) > limits.SNAPSHOT_MAX:
-            raise RemoteProtocolError("the projection exceeds the size limit")
-    projections[state_machine] = bytes(projection)
-    return projections[state_machine]
 
 
 FeedResponse = FeedSnapshotChunk | FeedEntries | FeedHistoryReplaced

@@ -1,9 +1,7 @@
 """Streams the replicated state to the clients and observers that follow this member.
 
 Each follower (`client/`) receives a snapshot, followed by every entry that this member applies.
-Followers also submit their commands and read barriers through this module. An untrusted client
-receives its projections (`projections.py`) in place of snapshots and entries, and its commands are
-authorized.
+Followers also submit their commands and read barriers through this module.
 
 A follower that submits one command at a time receives the new entries with each response, which
 saves a stream message and its acknowledgement. The stream skips those entries once the next command
@@ -12,8 +10,7 @@ acknowledges them, and otherwise repeats them after `RESEND_AFTER` seconds.
 Entries that only their submitter is waiting for, such as those of an uncontended lock, are batched
 so that their cost doesn't grow with the number of followers. After each message, a stream holds
 them back for `BATCH_INTERVAL` seconds. Any other entry ends the delay, and so does a command or
-read barrier from the stream's follower. An untrusted client also receives the handovers of
-contended locks in batches, unless it is waiting for a lock itself.
+read barrier from the stream's follower.
 
 A `RoutineEntry`, such as a consumer's progress, waits for up to `FEED_WAIT` seconds unless the
 follower asks for it. Otherwise, each event would wake every process in the cluster.
@@ -41,13 +38,11 @@ import trio
 from microos._base import limits
 from microos._base.codec import encode
 from microos._base.scopes import CancelScopes
-from microos._base.security.access import Actor, on_behalf_of
-from microos._base.types import Index, NodeId, SessionId, is_untrusted, registered_id
+from microos._base.types import Index, NodeId
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.calls.peer import DeferredResponder
 from microos._kernel.calls.streams import ItemSender
-from microos._kernel.consensus.feed.projections import ClientProjections
 from microos._kernel.consensus.feed.protocol import (
     BARRIER,
     COMMIT,
@@ -75,22 +70,19 @@ from microos.errors import (
     MicroosError,
     OverloadedError,
     RejectedError,
-    UnauthorizedError,
     UnavailableError,
 )
-from microos.raft.composite import SYSTEM, CompositeStateMachine
+from microos.raft.composite import CompositeStateMachine
 from microos.raft.entry import (
-    NO_SESSION,
     EntryKind,
     InitialCluster,
-    LogCommand,
     RaftEntry,
     SnapshotMark,
     decode_command,
 )
 from microos.raft.lineage import first_replaced, tenure_at
 from microos.raft.log import entry_size
-from microos.raft.state_machine import RoutineEntry, TypedStateMachine
+from microos.raft.state_machine import RoutineEntry
 
 FEED_WAIT = 1.0
 """Seconds to delay members-only and routine entries, so that they can be batched with others."""
@@ -168,8 +160,6 @@ class StateStreamer:
 
     def __init__(self, parts: GroupParts, log: ReplicatedLog, finder: ClusterFinder) -> None:
         self._registry = parts.state_machines
-        self._access = parts.access
-        self._gateway = parts.gateway
         self._local = parts.local
         self._clock = parts.local.runtime.clock
         self._failover_timeout = parts.transport.links.timeouts.failover
@@ -178,7 +168,7 @@ class StateStreamer:
         self._members_only = parts.state_machines.members_only
 
         self._streams = CancelScopes()
-        """One cancel scope for each open stream, tagged with the machine that it leads to."""
+        """One cancel scope for each open stream."""
         self._progress: dict[NodeId, _StreamProgress] = {}
         """The progress of each follower's newest stream."""
         self._scan = _LogScan()
@@ -190,22 +180,12 @@ class StateStreamer:
         self._serve_endpoints(parts.transport.calls)
 
     def _serve_endpoints(self, calls: CallDriver) -> None:
-        # The endpoints for trusted followers.
         calls.serve(FEED, self._feed, while_draining=True)
         calls.serve_inline(COMMIT, self._commit)
         calls.serve(IS_REPLACED, self._is_replaced)
         calls.serve(VACANCY, self._vacancy)
         calls.serve(BARRIER, self._barrier, while_draining=True)
         calls.serve(FRESHNESS, self._serve_freshness, while_draining=True)
-
-        # The endpoints for untrusted clients. Commands pass through the gateway, which identifies
-        # their caller so that they can be authorized.
-        self._gateway.serve(COMMIT, self._commit_untrusted)
-        # The feed authenticates its client for every message, and the others return no data.
-        calls.serve_untrusted(FEED, self._feed)
-        calls.serve_untrusted(VACANCY, self._vacancy)
-        calls.serve_untrusted(BARRIER, self._barrier)
-        calls.serve_untrusted(FRESHNESS, self._serve_freshness)
 
     async def end(self) -> None:
         """End all streams, so that the followers fail over to other members."""
@@ -214,7 +194,7 @@ class StateStreamer:
     def _commit(self, body: bytes, caller: NodeId, responder: DeferredResponder) -> None:
         group = self._log.require_member()
         request = decode_commit_request(body)
-        commands = [group.guard.decode_forwarded(data, caller) for data in request.commands]
+        commands = [group.decode_forwarded(data, caller) for data in request.commands]
         stream = self._progress.get(caller)
         if stream is not None:
             # The request acknowledges piggybacked entries, which the stream can now skip.
@@ -265,47 +245,6 @@ class StateStreamer:
             self._flush(group, follower)
         responder(encode(CommitResponse(awaited_index, outcome, entries)))
 
-    async def _commit_untrusted(self, call: IncomingCall) -> bytes:
-        """Authorize an untrusted client's command, and commit it."""
-        data, *others = decode_commit_request(call.body).commands
-        if others:
-            raise RejectedError("an untrusted client must send each command in its own request")
-        command = decode_command(data)
-        session = SessionId(command.session)
-
-        # `on_behalf_of(None)` marks the steps that this member takes with its own authority,
-        # whereas the rest of this handler acts as the client.
-        with on_behalf_of(None):
-            group = await self._log.wait_member(call.deadline)
-            is_unknown = session != NO_SESSION and session not in group.state_machines.sessions()
-            if is_unknown:
-                # It may have just been opened through another member, so catch up and look again.
-                await group.barrier(call.deadline)
-                is_unknown = session not in group.state_machines.sessions()
-
-        if is_unknown:
-            # Don't propose the command, because another node could open a session with this ID
-            # before it is applied. For an unknown session, `cached_result` reports it as expired.
-            result = group.state_machines.cached_result(session, command.sequence) or b""
-        else:
-            # The guard vets commands for the system state machine, and all others vet their own.
-            group.guard.check_untrusted(command, call.caller)
-            if command.state_machine != SYSTEM:
-                self._authorize(command)
-            with on_behalf_of(None):
-                result = await group.submit_for_another(data, call)
-
-        awaited_index = self._flush(group, call.caller)
-        return encode(CommitResponse(awaited_index, [result]))
-
-    def _authorize(self, command: LogCommand) -> None:
-        """Have a command's state machine check that the current actor may submit it."""
-        number = command.state_machine
-        state_machine = next((each for each in self._registry.all if each.number == number), None)
-        if not isinstance(state_machine, TypedStateMachine):
-            self._access.reject(f"state machine {number}", "it doesn't exist")
-        state_machine.authorize_encoded(command.body, self._access)
-
     async def _vacancy(self, call: IncomingCall) -> bytes:
         return encode(self._log.leads() and len(self._streams) < LEADER_STREAMS)
 
@@ -344,11 +283,6 @@ class StateStreamer:
         if call.streams is None:
             raise RejectedError(f"{FEED} returns a stream; declare it with yields=...")
         request = decode_feed_request(call.body)
-        projections = None
-        if is_untrusted(call.caller):
-            if request.needs_all:
-                raise UnauthorizedError("only members may receive a full snapshot")
-            projections = ClientProjections(self._registry, self._access)
 
         group = await self._log.wait_member(self._clock.now() + self._failover_timeout)
         if request.needs_all:
@@ -357,17 +291,17 @@ class StateStreamer:
 
         notice = await self._check_history(group, request)
         results = call.streams.results
-        with self._open_stream(registered_id(call.caller)):
+        with self._open_stream():
             if notice is not None:
                 # The follower's history has been replaced, so it must start over.
                 await results.send(encode(notice))
-                await self._keep_streaming(group, call, results, NO_POSITION, projections)
+                await self._keep_streaming(group, call.caller, results, NO_POSITION)
             elif request.needs_all:
                 # The leader replicates the rest of the log to a joining node.
                 await self._send_full_snapshot(group, results)
             else:
                 position = _resume_position(group.state_machines, request)
-                await self._keep_streaming(group, call, results, position, projections)
+                await self._keep_streaming(group, call.caller, results, position)
         return b""
 
     async def _send_full_snapshot(self, group: MemberGroup, results: ItemSender) -> None:
@@ -377,34 +311,11 @@ class StateStreamer:
         await results.wait_arrived()
 
     async def _keep_streaming(
-        self,
-        group: MemberGroup,
-        call: IncomingCall,
-        results: ItemSender,
-        position: Index,
-        projections: ClientProjections | None,
+        self, group: MemberGroup, follower: NodeId, results: ItemSender, position: Index
     ) -> None:
-        """Send everything after `position`, batch by batch, until cancelled or leaderless.
-
-        Args:
-            projections: What has been sent to an untrusted client, or None for any other follower.
-        """
+        """Send everything after `position`, batch by batch, until cancelled or leaderless."""
         stream = _StreamProgress(position)
-        self._progress[call.caller] = stream
-        try:
-            if projections is None:
-                await self._stream_entries(group, stream, results)
-            else:
-                await self._stream_projections(group, stream, results, call, projections)
-        finally:
-            # The follower may already have opened a newer stream.
-            if self._progress.get(call.caller) is stream:
-                del self._progress[call.caller]
-
-    async def _stream_entries(
-        self, group: MemberGroup, stream: _StreamProgress, results: ItemSender
-    ) -> None:
-        """Send a trusted follower the entries, or a snapshot whenever it is too far behind."""
+        self._progress[follower] = stream
         # Keep compaction from discarding the entries that this stream has yet to send.
         snapshots = group.consensus.storage.snapshots
         snapshots.needed_by_streams[results] = stream.next_needed
@@ -427,29 +338,9 @@ class StateStreamer:
                 await self._wait_due(group, stream, leader)
         finally:
             snapshots.needed_by_streams.pop(results, None)
-
-    async def _stream_projections(
-        self,
-        group: MemberGroup,
-        stream: _StreamProgress,
-        results: ItemSender,
-        call: IncomingCall,
-        projections: ClientProjections,
-    ) -> None:
-        """Like `_stream_entries`, but send an untrusted client the changes to its projections."""
-        while True:
-            leader = await self._wait_leader(group)
-            # Authenticate for each batch, because the client's token may have changed.
-            client = await self._gateway.authenticate(call)
-
-            stream.wanted = group.state_machines.applied
-            messages = self._next_projections(group, projections, client, leader)
-            for message, position_after in messages:
-                await results.send(encode(message))
-                stream.position = position_after
-
-            await self._wait_projection_batch(group, stream, projections)
-            await self._wait_due(group, stream, leader)
+            # The follower may already have opened a newer stream.
+            if self._progress.get(follower) is stream:
+                del self._progress[follower]
 
     async def _check_history(
         self, group: MemberGroup, follower: FeedRequest
@@ -492,18 +383,13 @@ class StateStreamer:
         tenure = tenure_at(state_machines.tenures, follow.index)
         return follow.index <= state_machines.applied and tenure in (None, follow.tenure)
 
-    def _open_stream(self, machine_id: NodeId) -> AbstractContextManager[trio.CancelScope]:
-        """Admit a stream. At the limit, the machine with the most streams has to give one up."""
+    def _open_stream(self) -> AbstractContextManager[trio.CancelScope]:
         if len(self._streams) >= limits.STATE_STREAMS_MAX:
-            streams = self._streams.by_tag()
-            busiest = max(streams.values(), key=len, default=[])
-            if len(busiest) <= len(streams.get(machine_id, ())) + 1:
-                raise OverloadedError(
-                    f"this member has reached its limit of {limits.STATE_STREAMS_MAX} concurrent "
-                    "state streams; try another member"
-                )
-            busiest[-1].cancel()
-        return self._streams.open(machine_id)
+            raise OverloadedError(
+                f"this member has reached its limit of {limits.STATE_STREAMS_MAX} concurrent "
+                "state streams; try another member"
+            )
+        return self._streams.open()
 
     async def _wait_batch(
         self, group: MemberGroup, stream: _StreamProgress, leader: NodeId
@@ -515,21 +401,6 @@ class StateStreamer:
                 await consensus.wait_until(
                     lambda: consensus.last_public > stream.position or group.leader != leader
                 )
-
-    async def _wait_projection_batch(
-        self, group: MemberGroup, stream: _StreamProgress, projections: ClientProjections
-    ) -> None:
-        """Like `_wait_batch`, for an untrusted client."""
-        consensus = group.consensus
-
-        def is_due() -> bool:
-            if stream.wanted > stream.position:
-                return True
-            has_public = consensus.last_public > stream.position
-            return has_public and projections.is_urgent(group.state_machines, stream.position)
-
-        with self._clock.timeout_at(self._clock.now() + BATCH_INTERVAL) as stream.batch_delay:
-            await consensus.wait_until(is_due)
 
     async def _wait_due(self, group: MemberGroup, stream: _StreamProgress, leader: NodeId) -> None:
         """Wait until there is something to send that no response has delivered."""
@@ -575,15 +446,6 @@ class StateStreamer:
         else:
             entries = self._entries_after(group, position)
             yield FeedEntries(leader, entries), entries[-1].index if entries else position
-
-    def _next_projections(
-        self, group: MemberGroup, projections: ClientProjections, client: Actor, leader: NodeId
-    ) -> Iterator[tuple[FeedResponse, Index]]:
-        state_machines = group.state_machines
-        snapshot = _SharedSnapshot(state_machines, projections.changes(state_machines, client))
-        messages: list[FeedResponse] = [*self._chunks(snapshot), FeedEntries(leader, ())]
-        for message in messages:
-            yield message, snapshot.index
 
     def _entries_after(self, group: MemberGroup, position: Index) -> tuple[RaftEntry, ...]:
         log = group.consensus.raft.log

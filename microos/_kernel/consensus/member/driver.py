@@ -40,7 +40,6 @@ from microos._base.telemetry.log_record import log_event
 from microos._base.types import NodeId
 from microos._kernel.consensus.disk.snapshot_transfer import ReceivedSnapshot
 from microos._kernel.consensus.disk.storage import RaftStorage
-from microos._kernel.consensus.member.command_guard import CommandGuard
 from microos._kernel.consensus.member.inbox import RaftInbox
 from microos._kernel.consensus.member.requests import RaftRequests
 from microos._kernel.execution.scheduler import Waiter
@@ -103,7 +102,6 @@ class RaftDriver:
         raft: Raft,
         state_machines: CompositeStateMachine,
         storage: RaftStorage,
-        guard: CommandGuard,
         *,
         send: Callable[[NodeId, Channel, bytes], bool],
         send_snapshot: Callable[[NodeId, InstallSnapshot], Awaitable[bool]],
@@ -116,7 +114,7 @@ class RaftDriver:
         self._clock = clock
         self.raft = raft
         self.storage = storage
-        self.inbox = RaftInbox(clock, raft, state_machines, storage, guard, self._schedule_turn)
+        self.inbox = RaftInbox(clock, raft, state_machines, storage, self._schedule_turn)
         self.requests = RaftRequests(
             clock,
             settings,

@@ -15,8 +15,7 @@ import trio
 
 from microos._base import limits
 from microos._base.clock import next_second
-from microos._base.security.access import AccessDenied
-from microos._base.types import BootId, Index, NodeId
+from microos._base.types import BootId, Index, NodeId, SessionId
 from microos._kernel.calls.capacity import WeightedSemaphore
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.consensus.disk.files import OpenLog
@@ -25,7 +24,6 @@ from microos._kernel.consensus.disk.storage import RaftStorage, StorageStatus
 from microos._kernel.consensus.feed.protocol import CONFIRMATION_AGE, SLOW_LINK
 from microos._kernel.consensus.freshness import Freshness
 from microos._kernel.consensus.member.autopilot import AutopilotDriver
-from microos._kernel.consensus.member.command_guard import CommandGuard
 from microos._kernel.consensus.member.driver import RaftDriver
 from microos._kernel.consensus.member.majority import explain_unavailability
 from microos._kernel.consensus.parts import GroupParts
@@ -33,7 +31,7 @@ from microos._kernel.consensus.sessions.driver import SessionManager
 from microos._kernel.diagnostics import DiskFull, DiskWritable
 from microos._kernel.local_node import LocalNode
 from microos._kernel.statistics import QueueStatistics, RaftStatus
-from microos.errors import NoQuorumError
+from microos.errors import NoQuorumError, RejectedError
 from microos.raft.composite import CompositeStateMachine
 from microos.raft.core import Raft
 from microos.raft.diagnostics import (
@@ -42,8 +40,9 @@ from microos.raft.diagnostics import (
     LeaderChanged,
     RaftDiagnostic,
 )
-from microos.raft.entry import Configuration
+from microos.raft.entry import Configuration, LogCommand, decode_command
 from microos.raft.lineage import tenure_at
+from microos.raft.sessions import is_reserved
 
 RECHECK_DELAY = 0.05
 """Seconds before a learner asks again for a read index that it couldn't use."""
@@ -95,12 +94,6 @@ class MemberGroup:
         self._reads = WeightedSemaphore("consensus.reads", runtime.clock, limits.LOG_REQUESTS_MAX)
         """Bounds the number of concurrent read barriers."""
 
-        # Only with join tokens do members have individual credentials, and only then is a proposal
-        # in another member's session denied.
-        on_foreign = self._foreign_command if local.credentials is not None else None
-        self.guard = CommandGuard(
-            runtime, state_machines, on_foreign, parts.members.adverts.lacks_log
-        )
         self.consensus: RaftDriver = self._create_consensus(log)
         self._requests = self.consensus.requests
 
@@ -143,7 +136,6 @@ class MemberGroup:
             raft=raft,
             state_machines=self.state_machines,
             storage=storage,
-            guard=self.guard,
             send=parts.transport.send_raft,
             send_snapshot=self.snapshots.send,
             on_event=parts.state_machines.dispatch,
@@ -262,9 +254,25 @@ class MemberGroup:
         finally:
             self._reads.release()
 
-    async def submit_for_another(self, data: bytes, call: IncomingCall) -> bytes:
-        """Commit an encoded command that another node has forwarded."""
-        command = self.guard.decode_forwarded(data, call.caller)
+    def decode_forwarded(self, data: bytes, sender: NodeId) -> LogCommand:
+        """Decode a command that another node has forwarded for submission.
+
+        Raises:
+            RejectedError: If only the leader may append the command, or if the command uses a
+                session that the sender doesn't own. Accepting such a command would leave the
+                session unusable.
+        """
+        if is_reserved(data):
+            raise RejectedError("this command is reserved for the leader")
+        command = decode_command(data)
+        session = self.state_machines.sessions().get(SessionId(command.session))
+        if session is not None and session.node_id != sender:
+            raise RejectedError("the command belongs to another node's session")
+        return command
+
+    async def submit_for_another(self, call: IncomingCall) -> bytes:
+        """Commit the command that another node has forwarded with `call`."""
+        command = self.decode_forwarded(call.body, call.caller)
         return await self._requests.submit(command, call.deadline)
 
     def members_changed(self) -> None:
@@ -307,11 +315,6 @@ class MemberGroup:
             return f"this node is catching up with leader {name}; {SLOW_LINK}"
         health = members.adverts.group()
         return explain_unavailability(leader, configuration, members.all(), health, members.former)
-
-    def _foreign_command(self, sender: NodeId) -> None:
-        name = self._parts.members.address_book.name_of(sender)
-        reason = "the node submitted a command using another node's session"
-        self._parts.denials.report(AccessDenied("cluster.session", "", name, reason, enforced=True))
 
 
 def _restore_core(local: LocalNode, log: OpenLog, state_machines: CompositeStateMachine) -> Raft:

@@ -10,8 +10,8 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.types import NodeId
 from microos._kernel.consensus.disk.storage import RaftStorage
-from microos._kernel.consensus.member.command_guard import CommandGuard
 from microos._kernel.statistics import QueueStatistics
+from microos.errors import RemoteProtocolError
 from microos.raft.composite import CompositeStateMachine
 from microos.raft.core import Raft
 from microos.raft.effects import Event
@@ -23,6 +23,7 @@ from microos.raft.messages import (
     decode_message,
     unpack_epoch,
 )
+from microos.raft.sessions import is_reserved
 
 LOCAL_SENDER = NodeId("")
 """The placeholder sender ID for local events."""
@@ -36,7 +37,6 @@ class RaftInbox:
     _raft: Raft
     _state_machines: CompositeStateMachine
     _storage: RaftStorage
-    _guard: CommandGuard
     _schedule_turn: Callable[[], None]
 
     def __post_init__(self) -> None:
@@ -60,7 +60,10 @@ class RaftInbox:
             self._forget_former_members()  # Otherwise the tables would grow with every new ID.
         now = self._heard[sender] = self._clock.now()
         if isinstance(message, ProposeRequest):
-            message = self._guard.filter_proposal(message, sender)
+            if any(map(is_reserved, message.data)):
+                raise RemoteProtocolError(
+                    "the proposal contains a command that is reserved for the leader"
+                )
             self._proposed[sender] = now
         if isinstance(message, InstallSnapshot):
             return  # `RaftDriver` enqueues this message once the snapshot transfer is complete.

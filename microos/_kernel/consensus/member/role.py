@@ -275,7 +275,7 @@ class MemberRole(RaftRole):
     async def _submit_for_another(self, call: IncomingCall) -> bytes:
         """Commit a command for a node whose own disk is full or stalled."""
         group = await self._log.wait_member(call.deadline)
-        return await group.submit_for_another(call.body, call)
+        return await group.submit_for_another(call)
 
     # Running without a log replica.
 

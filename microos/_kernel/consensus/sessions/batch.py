@@ -7,7 +7,6 @@ from functools import partial
 
 import msgspec
 
-from microos._base.security.access import Actor
 from microos._kernel.calls.driver import CallDriver
 from microos.errors import MicroosError
 from microos.raft.entry import LogCommand
@@ -26,8 +25,6 @@ class CommandBatch(msgspec.Struct, eq=False):
     deadline: float
     history: int
     """The value of `StateMachineRegistry.history` in which the session's ID is meaningful."""
-    actor: Actor | None
-    """On an untrusted client, the actor whose token the commands carry."""
     calls: CallDriver
     """The driver of the sender's thread."""
     is_on_path: bool

@@ -24,7 +24,6 @@ import msgspec
 from microos._base import limits
 from microos._base.alarm import TimerAlarm
 from microos._base.callbacks import do_nothing
-from microos._base.security.access import Actor, actor
 from microos._kernel.calls.data_path import node_stopped_error
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.consensus.sessions.batch import BatchOutcome, CommandBatch
@@ -55,7 +54,6 @@ class _Command(msgspec.Struct, eq=False):
     body: bytes
     deadline: float
     at_leader: bool
-    actor: Actor | None
     waiter: Waiter[bytes]
     sequence: int = 0
     sent: _SentBatch | None = None
@@ -109,8 +107,6 @@ class CommandSender:
         self._current_log = current_log
         self._post_to_leader = post_to_leader
         self._is_on_path = is_on_path
-        # Only an untrusted client attaches tokens to its requests.
-        self._is_untrusted = calls.request_token is not None
 
         self._queues: dict[NodeSession | None, _SessionQueue] = {}
         """The unfinished commands by session. Those that open a session are under None."""
@@ -141,10 +137,8 @@ class CommandSender:
             raise _not_sent_after_stop()
 
         waiter = self._scheduler.waiter()
-        # A trusted node has authorized the command itself, so it doesn't send a token.
-        caller = actor.get() if self._is_untrusted else None
         # The nonce stands in for the sequence number, which a session assigns later.
-        command = _Command(state_machine, body, deadline, at_leader, caller, waiter, sequence=nonce)
+        command = _Command(state_machine, body, deadline, at_leader, waiter, sequence=nonce)
 
         queue = self._queues.get(session)
         if queue is None:
@@ -197,7 +191,6 @@ class CommandSender:
                 commands=_assign_sequences(commands, session),
                 deadline=first.deadline,
                 history=history,
-                actor=first.actor,
                 calls=self._calls,
                 is_on_path=self._is_on_path,
                 done=self._ended,
@@ -216,9 +209,8 @@ class CommandSender:
         waiting = iter(queue.waiting)
         first = next(waiting)
 
-        # The leader's endpoint takes a single command. An untrusted client's commands are
-        # authorized one by one, and so is opening a session.
-        if first.at_leader or self._is_untrusted or queue.session is None:
+        # The leader's endpoint takes a single command, and sessions are opened one at a time.
+        if first.at_leader or queue.session is None:
             del queue.waiting[first]
             return [first]
 
