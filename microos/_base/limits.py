@@ -162,8 +162,11 @@ CHECK_PERIOD_MAX = 86_400.0
 INVENTORY_SERVICES_MAX = 1024
 """The number of services, running or down, that the cluster remembers."""
 
-INVENTORY_MACHINE_SERVICES_MAX = 64
-"""How many of those services may have run on just one untrusted machine."""
+INVENTORY_REGISTERED_MAX = 64
+"""How many of those services may have had only registered instances."""
+
+INVENTORY_LOSSES_MAX = 64
+"""The number of unrecorded outages beyond which a node ignores those of unknown services."""
 
 INVENTORY_VOTERS_MAX = 64
 """The number of voters that the cluster remembers. The oldest outage is dropped first."""
@@ -347,18 +350,9 @@ MESSAGES_WAITING_BYTES = 16 * MIB
 SUBSCRIPTION_SEGMENTS_MAX = 250_000
 """The maximum number of segments in the patterns of all of a node's subscriptions.
 
-`user.42.inbox` has three. Every publisher stores them, so the untrusted clients of one machine
-share this limit.
+`user.42.inbox` has three. The limit exists because every publisher stores them.
 """
 
-CLIENT_TOPIC_SUBSCRIPTIONS_MAX = 4096
-"""The number of an untrusted machine's subscriptions that name the same topic."""
-CLIENT_WILDCARD_SEGMENTS_MAX = 512
-"""The number of segments, from the first wildcard on, that an untrusted machine makes others try.
-
-It applies to its subscriptions (see `event/_messages/client_load.py`), and again to its consumer
-groups.
-"""
 TOPIC_CACHE_SIZE = 4096
 """The number of topics whose subscribers a publisher caches."""
 
@@ -395,16 +389,18 @@ EVENT_RETENTION_BYTES = 1024 * MIB
 """The default retention limits, which can be changed with `microos event retention`."""
 
 EVENT_GROUPS_MAX = 1000
-CLIENT_GROUPS_MAX = 200
-"""How many of those groups an untrusted machine may hold, together with those of its service."""
+WEBHOOK_GROUPS_MAX = 200
+"""How many of those groups the subscriptions of one registered service may create."""
+
+WEBHOOK_WILDCARD_SEGMENTS_MAX = 512
+"""The number of segments, from each pattern's first wildcard on, in a registered service's groups.
+
+Members match these segments against the topic of every new event. `user.*.inbox` has two.
+"""
 
 EVENT_CONSUMERS_MAX = 1000
 """The maximum number of consumers per group."""
 
-CLIENT_CONSUMERS_MAX = 8192
-"""The number of an untrusted machine's consumers in all groups. One entry may remove them all."""
-CLIENT_TOPIC_QUOTAS_MAX = 1024
-"""The number of topics with a quota beyond which an untrusted client can't add any."""
 EVENT_ATTEMPTS_MAX = 65_536
 """The maximum number of delivery attempts that a handler can be configured with."""
 

@@ -249,7 +249,6 @@ def build_features(
     )
     sources = HealthSources(
         kernel=kernel,
-        auth=auth,
         buckets=buckets,
         config=config,
         discovery=discovery,

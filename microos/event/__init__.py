@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING
 from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
-    from microos.event._delegated import GroupInfo
     from microos.event._events import Events
+    from microos.event._groups.info import GroupInfo
     from microos.event._log.state_machine import Retention
     from microos.event._messages.transient import Message, MessageReader
     from microos.event._reader import EventReader

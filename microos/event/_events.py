@@ -20,8 +20,8 @@ from microos._base.values import UNTYPED
 from microos._kernel.execution.handle import Handle, any_thread
 from microos._kernel.kernel import Kernel
 from microos.errors import RejectedError
-from microos.event._delegated import GroupInfo
 from microos.event._groups.commands import DeleteGroup, FailingAction
+from microos.event._groups.info import GroupInfo
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log.chunk import EventFilter
 from microos.event._log.state_machine import Retention, SetRetention
@@ -33,12 +33,12 @@ from microos.event._record import (
     StoredEvent,
     decode_event,
 )
-from microos.event._store import EventBroker
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
     check_patterns,
     check_topic,
     is_broker_topic,
+    may_see,
     require_read,
 )
 from microos.event._topic_handle import DelayStore, Topic
@@ -376,9 +376,13 @@ class Events(Handle):
             UnavailableError: If the timeout expires or the event store is unreachable.
         """
         with self._parts.read_timeout("groups", timeout):
-            if self._kernel.local.is_untrusted:
-                return await self._parts.delegated.groups()
-            return self._parts.delegated.visible_groups(await self._parts.all_groups())
+            return [group for group in await self._parts.all_groups() if self._is_visible(group)]
+
+    def _is_visible(self, group: GroupInfo) -> bool:
+        """Return whether a group is the current actor's own, or has only topics it may read."""
+        if self._access.runs(group.service):
+            return True
+        return all(may_see(self._access, pattern) for pattern in group.patterns)
 
     async def delete_group(self, group: str, *, timeout: float = TIMEOUT) -> None:
         """Delete a consumer group that has no consumers, along with its offsets.
@@ -404,15 +408,13 @@ class Events(Handle):
                 "`microos event groups` and `microos policy list`"
             )
 
-        # An untrusted client's command is authorized by the member that receives it.
-        if not self._kernel.local.is_untrusted:
-            self._parts.consumer_groups.state_machine.authorize_deletion(group, self._access)
+        self._authorize_deletion(group)
 
         # Kafka holds the group's offsets for its topics. Delete those first, because a retry after
         # a failure in between would otherwise find no group, and leave them behind. A group with
         # consumers keeps them, because the command will fail.
         if self._broker is not None and not info.consumers:
-            await self._delete_broker_offsets(self._broker, info)
+            await self._broker.delete_group(group)
             done_so_far = f"the offsets of consumer group {group!r} were deleted"
         else:
             done_so_far = ""
@@ -420,11 +422,13 @@ class Events(Handle):
         with MultiStepChange(done_so_far):
             await self._kernel.log.execute(GroupStateMachine, DeleteGroup(group), timeout=timeout)
 
-    async def _delete_broker_offsets(self, broker: EventBroker, group: GroupInfo) -> None:
-        # We contact the broker directly, so no member can authorize this step for a client.
-        if not self._access.runs(group.service):
+    def _authorize_deletion(self, name: str) -> None:
+        """Raise `UnauthorizedError` unless the current actor may delete a group."""
+        group = self._parts.consumer_groups.state_machine.groups.get(name)
+        if group is not None:
+            require_read(self._access, group.patterns)
+        if group is None or not self._access.runs(group.service):
             self._access.require_scope("event.delete_group", "microos:event:write")
-        await broker.delete_group(group.name)
 
     async def retention(
         self,

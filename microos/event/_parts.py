@@ -15,9 +15,8 @@ from microos._base.arguments import require_seconds
 from microos._kernel.kernel import Kernel
 from microos.discovery._eligibility import Eligibility
 from microos.errors import UnavailableError
-from microos.event._delegated import DelegatedOperations, GroupInfo
 from microos.event._groups.attempts import EventForwarder
-from microos.event._groups.delivery import DeadLetter
+from microos.event._groups.info import GroupInfo
 from microos.event._groups.lag import LagMeter
 from microos.event._groups.remedies import EventFailures
 from microos.event._groups.state_machine import GroupStateMachine
@@ -64,15 +63,12 @@ class EventParts:
         self.writer = EventWriter(kernel, self.store, self.broker, messages, origin)
         self.reads = StoreReads(kernel, self.store, self.broker)
 
-        # Consumer groups, and what members do on behalf of untrusted clients.
+        # Consumer groups.
         self.consumer_groups = ConsumerGroups(
-            kernel, groups, self.store, name, self.publish_dead_letter, eligibility
+            kernel, groups, self.store, name, self.writer.append_dead_letter, eligibility
         )
         if self.log is not None:
             self.log.on_expired(self.consumer_groups.expired)
-        self.delegated = DelegatedOperations(
-            kernel, self.store, self.broker, groups, self.publish_dead_letter, self.all_groups
-        )
 
         # Monitoring, and the operator's remedies for failing events.
         self._lag = LagMeter(groups, self.reads, self.broker)
@@ -95,12 +91,6 @@ class EventParts:
         if self.broker is not None and any(map(is_broker_topic, declared.patterns)):
             return [consumer, self.broker.consumer(consumer)]
         return [consumer]
-
-    async def publish_dead_letter(self, group: str, letter: DeadLetter) -> int:
-        """Publish a dead letter, and return its position, or 0 if the event has expired."""
-        if self._kernel.local.is_untrusted:
-            return await self.delegated.publish_dead_letter(group, letter)
-        return await self.writer.append_dead_letter(letter.record(group))
 
     @contextmanager
     def read_timeout(self, operation: str, timeout: float) -> Iterator[None]:

@@ -153,8 +153,7 @@ class EventReader(ClosableIterator[Event[T]]):
 
     The iterator waits for new events indefinitely, and keeps retrying while the event store is
     unreachable. Iterating raises `UnauthorizedError` if the caller isn't, or is no longer, allowed
-    to read the topic, and `LimitError` if an untrusted machine has too many open reads.
-    Cancelling a task that is waiting for an event leaves the subscription open.
+    to read the topic. Cancelling a task that is waiting for an event leaves the subscription open.
 
     Don't instantiate this class yourself.
 

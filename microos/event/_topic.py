@@ -11,11 +11,10 @@ letter topics only if it ends with `.dlq`. It never matches an internal topic.
 
 Access to a dead letter topic also requires the same access to its source topic, because it contains
 that topic's events and `Events.retry` republishes them there. Rules don't apply to platform topics,
-so admin operations and untrusted clients need a scope to read them.
+so admin operations and webhooks need a scope to read them.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from typing import Literal
 
 import msgspec
@@ -189,22 +188,15 @@ def _with_sources(topic: str) -> Iterator[str]:
         yield topic
 
 
-@contextmanager
-def rejecting_invalid_topics() -> Iterator[None]:
-    """Turn the `ValueError` for an invalid topic in a client's request into a rejection."""
+def check_webhook_patterns(patterns: Sequence[str]) -> None:
+    """Reject a webhook's patterns if they are invalid, or too expensive to match."""
     try:
-        yield
+        check_patterns(patterns)
     except ValueError as error:
         raise RejectedError(str(error)) from error
-
-
-def check_client_patterns(patterns: Sequence[str]) -> None:
-    """Reject an untrusted client's patterns if they are invalid, or too expensive to match."""
-    with rejecting_invalid_topics():
-        check_patterns(patterns)
-    if sum(map(wildcard_segments, patterns)) > limits.CLIENT_WILDCARD_SEGMENTS_MAX:
+    if sum(map(wildcard_segments, patterns)) > limits.WEBHOOK_WILDCARD_SEGMENTS_MAX:
         raise LimitError(
-            f"an untrusted client's patterns may have {limits.CLIENT_WILDCARD_SEGMENTS_MAX} "
+            f"a webhook's patterns may have {limits.WEBHOOK_WILDCARD_SEGMENTS_MAX} "
             "segments from their first wildcards on; use fewer or shorter patterns",
             reason="count",
         )
@@ -214,13 +206,6 @@ def wildcard_segments(pattern: str) -> int:
     """Count a pattern's segments from its first wildcard on."""
     _, wildcard, rest = pattern.partition("*")
     return rest.count(".") + 1 if wildcard else 0
-
-
-def require_publishable(access: Authorizer, topic: str) -> None:
-    """Raise `RejectedError` unless an untrusted client may publish to a topic."""
-    with rejecting_invalid_topics():
-        check_topic(topic)
-    require_write(access, topic)
 
 
 def _reject_internal(text: str) -> None:

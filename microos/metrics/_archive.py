@@ -22,8 +22,6 @@ from microos._base.codec import encode_in_order
 from microos._base.security.access import on_behalf_of
 from microos._base.telemetry.metric import OVERFLOW
 from microos._base.telemetry.span_recorder import INTERNAL
-from microos._base.types import is_untrusted
-from microos._kernel.calls.broadcast import calling_client
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel
 from microos.errors import LimitError, MicroosError, UnavailableError
@@ -81,7 +79,6 @@ class HistoryArchive:
         self._next = _ArchiveWrite()
         self._is_needed = trio.Event()
         kernel.calls.serve(STORE, self._handle_store)
-        kernel.gateway.serve(STORE, self._handle_store)
         kernel.tasks.on_start(self._run)
 
     async def read(self, period: int, *, is_live: bool, timeout: float) -> dict[int, bytes] | None:
@@ -104,9 +101,6 @@ class HistoryArchive:
         """Merge a process's own batches into the archive, which needs no scope."""
         request = decode_batches(call.body)
         write = self._next
-        if is_untrusted(call.caller):
-            client = calling_client(self._kernel, call)
-            request = request.attributed(client, self._kernel.members.may_announce)
         for batch in request.batches:
             _check_counts(batch.point)
         if len(write.requests) >= PROCESSES_MAX:

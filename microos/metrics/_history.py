@@ -32,7 +32,6 @@ from microos._kernel.kernel import Kernel
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._record import is_internal
 from microos.errors import MicroosError, RejectedError
-from microos.gossip.members import GossipMember
 from microos.kv._buckets import Buckets
 from microos.metrics._archive import HistoryArchive
 from microos.metrics._ledger import current_callees
@@ -52,7 +51,6 @@ from microos.metrics._traffic import (
     NodeTraffic,
     TrafficHistory,
     application_of,
-    decode_batches,
     decode_point,
     service_of,
     start_of,
@@ -200,7 +198,6 @@ class History(Handle):
             response_type=NodeTraffic,
             operation="history",
             scope="microos:node:read",
-            attribute=self._attribute,
         )
         self._archive: HistoryArchive | None = None
         """None on a client, because only members store and read the archive."""
@@ -398,9 +395,3 @@ class History(Handle):
             archive=archive,
         )
         return encode_in_order(report)
-
-    def _attribute(self, report: NodeTraffic, client: GossipMember) -> NodeTraffic:
-        for _, point in report.points:
-            decode_point(point)  # A malformed point would otherwise fail everyone's charts.
-        latest = decode_batches(report.latest).attributed(client, self._kernel.members.may_announce)
-        return msgspec.structs.replace(report, latest=encode_in_order(latest), archive=None)

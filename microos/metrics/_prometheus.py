@@ -5,7 +5,7 @@
     orders_total{shop="berlin"} 7
 
 The cluster's metrics come from processes that may disagree about a metric's type or labels, or may
-be hostile, so `render_cluster` produces a valid exposition whatever they contain.
+be faulty, so `render_cluster` produces a valid exposition whatever they contain.
 
 Source: https://prometheus.io/docs/instrumenting/exposition_formats and the OpenMetrics
 specification 1.0.
@@ -129,7 +129,7 @@ def _metrics_with_targets(report: ClusterReport) -> list[tuple[SeriesSet, Labels
     parts: list[tuple[SeriesSet, Labels]] = [(each, ()) for each in _instance_states(report)]
     # With an `instance` label, every target of a job writes these to the same series.
     parts += [(each, (("instance", "cluster"),)) for each in report.cluster.values()]
-    # An instance must not forge the cluster's metrics, but it does have collectors of its own.
+    # An instance must not shadow the cluster's metrics, but it does have collectors of its own.
     reserved = {metric.name for metric, _ in parts} - {"microos_collector_up"}
     for instance in report.instances:
         target = (("instance", instance.instance), ("service", instance.service))
@@ -178,7 +178,7 @@ def _samples(metric: SeriesSet, target: Labels, label_cache: dict[SeriesKey, str
     reserved = _reserved_label_names(target)
     target_labels = _join_labels((name, text) for name, text in target if text)
 
-    # A histogram has a bucket for each power of two. The range may come from a hostile process.
+    # A histogram has a bucket for each power of two. The range may come from a faulty process.
     lowest, highest = metric.powers
     powers = range(max(lowest, -POWER_MAX), min(highest, POWER_MAX) + 1)
 

@@ -4,14 +4,13 @@
     checkpoint, shutdown ─▶ a member ─▶ ledger                      (`_ledger.py`)
 
 A client has a member respond to its scrapes, because it doesn't hold the state that cluster-level
-metrics describe. An untrusted client also needs one for its queries.
+metrics describe.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
 from math import inf
 
 from msgspec import Raw
@@ -22,19 +21,14 @@ from microos._base.codec import encode_in_order
 from microos._base.security.access import on_behalf_of
 from microos._base.telemetry.metric_registry import registry
 from microos._base.telemetry.span_recorder import INTERNAL
-from microos._base.types import is_untrusted
 from microos._kernel.calls.broadcast import (
-    GATEWAY_MARGIN,
     ClusterQuery,
-    calling_client,
-    gateway_timeout,
 )
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.consensus.ask_member.failover import ask_member, is_denial
 from microos._kernel.kernel import Kernel
 from microos.discovery._catalog import ServiceCatalog
 from microos.errors import MicroosError, UnavailableError
-from microos.gossip.members import GossipMember
 from microos.kv._buckets import Buckets
 from microos.metrics._gather import SCRAPED_TTL, MetricGathering
 from microos.metrics._ledger import BUCKET, MetricLedger
@@ -58,7 +52,6 @@ from microos.metrics._reports import (
     decode_request,
     downscale,
     from_families,
-    without_invalid,
 )
 from microos.metrics._traffic import CHECKPOINT, GATHER
 
@@ -69,6 +62,9 @@ READ_SCOPE = "microos:metrics:read"
 
 CHECKPOINT_TIMEOUT = 1.5
 """Seconds for one attempt to store a checkpoint."""
+
+RESPONSE_MARGIN = 1.0
+"""Seconds that a client allows a member on top of the time for gathering the metrics."""
 
 RECORD_ATTEMPTS = 3
 """The number of times that a member tries to store its own checkpoint."""
@@ -142,14 +138,11 @@ class MetricReporter:
             response_type=Raw,
             operation="metrics.cluster",
             scope=READ_SCOPE,
-            attribute=self._attribute,
             while_draining=True,
         )
         if not kernel.settings.client:
-            # Trusted clients call a member directly, and untrusted ones through its gateway.
-            for serve in (kernel.calls.serve, kernel.gateway.serve):
-                serve(GATHER, self._gather_for_client)
-                serve(CHECKPOINT, self._record_for_client)
+            kernel.calls.serve(GATHER, self._gather_for_client)
+            kernel.calls.serve(CHECKPOINT, self._record_for_client)
 
     @property
     def has_reported(self) -> bool:
@@ -227,18 +220,6 @@ class MetricReporter:
             self._reusable_until = now + REUSE_TIME
         return self._reusable_report
 
-    def _attribute(self, data: bytes | Raw, client: GossipMember) -> Raw:
-        """Label an untrusted client's report with its real identity, and services it may run."""
-        report = decode_report(memoryview(data))
-        may_run = partial(self._kernel.members.may_announce, client.node_id)
-        services = tuple(filter(may_run, report.services))
-        group = "".join(services[:1]) or "client"
-        metrics = without_invalid(report.metrics)
-        attributed = MetricReport(
-            client.node_id, client.boot, client.name, services, group, metrics, report.is_final
-        )
-        return Raw(encode_in_order(attributed))
-
     # Checkpoints.
 
     async def checkpoint(self, *, is_final: bool) -> bool:
@@ -274,11 +255,8 @@ class MetricReporter:
         raise UnavailableError("the metrics were not stored in time; try another member")
 
     async def _record_for_client(self, call: IncomingCall) -> bytes:
-        """Serve `CHECKPOINT`, which needs no scope because a client only describes itself."""
-        data: bytes | Raw = call.body
-        if is_untrusted(call.caller):
-            data = self._attribute(data, calling_client(self._kernel, call))
-        await self._record(decode_report(memoryview(data)), call.deadline)
+        """Serve `CHECKPOINT`."""
+        await self._record(decode_report(call.body), call.deadline)
         return b""
 
     # The cluster's metrics.
@@ -292,9 +270,8 @@ class MetricReporter:
         """Like `gather`, for a request that the caller has authorized."""
         kernel = self._kernel
 
-        # An untrusted client can't read the ledger, and no client holds the state that a scrape's
-        # cluster-level metrics describe, so they have a member do the work.
-        if kernel.local.is_untrusted or (kernel.settings.client and request.is_scrape):
+        # A client doesn't hold the state that a scrape's cluster-level metrics describe.
+        if kernel.settings.client and request.is_scrape:
             return await self._scrape_through_member(request, timeout)
 
         gathering = MetricGathering(kernel, self._ledger, request, timeout)
@@ -324,14 +301,14 @@ class MetricReporter:
             encode_in_order(request),
             timeout=inf,
             # A gathering takes up to twice its timeout.
-            attempt_timeout=2 * timeout + GATEWAY_MARGIN,
+            attempt_timeout=2 * timeout + RESPONSE_MARGIN,
             is_final=is_denial,
         )
         return decode_cluster_report(response)
 
     async def _gather_for_client(self, call: IncomingCall) -> bytes:
         """Serve `GATHER`."""
-        if is_untrusted(call.caller):
-            self._query.authorize()
-        timeout = gateway_timeout(self._kernel, call) / 2
+        # Leave time for the response, and allow for a gathering that takes twice its timeout.
+        remaining = call.deadline - self._clock.now()
+        timeout = max(remaining - RESPONSE_MARGIN, remaining / 4) / 2
         return encode_in_order(await self.scrape(decode_request(call.body), timeout))

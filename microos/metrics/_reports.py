@@ -5,7 +5,6 @@ application may declare the same metric with different labels.
 """
 
 from collections.abc import Iterable, Iterator
-from math import isfinite
 from typing import Literal
 
 import msgspec
@@ -21,9 +20,6 @@ STORED_FACTOR = 16
 
 PLATFORM_PREFIXES = ("microos_", "process_", "python_")
 """The prefixes of the metrics that the application didn't declare."""
-
-SUFFIXES = ("", "_total", "_bucket", "_count", "_sum", "_gcount", "_gsum")
-"""What the name of a series may add to the name of its metric."""
 
 MetricKind = Literal["counter", "gauge", "histogram", "summary", "untyped"]
 
@@ -174,37 +170,6 @@ def collector_states(states: dict[str, bool]) -> MetricSets:
 def cumulative(metrics: MetricSets) -> MetricSets:
     """Return the metrics that outlive their process."""
     return {key: each for key, each in metrics.items() if each.is_cumulative}
-
-
-def without_invalid(metrics: MetricSets) -> MetricSets:
-    """Drop the values of an untrusted client that couldn't be added, stored or rendered."""
-    valid = {}
-    for metric in metrics.values():
-        series = {
-            key: value for key, value in metric.series.items() if _is_valid(metric, key, value)
-        }
-        valid[metric.key] = replace(metric, series=series)
-    return valid
-
-
-def _is_valid(metric: SeriesSet, key: SeriesKey, value: SeriesValue) -> bool:
-    suffix, _ = key
-    if isinstance(value, Distribution):
-        is_histogram = metric.kind == "histogram" and not suffix
-        return is_histogram and _is_mergeable(value)
-    # An infinite count would stay in its instance's total forever.
-    if metric.is_cumulative and not isfinite(value):
-        return False
-    return suffix in SUFFIXES
-
-
-def _is_mergeable(value: Distribution) -> bool:
-    """Return whether the buckets line up with ours, and the count and bounds fit in a float."""
-    return (
-        FACTOR % value.factor == 0
-        and value.count < 2**53
-        and all(abs(index) < 1000 * value.factor for index in value.buckets)
-    )
 
 
 def downscale(metrics: MetricSets, factor: int) -> MetricSets:

@@ -21,8 +21,6 @@ import msgspec
 from microos._base.codec import Decoder, encode_in_order
 from microos._base.telemetry.distribution import Distribution
 from microos._base.telemetry.durations import FACTOR
-from microos._base.types import NodeId
-from microos.gossip.members import GossipMember
 
 HISTORY = "microos.history"
 """The internal endpoint that responds to a `HistoryQuery` with a `NodeTraffic`."""
@@ -143,13 +141,6 @@ class CallerBatches(msgspec.Struct, frozen=True, array_like=True):
     def caller(self) -> str:
         """The name that calls are attributed to, which workers and their successors share."""
         return self.service or application_of(self.node)
-
-    def attributed(
-        self, client: GossipMember, may_announce: Callable[[NodeId, str], bool]
-    ) -> CallerBatches:
-        """Replace what an untrusted client claims to be with what it is."""
-        service = self.service if may_announce(client.node_id, self.service) else ""
-        return CallerBatches(client.name, client.boot, service, self.batches)
 
 
 class ArchivedPoint(msgspec.Struct, array_like=True):

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from microos._base import limits
 from microos._base.telemetry.log_record import LogRecord
-from microos._base.types import is_loopback_host, is_untrusted, region_of
+from microos._base.types import is_loopback_host, region_of
 from microos.event._log.local import DISK_RESERVE, DISK_RESERVE_FRACTION
 from microos.monitor._findings import UNKNOWN_TIME, Finding, Level, format_names
 from microos.monitor._snapshot import ClusterSnapshot, NodeSnapshot
@@ -293,12 +293,11 @@ def _check_engines(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 def _check_backends(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report nodes that store data in different kinds of engine, and so miss each other's writes.
 
-    Addresses and TLS aren't compared, because one server can have many listeners. Untrusted clients
-    may reach an engine through a member.
+    Addresses and TLS aren't compared, because one server can have many listeners.
     """
     users: dict[str, list[str]] = {}
     for node in snapshot.nodes:
-        if node.usage is not None and not is_untrusted(node.node_id):
+        if node.usage is not None:
             users.setdefault(_describe_backends(node), []).append(node.name)
     if len(users) > 1:
         choices = [f"{choice} on {format_names(names)}" for choice, names in users.items()]
@@ -380,7 +379,7 @@ def _check_history(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 f"{_format_utc(replaced.time)}, {replaced.reason}"
             ),
             advice=(
-                "repeat the missing changes and revocations or restore a backup, and then run "
+                "repeat the missing changes or restore a backup, and then run "
                 "`microos forget history`"
             ),
             since=replaced.time,
@@ -436,7 +435,9 @@ def _check_unresponsive(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 kind="node",
                 subject=node.name,
                 problem=f"{node.name} is not responding",
-                advice=f"{snapshot.inspection(node)}; if it is stuck, restart the node",
+                advice=(
+                    f"run `microos status --node {node.address}`; if it is stuck, restart the node"
+                ),
             )
         elif reason := _unexplained_unreadiness(node, snapshot):
             yield Finding(
@@ -445,7 +446,7 @@ def _check_unresponsive(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 kind="node",
                 subject=node.name,
                 problem=f"{node.name} is not ready: {reason}",
-                advice=snapshot.inspection(node),
+                advice=f"run `microos status --node {node.address}`",
             )
 
 

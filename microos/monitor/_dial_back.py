@@ -17,7 +17,7 @@ import trio
 
 from microos._base.clock import next_second
 from microos._base.telemetry.log_record import log_event
-from microos._base.types import Address, NodeId, is_loopback, is_untrusted, registered_id
+from microos._base.types import Address, NodeId, is_loopback
 from microos._kernel.kernel import Kernel
 from microos._kernel.net.handshake import Hello, PathRequest
 from microos._kernel.net.reachability import TcpResult, check_tcp
@@ -36,7 +36,7 @@ PEERS_ASKED = 3
 """The number of peers that are asked after the first one has failed."""
 
 CONCURRENT_MAX = 4
-"""The maximum number of concurrent dial-backs for one machine."""
+"""The maximum number of concurrent dial-backs for one node."""
 
 FAILURES_MAX = 64
 FAILURE_TTL = 15.0
@@ -49,7 +49,6 @@ _SYMPTOMS = {
     "reset": "the connection was closed",
     "secret": "a different process responded",
     "other_node": "a different process responded",
-    "failed": "the connection failed",
 }
 """The conclusive failures. A stalled handshake isn't one, because this node may just be busy."""
 
@@ -80,9 +79,9 @@ class DialBack:
         self._clock = kernel.runtime.clock
         self._links = kernel.transport.links
         self._running: Counter[NodeId] = Counter()
-        """The number of dial-backs in progress, by machine."""
+        """The number of dial-backs in progress, by node."""
         self._failures: dict[NodeId, FailedDialBack] = {}
-        """The trusted nodes whose latest dial-back failed, oldest first."""
+        """The nodes whose latest dial-back failed, oldest first."""
 
     async def check(self) -> None:
         """Ask for dial-backs until one from another host succeeds."""
@@ -137,9 +136,7 @@ class DialBack:
         members = {
             member.address
             for member in kernel.members.all()
-            if member.state is MemberState.ALIVE
-            and not is_untrusted(member.node_id)
-            and not member.is_leaf
+            if member.state is MemberState.ALIVE and not member.is_leaf
         }
         # The members' own addresses may be just as wrong as ours, so prefer the seeds.
         seeds = kernel.finder.seeds.addresses()
@@ -180,31 +177,23 @@ class DialBack:
     async def serve(self, hello: Hello, source: str) -> str:
         """Dial the node that sent `hello` from `source`, and return `PathResponse.dial_back`.
 
-        An untrusted client could use this to scan ports. It therefore gets a dial only to its own
-        host or to the address in its roster entry, which members dial anyway, and all of its
-        failures look alike and take equally long. An empty result means that no dial was made.
+        An empty result means that no dial was made.
         """
         node_id = hello.node_id
-        machine_id = registered_id(hello.node_id)
-        address = hello.address
-        is_own_address = address.host == source or address == self._links.address_of(node_id)
-        if is_untrusted(node_id) and not is_own_address:
-            return ""
-        if self._running[machine_id] >= CONCURRENT_MAX:
+        if self._running[node_id] >= CONCURRENT_MAX:
             return ""
 
-        self._running[machine_id] += 1
+        self._running[node_id] += 1
         try:
             return await self._dial(hello, source)
         finally:
-            self._running[machine_id] -= 1
-            if self._running[machine_id] == 0:
-                del self._running[machine_id]
+            self._running[node_id] -= 1
+            if self._running[node_id] == 0:
+                del self._running[node_id]
 
     async def _dial(self, hello: Hello, source: str) -> str:
-        """Dial a node, update `_failures`, and return as much of the outcome as it may know."""
+        """Dial a node, update `_failures`, and return the outcome."""
         node_id = hello.node_id
-        deadline = self._clock.now() + DIAL_BACK_TIMEOUT
         result = await check_tcp(
             self._links, hello.address, node_id, PathRequest(), DIAL_BACK_TIMEOUT
         )
@@ -212,10 +201,6 @@ class DialBack:
         self._failures.pop(node_id, None)
         if result.outcome == "ok":
             return "ok"
-        if is_untrusted(node_id):
-            # A quick failure would reveal that the port is closed rather than filtered.
-            await self._clock.sleep_until(deadline)
-            return "failed"
 
         # Remember the failure for `doctor`.
         self._failures[node_id] = FailedDialBack(hello, source, self._clock.now())
@@ -225,6 +210,6 @@ class DialBack:
         return result.outcome
 
     def failures(self) -> list[FailedDialBack]:
-        """Return the trusted nodes whose latest dial-back failed recently."""
+        """Return the nodes whose latest dial-back failed recently."""
         since = self._clock.now() - FAILURE_TTL
         return [failure for failure in self._failures.values() if failure.time > since]

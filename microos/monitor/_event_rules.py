@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from microos.event._delegated import GroupInfo
+from microos.event._groups.info import GroupInfo
 from microos.event._groups.lag import LAG_MAX
 from microos.event._store import GAP_ADVICE
 from microos.monitor._findings import Finding, format_names, pluralize

@@ -55,8 +55,7 @@ class HealthEndpoints:
         self._reports = reports
         self.unready_workers: Callable[[], int] = lambda: 0
         """Returns how many workers aren't ready, according to the supervisor of `microos run`."""
-        if not kernel.local.is_untrusted:
-            kernel.calls.serve(STATUS, self._serve, while_draining=True)
+        kernel.calls.serve(STATUS, self._serve, while_draining=True)
 
     async def ready(self) -> str:
         workers = await self._workers()

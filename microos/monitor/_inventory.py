@@ -8,8 +8,8 @@ supplies the names, and the time at which an outage began, which therefore outli
 has one entry per service rather than per instance, so restarting instances writes nothing.
 
 When the inventory is full, the outage of the service that ran for the shortest time makes room, so
-that throwaway names displace each other rather than real services. An untrusted machine has a quota
-and can only displace its own entries.
+that throwaway names displace each other rather than real services. Accounts choose the names of
+registered services, so those share a quota and can only displace each other.
 
 The inventory also remembers that the cluster's history was replaced, because that too must be
 reported until an operator says otherwise, and outlive the process that noticed it.
@@ -23,8 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.security.access import Authorizer
-from microos._base.types import NodeId, SessionId, is_untrusted, registered_id
+from microos._base.types import NodeId, SessionId
 from microos._kernel.kernel import Kernel
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._instance import Instance
@@ -78,8 +77,8 @@ class Outage(msgspec.Struct, frozen=True):
 
 class ExpectedService(msgspec.Struct, frozen=True, array_like=True):
     name: _Name
-    machine: _Name
-    """The untrusted machine whose quota the entry counts toward, or an empty string."""
+    quota: _Name
+    """`registered` if the entry counts toward the quota of registered services, or else empty."""
     first_seen: _Time
     down_since: _Time = 0.0
     """When the service lost its last instance, or 0 if it is running."""
@@ -160,20 +159,6 @@ class InventoryStateMachine(TypedStateMachine[Command, None, _InventoryState]):
             tuple(self.services.values()), tuple(self.voters.values()), self.replaced
         )
 
-    def projection(self, access: Authorizer) -> _InventoryState:
-        return self.dump()  # The member table reveals the same names.
-
-    def is_urgent_for(self, client_id: str) -> bool:
-        return False
-
-    def authorize(self, command: Command, access: Authorizer) -> None:
-        if isinstance(command, ForgetOutage):
-            access.require_scope(f"forget.{command.kind}", FORGET_SCOPE)
-        elif isinstance(command, ForgetHistory):
-            access.require_scope("forget.history", FORGET_SCOPE)
-        else:
-            super().authorize(command, access)
-
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> None:
@@ -226,9 +211,9 @@ def _update_voters(voters: dict[str, ExpectedVoter], update: UpdateInventory) ->
 def admit_service(services: dict[str, ExpectedService], new: ExpectedService) -> bool:
     """Add or replace an entry if there is room, and return whether there was. Cost: O(services)."""
     if new.name not in services:
-        # An untrusted machine may only displace its own entries, and a trusted one any entry.
-        displaceable = [each for each in services.values() if new.machine in ("", each.machine)]
-        is_over_quota = new.machine and len(displaceable) >= limits.INVENTORY_MACHINE_SERVICES_MAX
+        # Registered services may only displace each other, whereas others may displace any entry.
+        displaceable = [each for each in services.values() if new.quota in ("", each.quota)]
+        is_over_quota = new.quota and len(displaceable) >= limits.INVENTORY_REGISTERED_MAX
         if is_over_quota or len(services) >= limits.INVENTORY_SERVICES_MAX:
             down = [each for each in displaceable if each.down_since]
             if not down:
@@ -241,13 +226,10 @@ def admit_service(services: dict[str, ExpectedService], new: ExpectedService) ->
     return True
 
 
-def machine_of(instances: Sequence[Instance]) -> str:
-    """Return the untrusted machine that runs all of the instances, or an empty string."""
-    nodes = [each.node for each in instances if not each.is_registered]
-    if instances and not nodes:
-        return "registered"  # They share one machine's quota, so that they can't displace others.
-    machines = {registered_id(each) if is_untrusted(each) else "" for each in nodes}
-    return min(machines) if len(machines) == 1 else ""
+def quota_of(instances: Sequence[Instance]) -> str:
+    """Return the `ExpectedService.quota` of a service with these instances."""
+    is_registered = instances and all(each.is_registered for each in instances)
+    return "registered" if is_registered else ""
 
 
 class ObservedLoss(msgspec.Struct, frozen=True):
@@ -256,7 +238,7 @@ class ObservedLoss(msgspec.Struct, frozen=True):
     at: float
     """The time on the node's monotonic clock."""
     last_node: str = ""
-    machine: str = ""
+    quota: str = ""
     is_crash: bool = False
 
 
@@ -275,8 +257,7 @@ class Inventory:
         self._callbacks: list[Callable[[], None]] = []
         kernel.state_machines.register(self.state_machine, self._inventory_changed)
         catalog.on_change(self._instances_changed)
-        if not kernel.local.is_untrusted:
-            kernel.state_machines.on_history_replaced(self._history_replaced)
+        kernel.state_machines.on_history_replaced(self._history_replaced)
 
     def on_change(self, callback: Callable[[], None]) -> None:
         """Call `callback` whenever the inventory or the running instances change."""
@@ -297,8 +278,8 @@ class Inventory:
             members = self._kernel.members.all()
             last = before[0]
             is_crash = any(m.node_id == last.node and m.state is MemberState.DEAD for m in members)
-            loss = ObservedLoss(self._clock.now(), last.name, machine_of(before), is_crash)
-            if service in self._known or len(self.losses) < limits.INVENTORY_MACHINE_SERVICES_MAX:
+            loss = ObservedLoss(self._clock.now(), last.name, quota_of(before), is_crash)
+            if service in self._known or len(self.losses) < limits.INVENTORY_LOSSES_MAX:
                 self.losses[service] = loss
         self._notify()
 
@@ -393,9 +374,9 @@ class Inventory:
     def voter_states(self) -> Iterator[tuple[ExpectedVoter, Literal["up", "retired"] | Outage]]:
         """Yield each expected voter with its state. Cost: O(voters × members).
 
-        A voter is retired once it has been demoted, decommissioned or revoked, or once a new node
-        has taken its place. Automatic replacement only retires a voter without a data directory,
-        because one with a directory was meant to come back.
+        A voter is retired once it has been demoted or decommissioned, or once a new node has taken
+        its place. Automatic replacement only retires a voter without a data directory, because one
+        with a directory was meant to come back.
         """
         voters = self._kernel.log.configuration.voters
         live = [each for each in self._kernel.members.all() if each.state <= MemberState.SUSPECT]
@@ -407,20 +388,16 @@ class Inventory:
                 continue
             view = views.get(voter.node_id)
             state = "unknown" if view is None else view.state
-            if state == "left" or self._is_gone_for_good(voter, live):
+            if state == "left" or self._is_replaced(voter, live):
                 yield voter, "retired"
             else:
                 # A voter that gossip doesn't know has been missing since this node opened.
                 noticed_at = self._opened_at if view is None else view.since
                 yield voter, self._voter_outage(voter, noticed_at, is_dead=state == "dead")
 
-    def _is_gone_for_good(self, voter: ExpectedVoter, live: Sequence[GossipMember]) -> bool:
-        """Return whether a voter that isn't running has been revoked or replaced."""
-        kernel = self._kernel
-        voters = kernel.log.configuration.voters
-        machines = kernel.registered.members if kernel.registered is not None else {}
-        if voter.node_id in machines and machines[voter.node_id].revoked:
-            return True
+    def _is_replaced(self, voter: ExpectedVoter, live: Sequence[GossipMember]) -> bool:
+        """Return whether a voter that isn't running has been replaced."""
+        voters = self._kernel.log.configuration.voters
         for member in live:
             has_its_name = member.name == voter.name and not member.is_client
             votes_at_its_address = member.node_id in voters and str(member.address) == voter.address
@@ -482,14 +459,12 @@ class Inventory:
         self._forget_in_gossip(dead_ids)
 
     def _forget_in_gossip(self, dead_ids: Sequence[NodeId]) -> None:
-        """Announce that dead nodes have left. Untrusted clients take no part in gossip."""
+        """Announce that dead nodes have left."""
         kernel = self._kernel
-        if kernel.local.is_untrusted:
-            return
         # Gossip may have dropped a node while the caller waited for its commits.
         listed_ids = {member.node_id for member in kernel.members.all()}
         for node_id in dead_ids:
-            if node_id in listed_ids and not is_untrusted(node_id):
+            if node_id in listed_ids:
                 kernel.members.forget(node_id)
 
     def _require_forgettable(

@@ -29,7 +29,7 @@ from microos.monitor._inventory import (
     Outage,
     UpdateInventory,
     admit_service,
-    machine_of,
+    quota_of,
 )
 from microos.raft.diagnostics import BecameLeader, ConfigurationChanged
 from microos.ring.diagnostics import OwnersDecommissioned
@@ -176,18 +176,18 @@ class InventoryRecorder:
         expected = inventory.state_machine.services
         wall = self._clock.wall()
         candidates = [
-            ExpectedService(name, loss.machine, first_seen=inventory.to_wall(loss.at))
+            ExpectedService(name, loss.quota, first_seen=inventory.to_wall(loss.at))
             for name, loss in inventory.losses.items()
             if name not in expected  # It came and went before it could be recorded.
         ]
         for name in self._discovery.services():
-            machine = machine_of(self._discovery.instances(name))
+            quota = quota_of(self._discovery.instances(name))
             entry = expected.get(name)
             if entry is None:
-                candidates.append(ExpectedService(name, machine, first_seen=wall))
-            elif entry.down_since or entry.machine not in ("", machine):
-                # A service that several machines have run no longer counts toward any quota.
-                charged = machine if machine == entry.machine else ""
+                candidates.append(ExpectedService(name, quota, first_seen=wall))
+            elif entry.down_since or entry.quota not in ("", quota):
+                # A service that has run on a node no longer counts toward the quota.
+                charged = quota if quota == entry.quota else ""
                 candidates.append(ExpectedService(name, charged, entry.first_seen))
         return candidates
 

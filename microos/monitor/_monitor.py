@@ -12,12 +12,8 @@ import msgspec
 
 from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
-from microos._base.codec import Decoder, encode
 from microos._base.security.access import AccessDenied
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
-from microos._kernel.calls.broadcast import GATEWAY_MARGIN
-from microos._kernel.calls.incoming import IncomingCall
-from microos._kernel.consensus.ask_member.failover import ask_member
 from microos._kernel.execution.handle import Handle, any_thread
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import HEALTH, health_of
@@ -29,11 +25,6 @@ from microos.monitor._findings import Finding
 from microos.monitor._inventory import Inventory, Outage
 from microos.monitor._reports import ClusterChecks, HealthReports, ServiceHealth
 from microos.monitor._usage import ClusterUsage
-
-FINDINGS = "microos.findings"
-"""The gateway endpoint on which a member evaluates the health rules for an untrusted client."""
-
-_decode_flag: Decoder[bool] = Decoder(bool)
 
 
 class NodeHealth(msgspec.Struct, frozen=True):
@@ -117,7 +108,6 @@ class Monitor(Handle):
         self._evaluator = evaluator
         kernel.telemetry.add_cluster_metrics("services", self._instance_counts)
         if not kernel.settings.client:
-            kernel.gateway.serve(FINDINGS, self._serve_findings)
             kernel.telemetry.add_cluster_metrics("health", lambda _: evaluator.metrics())
 
     @any_thread
@@ -209,21 +199,9 @@ class Monitor(Handle):
 
         Raises:
             UnauthorizedError: If the caller lacks the scope `microos:node:read`.
-            UnavailableError: If this node is an untrusted client and can't reach any member.
         """
         self._reports.reachability_query.authorize()
-        if not self._kernel.local.is_untrusted:
-            return await self._evaluator.findings(timeout, test_network=test_network)
-        # An untrusted client holds only part of the cluster's state.
-        response = await ask_member(
-            self._kernel, FINDINGS, encode(test_network), 4 * timeout + GATEWAY_MARGIN
-        )
-        decode: Decoder[list[Finding]] = Decoder(list[Finding])
-        return decode(response)
-
-    async def _serve_findings(self, call: IncomingCall) -> bytes:
-        # The result is shared with other callers, so the client doesn't get to choose the timeout.
-        return encode(await self.findings(test_network=_decode_flag(call.body)))
+        return await self._evaluator.findings(timeout, test_network=test_network)
 
     async def checks(self, *, service: str = "", timeout: float = 1.0) -> ClusterChecks:
         """Return the latest health check results from all nodes.

@@ -67,24 +67,10 @@ CAUSES = {
 
 _HANDSHAKE_FAILURES = {
     "unauthenticated": "a wrong secret or cluster label",
-    "other_user": "that it runs as another user, whom only a shared secret can admit",
+    "other_user": "that it runs as another user, whom only a cluster secret can admit",
     "plain": "a missing secret",
     "encrypted": "a secret that only one side has",
     "wrong_cluster": "a wrong cluster label",
-}
-
-_ADMISSION_FAILURES = {
-    "token_unknown": "its join token is unknown",
-    "token_expired": "its join token has expired",
-    "token_used": "its join token has already been used",
-    "client_only": "its join token only admits clients",
-    "service": "its join token doesn't allow its service",
-    "revoked": "its machine has been revoked",
-    "unregistered": "its machine is not a member of the cluster",
-    "identity": "its node ID belongs to another machine",
-    "full": "the cluster has reached its member limit",
-    "too_many_processes": "its machine runs too many processes",
-    "wrong_version": "it runs an incompatible release of microos",
 }
 
 
@@ -312,7 +298,7 @@ def _rejections_by_reason(snapshot: ClusterSnapshot) -> dict[str, list[_Rejectio
 def _diagnose_rejections(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Yield findings about processes that were turned away, and so aren't members."""
     by_reason = _rejections_by_reason(snapshot)
-    for reason, cause in (_HANDSHAKE_FAILURES | _ADMISSION_FAILURES).items():
+    for reason in (*_HANDSHAKE_FAILURES, "wrong_version"):
         # There is one finding per reason, which combines the rejections on all nodes.
         rejections = by_reason.get(reason)
         if not rejections:
@@ -321,22 +307,19 @@ def _diagnose_rejections(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         hosts = format_names(sorted({each.host for each in rejections}))
         process = f"a process on {hosts}"
         nodes = format_names(sorted({each.rejecter for each in rejections}))
-        # A failed handshake only lets us guess the cause, whereas a denied admission states it.
         if reason in _HANDSHAKE_FAILURES:
+            cause = _HANDSHAKE_FAILURES[reason]
             problem = (
                 f"{process} keeps failing to authenticate with {nodes}; the likely cause is {cause}"
             )
             advice = (
-                "give that process this cluster's MICROOS_CLUSTER and MICROOS_SECRET, or a join "
-                "token if the cluster uses them; if it is in another cluster, correct its seeds"
+                "give that process this cluster's MICROOS_CLUSTER and MICROOS_SECRET; if it is in "
+                "another cluster, correct its seeds"
             )
         else:
-            problem = f"{process} was rejected by {nodes}: {cause}"
-            advice = (
-                "if that process should join, check its log, and give it a new token from "
-                "`microos cluster token`; otherwise, stop it"
+            problem = (
+                f"{process} was rejected by {nodes}: it runs an incompatible release of microos"
             )
-        if reason == "wrong_version":
             advice = (
                 "run the same release everywhere; to change it, stop all members and clients "
                 "first, as the upgrade runbook describes"

@@ -3,8 +3,8 @@
     joined, services, health, breakers ─▶ on a member: its queue of platform events
                                        ─▶ on a client: sent to a member, which publishes them
 
-A client numbers its events, so a batch that is sent twice is stored once. It sends only the facts:
-the member fills in who sent them, so an untrusted client can't speak for another node.
+A client numbers its events, so a batch that is sent twice is stored once. It sends only the facts,
+and the member fills in who sent them.
 """
 
 from collections import deque

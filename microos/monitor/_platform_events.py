@@ -34,13 +34,13 @@ import trio
 
 from microos._base.codec import Decoder
 from microos._base.telemetry.span_recorder import INTERNAL
-from microos._base.types import NodeId, is_untrusted, registered_id
+from microos._base.types import NodeId
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import health_of
 from microos.config._messages import DocumentChanged
 from microos.discovery._record import services_of
-from microos.errors import MicroosError, OverloadedError, UnavailableError
+from microos.errors import MicroosError, UnavailableError
 from microos.event._writer import EventWriter
 from microos.gossip.members import GossipMember, MemberState
 from microos.monitor._own_events import (
@@ -60,12 +60,6 @@ BATCH_WINDOW = 0.1
 """Seconds to collect events before publishing them as a batch.
 
 Without batching, every config change would require an additional write to the Raft log.
-"""
-
-UNTRUSTED_RATE = 2.0
-"""Events per second that a member accepts from an untrusted machine, after a burst of `QUEUE_MAX`.
-
-These events need no permission, so a flood would otherwise push others' events out of the log.
 """
 
 _decode_batch: Decoder[list[OwnEvent]] = Decoder(
@@ -99,8 +93,6 @@ class PlatformEvents:
         self._queue: deque[_PlatformEvent] = deque()
         self._changed = trio.Event()
         self._members: dict[NodeId, GossipMember] = {}
-        self._paid_until: dict[str, float] = {}
-        """When each untrusted machine will have its full burst again."""
         self._ready = OwnEventObserver(kernel, self._add_own).ready
 
     def register(self) -> None:
@@ -108,7 +100,6 @@ class PlatformEvents:
         kernel = self._kernel
         kernel.members.on_change(self._members_changed)
         kernel.calls.serve(REPORT, self._publish_for_client)
-        kernel.calls.serve_untrusted(REPORT, self._publish_for_client)
         kernel.telemetry.subscribe(BecameLeader, self._became_leader)
         kernel.telemetry.subscribe(DocumentChanged, self._config_changed)
         kernel.telemetry.subscribe(RingEpochProposed, self._ring_changed)
@@ -195,29 +186,10 @@ class PlatformEvents:
         client = self._members.get(call.caller)
         if client is None or not client.boot:
             raise UnavailableError("this member doesn't know the client yet; try again")
-        batch = [
-            self._describe(client, event)
-            for event in _decode_batch(call.body)
-            if not event.topic.startswith("service.")
-            or self._kernel.members.may_announce(client.node_id, event.subject)
-        ]
-        if is_untrusted(client.node_id):
-            self._charge(registered_id(client.node_id), len(batch))
+        batch = [self._describe(client, event) for event in _decode_batch(call.body)]
         if batch:
             await self._publish(batch, client.name, call.deadline - self._clock.now())
         return b""
-
-    def _charge(self, machine: str, count: int) -> None:
-        """Count events against a machine's rate limit, or raise `OverloadedError`."""
-        now = self._clock.now()
-        paid_until = max(now, self._paid_until.get(machine, now)) + count / UNTRUSTED_RATE
-        if paid_until > now + QUEUE_MAX / UNTRUSTED_RATE:
-            raise OverloadedError(
-                "this machine reports too many platform events; try again later",
-                reason="rate_limit",
-            )
-        self._paid_until = {name: until for name, until in self._paid_until.items() if until > now}
-        self._paid_until[machine] = paid_until
 
     def _describe(self, member: GossipMember, event: OwnEvent) -> _PlatformEvent:
         key = event.subject
@@ -229,7 +201,6 @@ class PlatformEvents:
             value |= {"health": event.health, "before": event.before}
         elif event.topic == "breaker.opened":
             value = {"endpoint": key, "node": self._name_of(event.callee), "by": member.name}
-        # An untrusted client chooses its boot ID, and could otherwise suppress another's events.
         id = f"{member.node_id}.{member.boot:x}.{event.number}"
         return _PlatformEvent(self._clock.now(), True, f"microos.{event.topic}", key, id, value)
 
@@ -249,8 +220,7 @@ class PlatformEvents:
                 self._liveness_changed(old, member)
 
     def _liveness_changed(self, old: GossipMember, member: GossipMember) -> None:
-        # During startup, the node replays the comings and goings of untrusted clients.
-        if member.is_client and not (self._ready.is_set() and health_of(member).has_events):
+        if member.is_client and not health_of(member).has_events:
             return
         if member.state <= MemberState.SUSPECT:
             id = f"{member.node_id}.{old.incarnation}"
@@ -258,9 +228,7 @@ class PlatformEvents:
         else:
             kind = "left" if member.state is MemberState.LEFT else "died"
             id = f"{member.node_id}.{member.incarnation}"
-            # An untrusted client's record is cleared when it leaves.
-            with_record = member if member.record else old
-            self._add_member_events(with_record, kind, "disappeared", id)
+            self._add_member_events(member, kind, "disappeared", id)
 
     def _add_member_events(
         self, member: GossipMember, kind: str, kind_of_services: str, id: str
@@ -268,9 +236,8 @@ class PlatformEvents:
         """Queue the member and service events for a node that has left, died or rejoined."""
         self._add(f"member.{kind}", member.name, _member_fields(member), id)
         for service in services_of(member):
-            if self._kernel.members.may_announce(member.node_id, service):
-                value = {"service": service, "node": member.name}
-                self._add(f"service.{kind_of_services}", service, value, f"{id}.{service}")
+            value = {"service": service, "node": member.name}
+            self._add(f"service.{kind_of_services}", service, value, f"{id}.{service}")
 
     def _config_changed(self, event: DocumentChanged) -> None:
         value = {

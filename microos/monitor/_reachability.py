@@ -16,7 +16,7 @@ import trio
 
 from microos._base import limits
 from microos._base.codec import Decoder
-from microos._base.types import Address, NodeId, is_untrusted
+from microos._base.types import Address, NodeId
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.driver import ECHO_PREFIX
 from microos._kernel.membership.health import health_of
@@ -87,18 +87,11 @@ _decode_report: Decoder[ReachabilityReport] = Decoder(ReachabilityReport)
 def read_reports(
     encoded: Mapping[str, bytes], members: Sequence[GossipMember]
 ) -> dict[str, ReachabilityReport]:
-    """Decode reports, and limit those of untrusted clients to their own paths to known nodes."""
-    known = {(member.name, member.address) for member in members}
-    untrusted = {member.name for member in members if is_untrusted(member.node_id)}
+    """Decode the nodes' reports, skipping any that are malformed."""
     reports = {}
     for name, body in encoded.items():
         with suppress(RemoteProtocolError):  # The node is reported as untested.
-            report = _decode_report(body)
-            if name in untrusted:
-                paths = (path for path in report.paths if (path.name, path.address) in known)
-                own = tuple(msgspec.structs.replace(path, seen_from="") for path in paths)
-                report = ReachabilityReport(own, missing=report.missing)
-            reports[name] = report
+            reports[name] = _decode_report(body)
     return current_reports(reports, members)
 
 
@@ -297,7 +290,8 @@ class ReachabilityTester:
     async def _test_path(self, node_id: NodeId, path: PathResult) -> PathResult:
         """Fill in a blank result. Both protocols also send a large message, to test the MTU."""
         request = PathRequest(padding=bytes(LARGE_FRAME))
-        uses_udp = self._gossips_over_udp_with(node_id)
+        # A leaf doesn't gossip over UDP, so UDP doesn't have to work for it.
+        uses_udp = not self._kernel.members.address_book.is_leaf(self._kernel.node_id)
         datagram_size = self._kernel.settings.gossip.datagram_size
         large_size = datagram_size - limits.DATAGRAM_HEADER - limits.DATAGRAM_TAG
         echoed_sizes: list[int] = []  # The payload sizes that have made the round trip.
@@ -327,12 +321,6 @@ class ReachabilityTester:
         else:
             udp = "dropped"
         return msgspec.structs.replace(path, tcp=tcp, udp=udp)
-
-    def _gossips_over_udp_with(self, node_id: NodeId) -> bool:
-        """Return whether UDP has to work. Leaves and untrusted clients don't gossip over it."""
-        kernel = self._kernel
-        is_leaf = kernel.members.address_book.is_leaf(kernel.node_id)
-        return not (is_leaf or kernel.local.is_untrusted or is_untrusted(node_id))
 
     async def _echo(self, address: Address, size: int) -> bool:
         """Return whether a datagram with a payload of at least `size` bytes makes a round trip."""

@@ -25,7 +25,7 @@ from microos.discovery._discovery import Discovery
 from microos.discovery._registration import Registration
 from microos.discovery._registry import Registry
 from microos.event._log.local import EventLog
-from microos.gossip.members import GossipMember, MemberState
+from microos.gossip.members import MemberState
 from microos.kv._kv import Kv
 from microos.monitor._checks import CheckResult, CheckRunner
 from microos.monitor._inventory import Inventory
@@ -157,11 +157,6 @@ def _problems_for_readiness(checks: list[CheckResult]) -> dict[str, str]:
     }
 
 
-def _only_own_report(reports: dict[str, bytes], client: GossipMember) -> dict[str, bytes]:
-    """Drop the reachability reports that an untrusted client claims to have from other nodes."""
-    return {client.name: reports.get(client.name, b"")}
-
-
 class HealthReports:
     """Reports this node's health to other nodes, and asks for theirs."""
 
@@ -188,8 +183,7 @@ class HealthReports:
         self._config_values = config_values
         self._reachability = ReachabilityTester(kernel, routing)
 
-        # Each query both serves its endpoint and asks it of the other nodes. `attribute` limits an
-        # untrusted client's response to what it may say about itself.
+        # Each query both serves its endpoint and asks it of the other nodes.
         self._checks_query = ClusterQuery[list[CheckResult]](
             kernel,
             CHECKS,
@@ -197,7 +191,6 @@ class HealthReports:
             response_type=list[CheckResult],
             operation="health",
             scope="microos:service:read",
-            attribute=self._checks_of_allowed_services,
         )
         self.usage_query = ClusterQuery[ResourceUsage](
             kernel,
@@ -223,9 +216,6 @@ class HealthReports:
             response_type=dict[str, bytes],
             operation="doctor",
             scope="microos:node:read",
-            attribute=_only_own_report,
-            # An untrusted client may neither see nor supply the list of unreached nodes.
-            redact=lambda body: _NO_UNREACHED_NODES,
         )
         self.symptoms_query = ClusterQuery[UsageAndSymptoms](
             kernel,
@@ -245,13 +235,6 @@ class HealthReports:
         self._is_dial_back_started = False
         kernel.telemetry.subscribe(LinkUp, self._start_dial_back)
         kernel.members.on_change(self._start_dial_back)
-
-    def _checks_of_allowed_services(
-        self, checks: list[CheckResult], client: GossipMember
-    ) -> list[CheckResult]:
-        """Drop an untrusted client's results for the services that it may not run."""
-        members = self._kernel.members
-        return [each for each in checks if members.may_announce(client.node_id, each.service)]
 
     def services(self) -> tuple[ServiceHealth, ...]:
         """Return the health of every known service. See `Monitor.services`."""
@@ -330,7 +313,7 @@ class HealthReports:
         reports, _ = await self.symptoms_query.ask(b"", timeout)
         failing = []
         for name, (_, report) in reports.items():
-            symptoms = read_symptoms(report, is_trusted=False)
+            symptoms = read_symptoms(report)
             if symptoms is None:
                 continue
             for setting, _url, problem, _age in symptoms.engines:

@@ -20,18 +20,17 @@ import trio
 
 from microos._base import limits
 from microos._base.clock import Clock
-from microos._base.types import NodeId, is_untrusted
+from microos._base.types import NodeId
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import CpuSupply, health_of
 from microos._kernel.membership.ring_membership import RingAdvert, advert_of, may_hold_log
 from microos._kernel.statistics import NodeStatistics
-from microos.auth._auth import Auth
 from microos.config._config import Config
 from microos.discovery._discovery import Discovery
 from microos.discovery._eligibility import Eligibility
 from microos.discovery._instance import Instance
 from microos.errors import MicroosError
-from microos.event._delegated import GroupInfo
+from microos.event._groups.info import GroupInfo
 from microos.event._parts import EventParts
 from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.kv._buckets import Buckets
@@ -72,7 +71,6 @@ class HealthSources(msgspec.Struct, frozen=True, kw_only=True):
     """The parts of a node that a snapshot is read from."""
 
     kernel: Kernel
-    auth: Auth
     buckets: Buckets
     config: Config
     discovery: Discovery
@@ -144,8 +142,6 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """The tasks some seconds ago, to show trends. Its time is 0 if they weren't read."""
     unknown: dict[str, str] = {}
     """The error for each part of the snapshot that couldn't be read, keyed by its description."""
-    has_tokens: bool = False
-    """Whether the cluster requires a join token to admit new machines."""
     crashes: dict[str, list[float]] = {}
     """When each service's instances died within `RECENT_WINDOW`, newest first."""
     member_crashes: dict[str, list[float]] = {}
@@ -194,22 +190,11 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     @property
     def join_command(self) -> str:
         """The command that adds a node to this cluster."""
-        if self.has_tokens:
-            return (
-                "`MICROOS_JOIN_TOKEN=TOKEN microos-node --data-dir DIR`, with a new token from "
-                "`microos cluster token`"
-            )
         label = shlex.quote(self.cluster_label)
         command = f"`microos-node --join {self.own.address} --cluster {label} --data-dir DIR`"
         if self.has_secret:
             return f"{command}, with the cluster secret in MICROOS_SECRET"
         return command
-
-    def inspection(self, node: NodeSnapshot) -> str:
-        """Return how to inspect a node. With join tokens, it rejects commands over TCP."""
-        if self.has_tokens:
-            return f"check the log of the process at {node.address}"
-        return f"run `microos status --node {node.address}`"
 
 
 class _RingStatus(msgspec.Struct, frozen=True):
@@ -365,7 +350,6 @@ class _SnapshotReader:
             services=node.reports.services(),
             instances={name: node.discovery.instances(name) for name in node.discovery.services()},
             rollbacks=tuple(rolled_back(node.config, node.discovery)),
-            has_tokens=bool(node.auth.cluster.machines()),
             has_secret=kernel.settings.secret is not None,
             cluster_label=kernel.settings.cluster,
             crashes=self._recent_crashes(),
@@ -426,7 +410,7 @@ class _SnapshotReader:
         """Return a member's usage and symptoms. A malformed report counts as no response."""
         if member.name in self._reports:
             usage, encoded = self._reports[member.name]
-            symptoms = read_symptoms(encoded, is_trusted=not is_untrusted(member.node_id))
+            symptoms = read_symptoms(encoded)
             if symptoms is not None:
                 return usage, symptoms
         return None, Symptoms()

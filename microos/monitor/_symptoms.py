@@ -47,12 +47,6 @@ which each is reported.
 ATTEMPTS_MIN = 3
 """The number of failed handshakes after which a host counts as trying persistently."""
 
-TOKEN_REJECTIONS = ("token_unknown", "token_expired", "token_used", "client_only", "full")
-"""The rejections after which a process exits instead of retrying, so that one attempt counts."""
-
-TOKEN_WINDOW = 60.0
-"""Seconds for which such a rejection is reported."""
-
 _Bounded = msgspec.Meta(max_length=ITEMS_MAX)
 _Age = Annotated[float, msgspec.Meta(ge=0.0, le=1e9)]
 
@@ -141,16 +135,10 @@ def _embedded_buckets(kernel: Kernel) -> tuple[str, ...]:
     return tuple(pattern for pattern, _, url in backends if url == "cluster")
 
 
-def read_symptoms(body: bytes, *, is_trusted: bool) -> Symptoms | None:
+def read_symptoms(body: bytes) -> Symptoms | None:
     """Decode a report, or return None if it is malformed."""
     with suppress(RemoteProtocolError):
-        symptoms = _decode(body)
-        if is_trusted:
-            return symptoms
-        # An untrusted client speaks only for itself, so it can't accuse other hosts.
-        return msgspec.structs.replace(
-            symptoms, rejected=(), unavailable_chunks=0, chunk_read_error=""
-        )
+        return _decode(body)
     return None
 
 
@@ -161,7 +149,7 @@ def reported_lines(lines: Iterable[LogLine], now: float) -> tuple[LogLine, ...]:
 
 
 def _rejected(kernel: Kernel) -> tuple[tuple[str, str, float], ...]:
-    """Return the hosts whose token was rejected, or that fail as often as a node retries seeds."""
+    """Return the hosts whose handshakes fail about as often as a node retries its seeds."""
     interval = kernel.settings.gossip.reconnect_interval
     now = kernel.runtime.clock.now()
     attempts: Counter[tuple[str, str]] = Counter()
@@ -169,13 +157,11 @@ def _rejected(kernel: Kernel) -> tuple[tuple[str, str, float], ...]:
     ongoing = set()
     for time, host, reason in kernel.transport.links.reports.rejected:
         age = now - time
-        is_final = reason in TOKEN_REJECTIONS
-        window = TOKEN_WINDOW if is_final else 2 * ATTEMPTS_MIN * interval
-        if age >= window:
+        if age >= 2 * ATTEMPTS_MIN * interval:
             continue
         first_age.setdefault((host, reason), age)
         attempts[host, reason] += 1
         is_still_trying = age < 2 * interval and attempts[host, reason] >= ATTEMPTS_MIN
-        if is_final or is_still_trying:
+        if is_still_trying:
             ongoing.add((host, reason))
     return tuple((host, reason, first_age[host, reason]) for host, reason in sorted(ongoing))

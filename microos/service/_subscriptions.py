@@ -36,7 +36,7 @@ from microos.event._parts import EventParts
 from microos.event._topic import (
     ATTEMPTS,
     DurableSubscription,
-    check_client_patterns,
+    check_webhook_patterns,
     require_subscribable,
 )
 from microos.router._router import Router
@@ -86,7 +86,7 @@ class HttpSubscriptions:
         scopes = None if identity is None else tuple(sorted(identity.scopes))
         request = replace(request, owner_scopes=scopes)
         for subscription in request.subscriptions:
-            check_client_patterns(subscription.topics)
+            check_webhook_patterns(subscription.topics)
             self._authorize(request, subscription)
 
         # Creating a group now fixes its start, even if its first instance is slow to get healthy.

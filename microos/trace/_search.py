@@ -205,16 +205,9 @@ def merge_digests(digests: Sequence[TraceDigest]) -> TraceDigest:
 
 def _merge_outlines(ranked: Sequence[TraceDigest]) -> list[Span]:
     """Return the spans of all outlines, each from the first digest that has it."""
-    is_stored = ranked[0].stored > 0
     spans: dict[tuple[str, str], Span] = {}
     for digest in ranked:
-        # Once a stored trace has its root, further roots are ignored. An untrusted client could
-        # otherwise replace the real one, by reporting a root that started earlier.
-        is_root_settled = is_stored and any(not span.parent for span in spans.values())
         for span in digest.outline:
-            is_root = not span.parent
-            if is_root and is_root_settled:
-                continue
             spans.setdefault((span.node, span.id), span)
     return list(spans.values())
 

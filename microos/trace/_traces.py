@@ -16,7 +16,6 @@ from functools import partial
 from itertools import chain
 
 import msgspec
-from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.callbacks import do_nothing
@@ -28,21 +27,17 @@ from microos._base.telemetry.span import Span, TraceDigest, TraceId, TraceQuery,
 from microos._base.telemetry.span_recorder import INTERNAL
 from microos._base.types import NodeId
 from microos._kernel.calls.broadcast import (
-    GATEWAY_MARGIN,
     ClusterQuery,
     call_all,
-    calling_client,
-    gateway_timeout,
 )
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.calls.outgoing import Outcome
 from microos._kernel.calls.peer import DeferredResponder
-from microos._kernel.consensus.ask_member.failover import ask_member
 from microos._kernel.execution.handle import Handle
 from microos._kernel.kernel import Kernel
 from microos._kernel.statistics import QueueStatistics
 from microos.errors import MicroosError, UnavailableError
-from microos.gossip.members import GossipMember, MemberState
+from microos.gossip.members import MemberState
 from microos.kv._buckets import Buckets
 from microos.ring.ring import seed_of, slot_of
 from microos.settings import TraceSettings
@@ -70,12 +65,6 @@ MATCH_ENDPOINT = "microos.traces.match"
 
 FORGET = "microos.traces.forget"
 """The internal endpoint that deletes a trace from a node's memory."""
-
-READ = "microos.traces.read"
-"""The internal endpoint on which a member reads a trace for an untrusted client."""
-
-DELETE = "microos.traces.delete"
-"""The internal endpoint on which a member deletes a trace for an untrusted client."""
 
 READ_SCOPE = "microos:trace:read"
 
@@ -149,7 +138,6 @@ _decode_prefix: Decoder[str] = Decoder(str)
 _decode_ids: Decoder[list[str]] = Decoder(list[TraceId])
 _decode_keep: Decoder[dict[str, list[Span]]] = Decoder(dict[TraceId, list[Span]])
 _decode_digest: Decoder[TraceDigest] = Decoder(TraceDigest)
-_decode_trace: Decoder[Trace] = Decoder(Trace)
 _decode_query: Decoder[TraceQuery] = Decoder(TraceQuery)
 _decode_describe: Decoder[tuple[TraceQuery, list[str]] | None] = Decoder(
     tuple[TraceQuery, list[TraceId]] | None
@@ -211,7 +199,6 @@ class Traces(Handle):
             response_type=list[Span],
             operation="trace",
             scope=READ_SCOPE,
-            attribute=self._attribute_spans,
         )
         self._search_query = ClusterQuery[Candidates](
             kernel,
@@ -228,7 +215,6 @@ class Traces(Handle):
             response_type=list[TraceDigest],
             operation="traces",
             scope=READ_SCOPE,
-            attribute=self._attribute_digests,
         )
         self._match_query = ClusterQuery[list[str]](
             kernel,
@@ -239,21 +225,12 @@ class Traces(Handle):
             scope=READ_SCOPE,
         )
 
-        self._serve_storage_endpoints()
-        kernel.tasks.on_start(self._run)
-        kernel.shutdown.on_leave(self._leave)
-        kernel.telemetry.add_queues(self._queues)
-
-    def _serve_storage_endpoints(self) -> None:
-        kernel = self._kernel
-        # Untrusted clients reach stored traces through a member's gateway.
-        if not kernel.settings.client:
-            kernel.gateway.serve(KEEP, self._store_for_client)
-            kernel.gateway.serve(READ, self._read_for_client)
-            kernel.gateway.serve(DELETE, self._delete_for_client)
         kernel.calls.serve(FORGET, self._handle_forget)
         kernel.calls.serve_inline(KEEP, self._handle_keep)
         kernel.calls.serve_inline(LIST, self._handle_list)
+        kernel.tasks.on_start(self._run)
+        kernel.shutdown.on_leave(self._leave)
+        kernel.telemetry.add_queues(self._queues)
 
     def _queues(self) -> tuple[QueueStatistics, ...]:
         return tuple(
@@ -279,12 +256,6 @@ class Traces(Handle):
         """
         _check_id(id)
         self._spans_query.authorize()
-        if self._kernel.local.is_untrusted:
-            # The member spends up to `timeout` on each of the two steps below.
-            response = await ask_member(
-                self._kernel, READ, encode(id), 2 * timeout + GATEWAY_MARGIN
-            )
-            return _decode_trace(response)
         with self._recorder.span(INTERNAL, "read"):
             spans, missing = await self._collect([id], timeout)
             with on_behalf_of(None):  # The caller needs no access to the bucket itself.
@@ -399,11 +370,6 @@ class Traces(Handle):
         """
         _check_id(id)
         self._kernel.access.require_scope("trace.delete", ADMIN)
-        if self._kernel.local.is_untrusted:
-            await ask_member(
-                self._kernel, DELETE, encode(id), 2 * timeout + GATEWAY_MARGIN, writes=True
-            )
-            return
         await call_all(self._kernel, FORGET, encode(id), None, timeout)
         with self._recorder.span(INTERNAL, "delete"), on_behalf_of(None):
             await self._bucket.delete(id, timeout=timeout)
@@ -435,41 +401,6 @@ class Traces(Handle):
         if request is None:
             return encode(list(self._index.backfill()))
         return encode(describe(*request, self._recorder, self._index))
-
-    # Untrusted clients.
-
-    async def _read_for_client(self, call: IncomingCall) -> bytes:
-        timeout = gateway_timeout(self._kernel, call) / 2
-        return encode(await self.read(_decode_id(call.body), timeout=timeout))
-
-    async def _delete_for_client(self, call: IncomingCall) -> bytes:
-        await self.delete(_decode_id(call.body), timeout=gateway_timeout(self._kernel, call) / 2)
-        return b""
-
-    async def _store_for_client(self, call: IncomingCall) -> bytes:
-        """Accept a client's own spans, which needs no scope."""
-        client = calling_client(self._kernel, call)
-        for id, spans in _decode_keep(call.body).items():
-            self._schedule(id, self._attribute_spans(_spans_of(id, spans), client))
-        return b""
-
-    def _attribute_spans(self, spans: list[Span], client: GossipMember) -> list[Span]:
-        """Label spans with the client's real name, and a service that it may run."""
-        attributed = []
-        for span in spans:
-            may_run = self._kernel.members.may_announce(client.node_id, span.service)
-            service = span.service if may_run else ""
-            attributed.append(replace(span, node=client.name, service=service))
-        return attributed
-
-    def _attribute_digests(
-        self, digests: list[TraceDigest], client: GossipMember
-    ) -> list[TraceDigest]:
-        # A span count would mark the digest as that of a stored trace, which takes precedence.
-        return [
-            replace(digest, outline=self._attribute_spans(digest.outline, client), stored=0)
-            for digest in digests
-        ]
 
     # Storing.
 

@@ -1,11 +1,9 @@
 """Scatter-gather: sends the same request to every node and collects the responses.
 
     application, admin operation ─▶ scope check ─┬─▶ member: checks an admin operation's token again
-                                         ▲       └─▶ client
-    untrusted client ─▶ a member ────────┘
+                                                 └─▶ client
 
-A token is never sent to a client, which could replay it if it is untrusted. Clients respond only to
-trusted nodes, so an untrusted client has a member collect the responses for it.
+Only members check an admin operation again, so its token is never sent to a client.
 """
 
 from __future__ import annotations
@@ -16,25 +14,16 @@ from typing import Any, Generic, TypeVar
 
 import trio
 
-from microos._base.codec import Decoder, encode, encode_in_order
+from microos._base.codec import Decoder
 from microos._base.security.access import actor, on_behalf_of
-from microos._base.types import is_untrusted
 from microos._kernel.calls.incoming import Handler, IncomingCall
 from microos._kernel.calls.outgoing import command_flags
-from microos._kernel.consensus.ask_member.failover import ask_member
 from microos._kernel.kernel import Kernel
-from microos.errors import MicroosError, UnavailableError
+from microos.errors import MicroosError
 from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.rpc.messages import COMMAND, HandlerResponse
 
 T = TypeVar("T")
-
-GATEWAY_MARGIN = 1.0
-"""Seconds that an untrusted client allows a member on top of the timeout for the other nodes."""
-
-_decode_client_request: Decoder[tuple[bytes, list[str] | None]] = Decoder(
-    tuple[bytes, list[str] | None]
-)
 
 
 class ClusterQuery(Generic[T]):
@@ -43,8 +32,6 @@ class ClusterQuery(Generic[T]):
     Args:
         handler: Returns this node's encoded response.
         operation, scope: What a caller needs, as for `Authorizer.require_scope`.
-        attribute: Rewrites an untrusted client's response so that it only describes that client.
-        redact: Strips a request of what an untrusted client may neither read nor claim.
         while_draining: Whether a node that is shutting down still responds.
     """
 
@@ -57,8 +44,6 @@ class ClusterQuery(Generic[T]):
         operation: str,
         scope: str,
         *,
-        attribute: Callable[[T, GossipMember], T] = lambda response, client: response,
-        redact: Callable[[bytes], bytes] = lambda body: body,
         while_draining: bool = False,
     ) -> None:
         self._kernel = kernel
@@ -67,13 +52,8 @@ class ClusterQuery(Generic[T]):
         self._response_type = response_type
         self._operation = operation
         self._scope = scope
-        self._attribute = attribute
-        self._redact = redact
 
-        # Every node reports on itself. Members also collect the reports for untrusted clients.
         kernel.calls.serve(endpoint, self._serve, while_draining=while_draining)
-        if not kernel.settings.client:
-            kernel.gateway.serve(endpoint, self._serve_client)
 
     def authorize(self) -> None:
         """Raise `UnauthorizedError` unless the current actor may run the query."""
@@ -84,19 +64,12 @@ class ClusterQuery(Generic[T]):
     ) -> tuple[dict[str, T], tuple[str, ...]]:
         """Authorize the current actor, and query the nodes. See `call_all`."""
         self.authorize()
-        if not self._kernel.local.is_untrusted:
-            return await self.collect(body, timeout, nodes=nodes)
-        targets = None if nodes is None else sorted(nodes)
-        request = encode((body, targets))
-        response = await ask_member(self._kernel, self._endpoint, request, timeout + GATEWAY_MARGIN)
-        decode: Decoder[Any] = Decoder(tuple[dict[str, self._response_type], tuple[str, ...]])  # type: ignore[name-defined]
-        responses, missing = decode(response)
-        return responses, missing
+        return await self.collect(body, timeout, nodes=nodes)
 
     async def collect(
         self, body: bytes, timeout: float, *, nodes: Collection[str] | None = None
     ) -> tuple[dict[str, T], tuple[str, ...]]:
-        """Like `ask`, but for a trusted node's own background work."""
+        """Like `ask`, but for this node's own background work."""
         decode: Decoder[T] = Decoder(self._response_type)
         calls = self._kernel.calls
         endpoint = self._endpoint
@@ -104,13 +77,9 @@ class ClusterQuery(Generic[T]):
         who = actor.get()
         is_admin_command = who is not None and who.is_command and who.kind != "exempt"
         flags = command_flags()
-        token = self._kernel.access.request_token()
+        token = "" if who is None or who.identity is None else who.identity.token
 
         async def ask_node(node: GossipMember, deadline: float) -> T:
-            if is_untrusted(node.node_id):
-                # Such a client may neither see the whole request, nor speak for other nodes.
-                response = await calls.attempt(node.node_id, endpoint, self._redact(body), deadline)
-                return self._attribute(decode(response.body), node)
             if is_admin_command and not node.is_client:
                 # Members authorize the command again, so they need its token. Clients don't.
                 response = await calls.attempt(
@@ -125,33 +94,9 @@ class ClusterQuery(Generic[T]):
     async def _serve(self, call: IncomingCall) -> bytes | HandlerResponse:
         # Logs matter most during an outage, so a node that has no policy yet doesn't wait for one.
         if call.flags & COMMAND and self._kernel.access.mode == "enforce":
-            with on_behalf_of(await self._kernel.gateway.authenticate(call)):
+            with on_behalf_of(await self._kernel.access_control.authenticate(call)):
                 self.authorize()
         return await self._handler(call)
-
-    async def _serve_client(self, call: IncomingCall) -> bytes:
-        self.authorize()
-        body, nodes = _decode_client_request(call.body)
-        timeout = gateway_timeout(self._kernel, call)
-        targets = None if nodes is None else frozenset(nodes)
-        return encode_in_order(await self.collect(self._redact(body), timeout, nodes=targets))
-
-
-def calling_client(kernel: Kernel, call: IncomingCall) -> GossipMember:
-    """Return the client that sent a report, or raise `UnavailableError` if it isn't known yet."""
-    for member in kernel.members.all():
-        if member.node_id == call.caller:
-            return member
-    raise UnavailableError("this member doesn't know the client yet; retry shortly")
-
-
-def gateway_timeout(kernel: Kernel, call: IncomingCall) -> float:
-    """Return the seconds for which a client's request may wait for other nodes.
-
-    The client has added `GATEWAY_MARGIN` to its timeout, which leaves time for the response.
-    """
-    remaining = call.deadline - kernel.runtime.clock.now()
-    return max(remaining - GATEWAY_MARGIN, remaining / 4)
 
 
 async def call_all(

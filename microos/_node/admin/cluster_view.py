@@ -276,13 +276,8 @@ def level_of(finding: Finding) -> HealthLevel:
 
 async def current_findings(node: Node) -> list[Finding]:
     """Return the problems for an operation that has already authorized its caller."""
-    try:
-        with features_of(node).kernel.access.exempt():
-            return [each for each in await node.monitor.findings() if each.level != "info"]
-    except MicroosError as error:  # An untrusted client depends on a member for its findings.
-        problem = f"the cluster's health is unknown: {error}"
-        now = features_of(node).kernel.runtime.clock.wall()
-        return [Finding("unknown", "warning", "cluster", "", problem, "ask a member instead", now)]
+    with features_of(node).kernel.access.exempt():
+        return [each for each in await node.monitor.findings() if each.level != "info"]
 
 
 def worst_level(levels: Iterable[HealthLevel]) -> HealthLevel:

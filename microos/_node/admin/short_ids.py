@@ -60,13 +60,11 @@ def unique_id(kind: str, prefix: str, matches: Iterable[str]) -> str:
 
 
 async def _find_nodes(node: Node, prefix: str, timeout: float) -> list[str]:
-    # A node that is no longer in the member list may still own slots or appear in the list of
-    # admitted machines.
     names = {str(each.node_id): each.name for each in node.members()}
-    names |= {each.node: each.name for each in node.auth.cluster.machines()}
     if prefix in names.values():
         return []  # A name takes precedence over an ID.
     ids = list(names)
+    # A node that is no longer in the member list may still own slots.
     with suppress(NoQuorumError):
         ring, _ = features_of(node).kernel.ring.current()
         ids += [owner.node_id for owner in ring.holdings]

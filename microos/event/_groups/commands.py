@@ -114,17 +114,17 @@ class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """A new group also skips the events on platform topics up to this position."""
     service: _Text = ""
     """The service that declares the consumer's handler."""
-    client_id: _Text = ""
-    """The node ID of an untrusted consumer, whose projection must include the group."""
+    reserved: _Text = ""
+    """Unused. It keeps the later fields at their positions in stored data."""
     since: _Time = 0.0
     """The Unix time at which a new group starts in an `EventBroker`."""
     time: _Time = 0.0
     """The current Unix time according to the consumer, for the audit log."""
     fitness: ConsumerFitness = ConsumerFitness()
-    limits_wildcards: bool = False
-    """Set by untrusted clients. The entries of 0.4.0 lack it, and replay without that limit."""
+    reserved_2: bool = False
+    """Unused. It keeps the later fields at their positions in stored data."""
     is_forwarding: bool = False
-    """Whether a member consumes for a service without a node, which counts as untrusted."""
+    """Whether a member consumes for a registered service, and sends the events to its webhooks."""
     only_reserves: bool = False
     """Whether to create or check the group without joining it."""
 

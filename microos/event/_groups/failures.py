@@ -80,15 +80,6 @@ class GroupFailures:
             tuple(self.in_broker.values()),
         )
 
-    def projection(self) -> FailuresSnapshot:
-        """Return the part of the state that an untrusted consumer needs."""
-        # The client needs only the positions, and may not be allowed to read the errors.
-        in_broker = tuple(
-            BrokerFailure(FailedAttempt(position, partition=0, topic="", error="", time=0.0), 0)
-            for position in self.in_broker
-        )
-        return FailuresSnapshot(tuple(self.interventions.items()), in_broker=in_broker)
-
     def add_new(self, letters: tuple[NewDeadLetter, ...]) -> None:
         """Record the dead letters that a consumer has published."""
         for letter in letters:

@@ -8,32 +8,23 @@ in three steps, because no transaction spans that state machine and the event lo
 
 A claimed dead letter can't be skipped, but still counts as unresolved. If the process crashes
 between two steps, the operator therefore sees it and retries it again.
-
-Untrusted clients have a member run these operations, because they hold no other service's groups,
-and because a republished event keeps its origin, which a client may not claim as its own.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from math import inf
-from typing import Annotated, TypeVar
 
 import msgspec
 
 from microos._base import limits
 from microos._base.arguments import require_count, require_seconds, require_str
-from microos._base.codec import Decoder
 from microos._base.exceptions import MultiStepChange
-from microos._base.security.access import on_behalf_of
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._base.values import UNTYPED
-from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos._kernel.kernel import Kernel
-from microos.errors import ConflictError, MicroosError, NoQuorumError, RejectedError, UncertainError
-from microos.event._delegated import GroupInfo
+from microos.errors import ConflictError, MicroosError, RejectedError
 from microos.event._groups.commands import (
     DeadLetterState,
     DiscardDeadLetters,
@@ -47,6 +38,7 @@ from microos.event._groups.commands import (
     UnackedEvent,
     finished_attempts,
 )
+from microos.event._groups.info import GroupInfo
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log.chunk import EventFilter
 from microos.event._reader import PageIterator, StoreReads
@@ -63,13 +55,11 @@ from microos.event._record import (
     decode_record,
     original_id,
 )
-from microos.event._store import READ_WAIT, EventBroker, EventStore, suppress_gap
+from microos.event._store import EventBroker, EventStore, suppress_gap
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
     PLATFORM_PREFIX,
-    check_topic,
     may_see,
-    rejecting_invalid_topics,
     require_read,
     require_write,
 )
@@ -90,36 +80,8 @@ _EVERYTHING = EventFilter(
     )
 )
 
-_Timeout = Annotated[float, msgspec.Meta(ge=0, le=READ_WAIT)]
 
-Q = TypeVar("Q")
-R = TypeVar("R")
-
-
-class _FindFailuresRequest(msgspec.Struct, frozen=True, array_like=True):
-    group: str
-    limit: int
-    is_dead: bool
-
-
-class _ResolveRequest(msgspec.Struct, frozen=True, array_like=True):
-    group: str
-    position: int
-    action: FailingAction
-    timeout: _Timeout
-
-
-class _RetryRequest(msgspec.Struct, frozen=True, array_like=True):
-    topic: str
-    timeout: _Timeout
-
-
-class _DiscardRequest(msgspec.Struct, frozen=True, array_like=True):
-    group: str
-    timeout: _Timeout
-
-
-class _FoundFailure(msgspec.Struct, frozen=True, array_like=True):
+class _FoundFailure(msgspec.Struct, frozen=True):
     """What the state machine knows about a failure, and the event if the store still has it."""
 
     position: int
@@ -144,7 +106,7 @@ class _FoundFailure(msgspec.Struct, frozen=True, array_like=True):
         """Return this failure with the event at its position, or unchanged if that is unusable."""
         if stored is None:
             return self
-        # The consumer's report isn't trusted, so the topic to authorize comes from the event.
+        # The state machine may not know the topic, so the one to authorize comes from the event.
         record = decode_record(stored.record)
         if not self.is_dead:
             return msgspec.structs.replace(self, topic=record.topic, stored=stored)
@@ -203,28 +165,6 @@ class _Retry(msgspec.Struct, frozen=True):
     """The IDs of the redeliveries that earlier retries are known to have published."""
 
 
-def _remedy(
-    kernel: Kernel,
-    name: str,
-    request: type[Q],
-    response: type[R],
-    handle: Callable[[Q], Awaitable[R]],
-    authorize: Callable[[Q], None],
-) -> MemberQuery[Q, R]:
-    """Declare an operator's action, which a member carries out on the operator's behalf."""
-    return MemberQuery(
-        kernel,
-        f"microos.event.{name}",
-        Decoder(request),
-        Decoder(response),
-        handle,
-        wait=READ_WAIT,
-        authorize=authorize,
-        keeps_actor=True,
-        final=RejectedError,
-    )
-
-
 class EventFailures:
     """Implements the methods of `Events` that concern failing events and dead letters.
 
@@ -254,41 +194,6 @@ class EventFailures:
         self._expired_before = 0
         """A position below which all dead letters have expired, as of the last check."""
 
-        # The requests with which an untrusted client has a member do the work.
-        self._find_at_member = MemberQuery(
-            kernel,
-            "microos.event.failures",
-            Decoder[_FindFailuresRequest](_FindFailuresRequest),
-            Decoder[list[_FoundFailure]](list[_FoundFailure]),
-            self._find,
-            authorize=lambda _: None,  # `_find` checks the group and each topic itself.
-            keeps_actor=True,
-            final=RejectedError,
-        )
-        self._resolve_at_member = _remedy(
-            kernel,
-            "resolve",
-            request=_ResolveRequest,
-            response=bool,
-            handle=self._resolve,
-            authorize=self._authorize_resolve,
-        )
-        self._retry_at_member = _remedy(
-            kernel,
-            "retry",
-            request=_RetryRequest,
-            response=int,
-            handle=self._retry_topic,
-            authorize=self._authorize_retry,
-        )
-        self._discard_at_member = _remedy(
-            kernel,
-            "discard",
-            request=_DiscardRequest,
-            response=int,
-            handle=self._discard,
-            authorize=self._authorize_discard,
-        )
         if not kernel.settings.client:
             kernel.telemetry.add_cluster_metrics("failed_events", self._collect)
 
@@ -330,7 +235,7 @@ class EventFailures:
 
     async def oldest_position(self) -> int | None:
         """Return the position of the oldest event: None if there is none, or 0 if it's unknown."""
-        with on_behalf_of(None), suppress_gap():
+        with suppress_gap():
             page = await self._store.search(_EVERYTHING, limit=1)
             if not page.evicted:
                 return page.events[0].position if page.events else None
@@ -361,30 +266,25 @@ class EventFailures:
         """See `Events.failing` and `Events.dead_letters`."""
         require_str("group", group)
         require_count("limit", limit)
-        request = _FindFailuresRequest(group, limit, is_dead)
-        if self._kernel.local.is_untrusted:
-            return [each.decode() for each in await self._find_at_member.query(request, inf)]
-        return [each.decode() for each in await self._find(request)]
 
-    async def _find(self, request: _FindFailuresRequest) -> list[_FoundFailure]:
-        first = await self.first_position() if request.is_dead else 0
-        patterns = self._require_group(request.group)
-        candidates = self._candidates(request.group, first, is_dead=request.is_dead)
+        first = await self.first_position() if is_dead else 0
+        patterns = self._require_group(group)
+        candidates = self._candidates(group, first, is_dead=is_dead)
         visible: list[_FoundFailure] = []
         size = 0
         page: dict[int, StoredEvent] = {}  # One read often serves several candidates.
         for i, candidate in enumerate(candidates):
-            if len(visible) >= request.limit or size >= limits.RPC_BODY_MAX // 2:
+            if len(visible) >= limit or size >= limits.RPC_BODY_MAX // 2:
                 break
             if candidate.position not in page:
                 following = candidates[i + 1 : i + FETCH_SIZE]
                 page = await self._read_page(patterns, candidate, following)
-            failure = candidate.with_event(page.get(candidate.position), request.group)
+            failure = candidate.with_event(page.get(candidate.position), group)
             if all(may_see(self._access, topic) for topic in failure.possible_topics(patterns)):
                 visible.append(failure)
                 if failure.stored is not None:
                     size += len(failure.stored.record)
-        return visible
+        return [each.decode() for each in visible]
 
     def _require_group(self, name: str) -> tuple[str, ...]:
         """Return the topic patterns of a group that exists and that the caller may read."""
@@ -416,18 +316,17 @@ class EventFailures:
     ) -> dict[int, StoredEvent]:
         """Read a failure's event and some later ones, and return them by position."""
         if self._broker is not None and failure.position >= BROKER_POSITIONS:
-            # A consumer named these topics, so accept only those that its group consumes.
+            # The caller was authorized for the group's current topics, so fetch no others.
             group_filter = EventFilter(patterns)
             locations = [
                 (each.topic, each.position)
                 for each in (failure, *following)
-                if group_filter.matches_topic(each.topic) and "*" not in each.topic
+                if group_filter.matches_topic(each.topic)
             ]
             return await self._broker.fetch(locations)
         event_filter = EventFilter((failure.stored_topic,) if failure.is_dead else patterns)
         after = max(0, failure.position - 1)
-        with on_behalf_of(None):
-            page = await self._store.read(after, event_filter, until=self._clock.now())
+        page = await self._store.read(after, event_filter, until=self._clock.now())
         return {stored.position: stored for stored in page.events}
 
     # Retrying and skipping.
@@ -442,24 +341,19 @@ class EventFailures:
                 f"invalid ID {id!r}: use the ID that `microos event failing` or "
                 "`microos event dead-letters` lists, not the ID that the publisher chose"
             )
-        request = _ResolveRequest(group, int(id, 16), action, min(timeout, READ_WAIT))
-        self._authorize_resolve(request)
-        await self._kernel.log.barrier(timeout=timeout)
-        if self._kernel.local.is_untrusted:
-            return await self._delegate(self._resolve_at_member, request, timeout)
-        return await self._resolve(request)
-
-    def _authorize_resolve(self, request: _ResolveRequest) -> None:
-        operation = "event.retry" if request.action == "retry" else "event.skip"
+        operation = "event.retry" if action == "retry" else "event.skip"
         self._access.require_scope(operation, "microos:event:write")
+        await self._kernel.log.barrier(timeout=timeout)
+        return await self._resolve(group, int(id, 16), action, timeout)
 
-    async def _resolve(self, request: _ResolveRequest) -> bool:
+    async def _resolve(
+        self, group: str, position: int, action: FailingAction, timeout: float
+    ) -> bool:
         """Retry or skip one failure, and return False if there was nothing to do."""
-        group = request.group
         patterns = self._require_group(group)
         by = self.operator()
 
-        reported = self._failure_at(group, request.position)
+        reported = self._failure_at(group, position)
         if reported is None:
             return False
         page = await self._read_page(patterns, reported, following=())
@@ -467,14 +361,14 @@ class EventFailures:
         require_read(self._access, failure.possible_topics(patterns))
 
         if not failure.is_dead:
-            command = ResolveFailing(group, failure.position, request.action, by)
-            result = await self._execute(command, request.timeout)
+            command = ResolveFailing(group, failure.position, action, by)
+            result = await self._execute(command, timeout)
             return bool(result.accepted)
-        match request.action:
+        match action:
             case "skip":
-                return await self._skip_dead_letter(group, failure, by, request.timeout)
+                return await self._skip_dead_letter(group, failure, by, timeout)
             case "retry":
-                return await self._retry_dead_letter(group, failure, by, request.timeout)
+                return await self._retry_dead_letter(group, failure, by, timeout)
             case "dead-letter":
                 return False  # It already is one.
 
@@ -513,60 +407,39 @@ class EventFailures:
         """See `Events.discard`."""
         require_str("group", group)
         require_seconds("timeout", timeout)
-        request = _DiscardRequest(group, min(timeout, READ_WAIT))
-        self._authorize_discard(request)
-        await self._kernel.log.barrier(timeout=timeout)
-        if self._kernel.local.is_untrusted:
-            return await self._delegate(self._discard_at_member, request, timeout)
-        return await self._discard(request)
-
-    def _authorize_discard(self, _: _DiscardRequest) -> None:
         self._access.require_scope("event.discard", "microos:event:write")
+        await self._kernel.log.barrier(timeout=timeout)
 
-    async def _discard(self, request: _DiscardRequest) -> int:
         first = await self.first_position()
-        self._require_group(request.group)
-        failures = self._state_machine.failures[request.group]
+        self._require_group(group)
+        failures = self._state_machine.failures[group]
         by = self.operator()
         listed_topics = {topic for _, topic in failures.unresolved(first)}
         count = 0
         with MultiStepChange() as change:
             for topic in sorted(listed_topics.union(failures.unlisted)):
                 if may_see(self._access, topic + DEAD_LETTER_SUFFIX):
-                    command = DiscardDeadLetters(request.group, topic, first, by)
-                    count += (await self._execute(command, request.timeout)).discarded
+                    command = DiscardDeadLetters(group, topic, first, by)
+                    count += (await self._execute(command, timeout)).discarded
                     change.progress = f"{count} dead letters were discarded"
         return count
 
     async def retry_topic(self, topic: str, timeout: float) -> int:
         """See `Events.retry`."""
-        self._authorize_retry(_RetryRequest(topic, 0.0))
-        if not self._kernel.local.is_untrusted:
-            return await self._retry_topic(_RetryRequest(topic, timeout))
-        await self._kernel.log.barrier(timeout=timeout)  # Fail in time if there is no leader.
-        request = _RetryRequest(topic, min(timeout, READ_WAIT))
-        return await self._delegate(self._retry_at_member, request, timeout)
+        require_write(self._access, topic)
+        require_read(self._access, [topic + DEAD_LETTER_SUFFIX])
 
-    def _authorize_retry(self, request: _RetryRequest) -> None:
-        with rejecting_invalid_topics():
-            check_topic(request.topic)
-        require_write(self._access, request.topic)
-        require_read(self._access, [request.topic + DEAD_LETTER_SUFFIX])
-
-    async def _retry_topic(self, request: _RetryRequest) -> int:
-        topic = request.topic
         by = self.operator()
         dead_letters = EventFilter((topic + DEAD_LETTER_SUFFIX,))
         count = 0
-        # `_authorize_retry` has checked the operator, so the rest happens on this node's authority.
-        with on_behalf_of(None), MultiStepChange() as change:
+        with MultiStepChange() as change:
             oldest = await self._store.search(dead_letters, limit=1)
             if not oldest.events:
                 return 0
             # The state machine knows nothing about the dead letters of deleted groups, so look in
             # the log for those that have been retried already.
             published_ids = await self._redelivery_ids(topic, after=oldest.events[0].position)
-            retry = _Retry(topic, by, request.timeout, change, published_ids)
+            retry = _Retry(topic, by, timeout, change, published_ids)
             async for page in PageIterator(self._reads, dead_letters):
                 for group, letters in _by_group(page).items():
                     count += await self._republish(retry, group, letters)
@@ -605,8 +478,7 @@ class EventFailures:
         unpublished = [each for each in claimed if records[each].id not in retry.published_ids]
         new_records = [records[position] for position in unpublished]
         try:
-            with on_behalf_of(None):
-                await self._writer.append(retry.topic, new_records, retry.timeout)
+            await self._writer.append(retry.topic, new_records, retry.timeout)
         except RejectedError:
             # Nothing was stored, so give up the claim, or nobody could skip these dead letters.
             await mark("unresolved", unpublished)
@@ -618,23 +490,12 @@ class EventFailures:
         retried = await mark("retried", claimed)
         return len(set(unpublished).intersection(retried))
 
-    async def _delegate(self, remedy: MemberQuery[Q, R], request: Q, timeout: float) -> R:
-        """Have a member carry out an untrusted client's request."""
-        try:
-            return await remedy.query(request, self._clock.now() + timeout + READ_WAIT)
-        except NoQuorumError as error:  # A query raises this even if a member has received it.
-            raise UncertainError(
-                "no member confirmed the request in time, but one may have carried it out; check "
-                "`microos event dead-letters` and `microos event failing`"
-            ) from error
-
     def operator(self) -> EventOperator:
         """Return who is acting, when and on which node, for the audit log."""
         return EventOperator(self._clock.wall(), self._access.actor(), self._name)
 
     async def _execute(self, command: OperatorCommand, timeout: float) -> GroupCommandApplied:
-        with on_behalf_of(None):
-            return await self._kernel.log.execute(GroupStateMachine, command, timeout=timeout)
+        return await self._kernel.log.execute(GroupStateMachine, command, timeout=timeout)
 
 
 def _describe_failing(event: UnackedEvent, error: FailedAttempt | None) -> _FoundFailure:

@@ -16,11 +16,11 @@ A consumer whose node is shutting down receives no new partitions, and each part
 releases is reassigned immediately. Because such a consumer has stopped delivering events, the end
 of its session isn't counted as a crash.
 
-A group belongs to the service that created it. Trusted nodes may share a group between services,
-but not if the creator or the joining consumer is an untrusted client. Such a client can't keep a
-name from the service that the group is named after, and it holds a limited number of groups. Once
-the last machine that has consumed in a group is revoked, the group is an *orphan*. It keeps its
-offsets for the service's next machine, but gives way if another service needs its name or its room.
+A group belongs to the service that created it, although the handlers of other services may join it.
+A *forwarded* group, whose events go to the webhooks of a registered service, is created on behalf
+of an account, so stricter rules apply. No other service may join it, and it can't keep a name from
+the service that the group is named after. Each registered service is also limited in its number of
+groups and wildcards.
 
 This state machine never accesses the events themselves, so consumer groups work with any event
 store. Its commands are in `commands.py`, and `failures.py` tracks failed events.
@@ -31,9 +31,8 @@ from collections.abc import Callable
 import msgspec
 
 from microos._base import limits
-from microos._base.security.access import ADMIN_READ, Authorizer, current_client
 from microos._base.security.audit import AuditRecord, AuditSnapshot, AuditTrail
-from microos._base.types import SessionId, pack_position, registered_id
+from microos._base.types import SessionId, pack_position
 from microos.discovery._eligibility import Standing
 from microos.errors import ConflictError, LimitError, UnauthorizedError
 from microos.event._groups.assignment import ConsumerId, assign_partitions
@@ -60,13 +59,10 @@ from microos.event._groups.failures import FailuresSnapshot, GroupFailures, Inte
 from microos.event._log.chunk import ALL_PARTITIONS, EventChunk, EventFilter
 from microos.event._record import PARTITIONS
 from microos.event._topic import (
-    check_client_patterns,
-    require_read,
-    require_subscribable,
     wildcard_segments,
 )
 from microos.raft.entry import CommandStamp
-from microos.raft.state_machine import AdmissionChange, RoutineEntry, TypedStateMachine
+from microos.raft.state_machine import RoutineEntry, TypedStateMachine
 
 NUMBER = 4
 
@@ -91,8 +87,8 @@ class GroupPartition(msgspec.Struct, array_like=True):
 
 class _ConsumerState(msgspec.Struct, array_like=True):
     node: str
-    client_id: str = ""
-    """See `JoinGroup`."""
+    reserved: str = ""
+    """Unused. It keeps the later fields at their positions in stored data."""
     last_commit: int = 0
     """The sequence number of the consumer's last offset commit."""
     is_stopping: bool = False
@@ -111,23 +107,10 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     """The group skips the events on platform topics up to this position."""
     service: str = ""
     """The service that created the group."""
-    is_untrusted: bool = False
-    """Whether an untrusted client created the group, and so chose its first offsets."""
-    since: float = 0.0
-    """See `JoinGroup`."""
-    holders: tuple[str, ...] = ()
-    """The untrusted machines that have consumed in a group that `is_untrusted`.
-
-    An empty string stands for the trusted nodes that have done so, which no revocation removes.
-    """
-    is_orphan: bool = False
-    """Whether its last holder was revoked, and nobody has joined it since."""
     is_forwarded: bool = False
     """Whether its events go to registered instances instead of handlers."""
-
-    def is_charged_to(self, machine_id: str, service: str) -> bool:
-        """Return whether the group counts toward the limits of a service or its machine, if any."""
-        return self.service == service or (machine_id != "" and machine_id in self.holders)
+    since: float = 0.0
+    """See `JoinGroup`."""
 
     def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
         """Return a filter for this group's events, restricted to the `partitions` bit mask."""
@@ -216,11 +199,11 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
 
         match command:
             case JoinGroup():
-                # An untrusted client's group may have to give up the name. The join then creates a
-                # new group, so this must precede the test for `is_new`.
-                if command.limits_wildcards:  # Concurrent joins may all have passed `authorize`.
+                if command.is_forwarding:
                     self._check_wildcards(command)
-                self._make_way(command, stamp, events)
+                # A forwarded group may have to give up the name. The join then creates a new group,
+                # so this must precede the test for `is_new`.
+                self._reclaim_name(command, stamp, events)
                 is_new = command.group not in self.groups
                 self._join((session, command.consumer), command, events)
                 return GroupCommandApplied(has_created=is_new)
@@ -248,28 +231,24 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 return GroupCommandApplied(discarded=self._discard(command, stamp))
 
     def _join(self, consumer: ConsumerId, body: JoinGroup, events: list[object]) -> None:
-        machine_id = registered_id(body.client_id) if body.client_id else ""
         group = self.groups.get(body.group)
         if group is None:
-            group = self._create(body, machine_id)
+            group = self._create(body)
         self._check_join(group, body)
         if body.only_reserves:
             return
         state = group.consumer(consumer)
         if state is None:  # A consumer may repeat its command.
-            state = _ConsumerState(body.node, body.client_id)
+            state = _ConsumerState(body.node)
             group.consumers.append((consumer, state))
         state.fitness = body.fitness
-        if group.is_untrusted and machine_id not in group.holders:
-            group.holders += (machine_id,)
-        group.is_orphan = False
         group.patterns = body.patterns
         self._rebalance(body.group, events)
 
-    def _create(self, body: JoinGroup, machine_id: str) -> ConsumerGroup:
-        """Create a group without consumers. `machine_id` is empty if the creator is trusted."""
-        if machine_id or body.is_forwarding:
-            self._check_client_quota(body, machine_id)
+    def _create(self, body: JoinGroup) -> ConsumerGroup:
+        """Create a group without consumers."""
+        if body.is_forwarding:
+            self._check_group_quota(body)
         if len(self.groups) >= limits.EVENT_GROUPS_MAX:
             raise LimitError(
                 f"cannot create consumer group {body.group!r}: the limit of "
@@ -288,7 +267,6 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             partitions=partitions,
             platform_after=body.platform_after,
             service=body.service,
-            is_untrusted=bool(body.client_id) or body.is_forwarding,
             since=body.since,
             is_forwarded=body.is_forwarding,
         )
@@ -299,10 +277,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
     @staticmethod
     def _check_join(group: ConsumerGroup, body: JoinGroup) -> None:
         """Raise an error if a group can't accept a consumer."""
-        # Services may share a group only if both its creator and this consumer are trusted.
-        # `authorize` can't decide this, because it may run before the group has been created.
-        involves_untrusted = group.is_untrusted or body.client_id != "" or body.is_forwarding
-        if group.service != body.service and involves_untrusted:
+        # Only handlers may share a group between services.
+        if group.service != body.service and (group.is_forwarded or body.is_forwarding):
             raise UnauthorizedError(
                 f"consumer group {body.group!r} belongs to another service; use a different group "
                 "name, or delete the group with `microos event delete-group`"
@@ -331,12 +307,15 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 reason="count",
             )
 
-    def _make_way(self, body: JoinGroup, stamp: CommandStamp, events: list[object]) -> None:
-        """Delete and audit the untrusted client's group, if any, that must yield to a join."""
-        name = self._group_in_the_way(body)
-        if name is None:
+    def _reclaim_name(self, body: JoinGroup, stamp: CommandStamp, events: list[object]) -> None:
+        """Delete and audit another service's forwarded group if it is named after the joiner's."""
+        name = body.group
+        group = self.groups.get(name)
+        if group is None or not group.is_forwarded:
             return
-        details = f"from the service {self.groups[name].service}"
+        if _is_named_after(name, group.service) or not _is_named_after(name, body.service):
+            return
+        details = f"from the service {group.service}"
         # Any consumers notice that the group has gone, and try to rejoin.
         del self.groups[name]
         del self.failures[name]
@@ -347,59 +326,34 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         )
         self.audit.append(record)
 
-    def _group_in_the_way(self, body: JoinGroup) -> str | None:
-        """Return the group that must give up its name or its room for a join, if there is one."""
-        group = self.groups.get(body.group)
-        if group is None:
-            if len(self.groups) < limits.EVENT_GROUPS_MAX:
-                return None
-            if body.client_id or body.is_forwarding:
-                # Don't delete anything for a join that will be rejected.
-                self._check_client_quota(body, registered_id(body.client_id))
-            # The order of the groups may differ between replicas, but their names don't.
-            return min((name for name, each in self.groups.items() if each.is_orphan), default=None)
-        if not group.is_untrusted or group.service == body.service:
-            return None
-        if _is_named_after(body.group, group.service):
-            return None
-        if group.is_orphan or _is_named_after(body.group, body.service):
-            return body.group
-        return None
-
-    def _check_client_quota(self, body: JoinGroup, machine_id: str) -> None:
-        """Raise `LimitError` if an untrusted client may not create another group."""
-        # The service counts too, because a client without a data directory is a new machine each
-        # time that it starts.
-        held = 0
-        for group in self.groups.values():
-            if not group.is_untrusted or group.is_orphan:
-                continue
-            if group.is_charged_to(machine_id, body.service):
-                held += 1
-        if held >= limits.CLIENT_GROUPS_MAX:
+    def _check_group_quota(self, body: JoinGroup) -> None:
+        """Raise `LimitError` if a registered service may not create another group."""
+        held = sum(
+            group.is_forwarded and group.service == body.service for group in self.groups.values()
+        )
+        if held >= limits.WEBHOOK_GROUPS_MAX:
             raise LimitError(
-                f"cannot create consumer group {body.group!r}: an untrusted client and its service "
-                f"may hold at most {limits.CLIENT_GROUPS_MAX} groups; delete unused groups with "
+                f"cannot create consumer group {body.group!r}: a registered service "
+                f"may hold at most {limits.WEBHOOK_GROUPS_MAX} groups; delete unused groups with "
                 "`microos event delete-group`",
                 reason="count",
             )
 
     def _check_wildcards(self, join: JoinGroup) -> None:
-        """Raise `LimitError` if a client adds too many wildcards to the groups that it holds."""
+        """Raise `LimitError` if a registered service adds too many wildcards to its groups."""
         wanted = sum(map(wildcard_segments, join.patterns))
         if not wanted:
             return
-        machine_id = registered_id(join.client_id)
         held = {
             name: sum(map(wildcard_segments, group.patterns))
             for name, group in self.groups.items()
-            if not group.is_orphan and group.is_charged_to(machine_id, join.service)
+            if group.service == join.service
         }
         growth = wanted - held.get(join.group, 0)
-        if growth > 0 and sum(held.values()) + growth > limits.CLIENT_WILDCARD_SEGMENTS_MAX:
+        if growth > 0 and sum(held.values()) + growth > limits.WEBHOOK_WILDCARD_SEGMENTS_MAX:
             raise LimitError(
-                f"cannot join consumer group {join.group!r}: the groups of an untrusted client and "
-                f"its service may have {limits.CLIENT_WILDCARD_SEGMENTS_MAX} segments from their "
+                f"cannot join consumer group {join.group!r}: the groups of a registered service "
+                f"may have {limits.WEBHOOK_WILDCARD_SEGMENTS_MAX} segments from their "
                 "first wildcards on; delete unused groups with `microos event delete-group`",
                 reason="count",
             )
@@ -524,18 +478,6 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         del self.groups[name]
         del self.failures[name]
 
-    def on_admission_changed(self, change: AdmissionChange) -> tuple[object, ...]:
-        """Make orphans of the groups that only revoked machines hold. Cost: O(groups + holders)."""
-        events: list[object] = []
-        for name, group in self.groups.items():
-            holders = tuple(each for each in group.holders if not each or each in change.admitted)
-            if holders != group.holders:
-                was_revoked = not change.revoked.isdisjoint(group.holders)
-                group.is_orphan = was_revoked and not holders
-                group.holders = holders
-                events.append(GroupChanged(name))
-        return tuple(events)
-
     def on_sessions_ended(
         self, sessions: tuple[SessionId, ...], stamp: CommandStamp
     ) -> tuple[object, ...]:
@@ -643,83 +585,6 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             if has_failed and (action == "retry" or is_rejected):
                 failing[event.position] = (event, error)
         return failing
-
-    # Untrusted clients.
-
-    def authorize(self, command: Command, access: Authorizer) -> None:
-        """Raise an error unless an untrusted client may submit a command."""
-        group = self.groups.get(command.group)
-        resource = f"consumer group {command.group!r}"
-        match command:
-            case JoinGroup():
-                self._authorize_join(command, access, resource)
-                self._require_room_for_consumer(command)
-                self._check_wildcards(command)
-                if any(map(wildcard_segments, command.patterns)) and not command.limits_wildcards:
-                    access.reject(resource, "the command evades the limit on wildcards")
-            case LeaveGroup():
-                pass  # This can only affect a consumer of the client's own session.
-            case CommitOffsets():
-                # A client that has lost access to the topics must not acknowledge their events.
-                # Without a group, the command has no effect.
-                if group is not None:
-                    require_read(access, group.patterns)
-            case ReportFailures():
-                if group is None or not access.runs(group.service):
-                    access.reject(resource, "it doesn't belong to the client's service")
-                else:
-                    require_read(access, group.patterns)
-            case DeleteGroup():
-                self.authorize_deletion(command.group, access)
-            case ResolveFailing() | ResolveDeadLetters() | DiscardDeadLetters():
-                # The base class denies the command. A client asks a member to submit it instead,
-                # because the event's topic must be checked first.
-                super().authorize(command, access)
-
-    @staticmethod
-    def _authorize_join(join: JoinGroup, access: Authorizer, resource: str) -> None:
-        """Require that a client may consume the topics, and is who it claims to be."""
-        check_client_patterns(join.patterns)
-        require_subscribable(access, join.patterns)
-        access.require_own_name(resource, join.node)
-        if join.client_id != current_client() or not access.runs(join.service):
-            access.reject(resource, "the consumer is attributed to another node or service")
-        if join.is_forwarding or join.only_reserves:
-            access.reject(resource, "only trusted nodes consume for registered services")
-
-    def _require_room_for_consumer(self, join: JoinGroup) -> None:
-        machine_id = registered_id(join.client_id)
-        held = sum(
-            registered_id(state.client_id) == machine_id
-            for group in self.groups.values()
-            for _, state in group.consumers
-        )
-        if held >= limits.CLIENT_CONSUMERS_MAX:
-            raise LimitError(
-                f"cannot join consumer group {join.group!r}: an untrusted machine may run at most "
-                f"{limits.CLIENT_CONSUMERS_MAX} consumers; admit another machine",
-                reason="count",
-            )
-
-    def authorize_deletion(self, name: str, access: Authorizer) -> None:
-        """Raise `UnauthorizedError` unless the current actor may delete a group."""
-        group = self.groups.get(name)
-        if group is not None:
-            require_read(access, group.patterns)
-        if group is None or not access.runs(group.service):
-            access.require_scope("event.delete_group", "microos:event:write")
-
-    def projection(self, access: Authorizer) -> _GroupSnapshot:
-        """Return the groups in which a client consumes. It asks a member about the others."""
-        client_id = current_client()
-        audit_records = 100 if access.has_scope("audit", ADMIN_READ) else 0
-        groups = {
-            name: group
-            for name, group in self.groups.items()
-            if any(state.client_id == client_id for _, state in group.consumers)
-        }
-        failures = {name: self.failures[name].projection() for name in groups}
-        return _GroupSnapshot(groups, failures, self.audit.tail(audit_records))
 
     # Snapshots and invariants.
 

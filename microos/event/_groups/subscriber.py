@@ -115,8 +115,7 @@ class ConsumerGroups:
 
     Args:
         name: The name of this node.
-        publish_dead_letter: Called with a group name and a dead letter to publish. Returns the
-            dead letter's position, or 0 if the event has expired.
+        publish_dead_letter: Stores the record of a dead letter, and returns its position.
     """
 
     def __init__(
@@ -125,7 +124,7 @@ class ConsumerGroups:
         state_machine: GroupStateMachine,
         store: EventStore,
         name: str,
-        publish_dead_letter: Callable[[str, DeadLetter], Awaitable[int]],
+        publish_dead_letter: Callable[[EventRecord], Awaitable[int]],
         eligibility: Eligibility,
     ) -> None:
         self.eligibility = eligibility
@@ -577,7 +576,6 @@ class GroupConsumer:
         elif has_default_start:
             platform_after = end  # Replay the application's events, but not the platform's.
 
-        local = self._kernel.local
         return JoinGroup(
             group=declared.group,
             consumer=self._number,
@@ -586,11 +584,9 @@ class GroupConsumer:
             patterns=declared.patterns,
             platform_after=platform_after,
             service=self._service,
-            client_id=local.node_id if local.is_untrusted else "",
             since=since,
             time=self._clock.wall(),
             fitness=self._fitness(),
-            limits_wildcards=local.is_untrusted or self.is_forwarding,
             is_forwarding=self.is_forwarding,
         )
 
@@ -660,16 +656,9 @@ class GroupConsumer:
                     at_leader=not self._can_read,
                 )
                 break
-            except UnauthorizedError:
-                raise
             except MicroosError:
                 await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
         return GroupStateMachine.unwrap(data)
-
-    def _leave_denied(self) -> None:
-        """Leave the group because a member has denied a request. Rejoining reports the reason."""
-        self._must_rejoin = True
-        self.notify()
 
     def _leave_if_evicted(self, session: NodeSession) -> None:
         """Leave if the group no longer lists us, because another service has reclaimed its name."""
@@ -677,7 +666,8 @@ class GroupConsumer:
         is_evicted = group is None or group.consumer((session.id, self._number)) is None
         # If we are leaving already, another `notify` would only make `_work` spin.
         if is_evicted and not self._must_rejoin:
-            self._leave_denied()
+            self._must_rejoin = True  # The attempt to rejoin reports the reason.
+            self.notify()
 
     def _load_interventions(self) -> None:
         failures = self._groups.state_machine.failures.get(self.declared.group)
@@ -750,9 +740,7 @@ class GroupConsumer:
                     await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
 
     def _on_read_error(self, error: MicroosError) -> None:
-        if isinstance(error, UnauthorizedError):
-            self._leave_denied()
-        elif str(error) != self._last_read_error:
+        if str(error) != self._last_read_error:
             self._last_read_error = str(error)
             self._report_failure("", self._last_read_error)
 
@@ -773,8 +761,6 @@ class GroupConsumer:
             commit = self._prepare_commit(sequence_number, core, dispatcher)
             try:
                 await self._submit(session, commit)
-            except UnauthorizedError:
-                self._leave_denied()  # The next owner redelivers whatever wasn't committed.
             except MicroosError:
                 # `_submit` retries outages, so the group itself has rejected the commit. Ending the
                 # session cancels `_consume`, and the consumer then rejoins.
@@ -845,11 +831,8 @@ class GroupConsumer:
 
     async def _publish_dead_letter(self, letter: DeadLetter, topic: str) -> None:
         """Publish the dead letter of an event on a topic, and include it in the next commit."""
-        position = await self._groups.publish_dead_letter(self.declared.group, letter)
-        has_expired = position == 0
-        if not has_expired:
-            new = NewDeadLetter(position, topic, original=letter.stored.position)
-            self._dead_letters.append(new)
+        position = await self._groups.publish_dead_letter(letter.record(self.declared.group))
+        self._dead_letters.append(NewDeadLetter(position, topic, original=letter.stored.position))
 
     def _report_rejected_letter(self, letter: DeadLetter, topic: str, error: RejectedError) -> None:
         """Tell operators that an event is stuck, both in the log and among the failing events."""

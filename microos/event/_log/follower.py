@@ -30,8 +30,7 @@ async def next_page(
         wait: Seconds after which an empty page is returned if there are no new events.
 
     Raises:
-        UnauthorizedError: If this is an untrusted client, and a member denied the read.
-        MicroosError: If the read fails in another way that waiting doesn't cure.
+        MicroosError: If the read fails in a way that waiting doesn't cure.
     """
     while True:
         try:

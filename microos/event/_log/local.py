@@ -11,9 +11,8 @@ from other nodes.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from functools import cache, partial
+from functools import partial
 
-import msgspec
 import trio
 
 from microos._base import limits
@@ -43,13 +42,6 @@ from microos.event._log.state_machine import (
 )
 from microos.event._record import StoredEvent
 from microos.event._store import GAP, GAP_ADVICE, READ, EventPage, ReadEventsRequest
-from microos.event._topic import (
-    check_client_patterns,
-    may_read,
-    require_read,
-    require_subscribable,
-    wildcard_segments,
-)
 from microos.gossip.members import listed_members
 from microos.raft.composite import StateMachineRestored
 
@@ -69,19 +61,6 @@ CHUNK_CACHE_SIZE = 8
 """The maximum number of decoded chunks that are cached for readers."""
 
 _decode_request: Decoder[ReadEventsRequest] = Decoder(ReadEventsRequest)
-
-
-class _ReadableEvents(EventFilter, frozen=True, kw_only=True):
-    """A filter that also excludes the topics that the current actor may not read.
-
-    Filtering the result instead would let a client guess keys in those topics, by watching the
-    position at which each page ends.
-    """
-
-    is_wanted: Callable[[str], bool]
-
-    def matches_topic(self, topic: str) -> bool:
-        return self.is_wanted(topic)
 
 
 class _SearchResults:
@@ -144,7 +123,6 @@ class EventLog:
 
         kernel.state_machines.register(self.state_machine, self._on_event, members_only=True)
         kernel.calls.serve(READ, self._serve_read, while_draining=True)
-        kernel.gateway.serve(READ, self._serve_untrusted_read, while_draining=True)
         if self.state_machine.keeps_files:
             kernel.state_machines.on_snapshot(self.chunk_store.save)
             kernel.tasks.on_start(self._manage_disk_space)
@@ -315,45 +293,7 @@ class EventLog:
     async def _serve_read(self, call: IncomingCall) -> bytes:
         """Serve a read or search request from a node that has no local event log."""
         request = _decode_request(call.body)
-        return encode(await self._respond(request, request.event_filter))
-
-    async def _serve_untrusted_read(self, call: IncomingCall) -> bytes:
-        """Like `_serve_read`, but return only the events that the client may read."""
-        kernel = self._kernel
-        request = _decode_request(call.body)
-        check_client_patterns(request.event_filter.patterns)
-
-        client = await kernel.gateway.authenticate(call)
-        if client.token_error:
-            # Filtering for an anonymous reader would make a consumer skip its events.
-            kernel.access.reject("the event log", client.token_error)
-        # A search has no `after`, and its wildcards just skip unreadable topics. A subscription
-        # costs work at every publication, so its caller must be allowed to read something.
-        require = require_read if request.after is None else require_subscribable
-        require(kernel.access, request.event_filter.patterns)
-        readable = self._only_readable(request.event_filter)  # A wildcard may match other topics.
-        weight = sum(wildcard_segments(each) or 1 for each in request.event_filter.patterns)
-
-        # A long poll can outlast the permissions with which it began. A change of the rules
-        # cancels it, and the client is authenticated again before it gets the page.
-        is_still_permitted = False
-        with kernel.gateway.polling(call, weight), kernel.access_control.until_rules_change():
-            page = await self._respond(request, readable)
-            is_still_permitted = await kernel.gateway.authenticate(call) == client
-        if not is_still_permitted:
-            raise UnavailableError("the client's permissions changed during the read; try again")
-        return encode(page)
-
-    def _only_readable(self, event_filter: EventFilter) -> _ReadableEvents:
-        """Narrow a filter down to the topics that the current actor may read."""
-
-        def is_wanted(topic: str) -> bool:
-            return event_filter.matches_topic(topic) and may_read(self._kernel.access, topic)
-
-        # The cache lasts for one request. A long poll asks again after every publication.
-        return _ReadableEvents(*msgspec.structs.astuple(event_filter), is_wanted=cache(is_wanted))
-
-    async def _respond(self, request: ReadEventsRequest, event_filter: EventFilter) -> EventPage:
+        event_filter = request.event_filter
         if request.after is not None:
             until = self._clock.now() + request.wait
             page = await self._read_locally(request.after, event_filter, until)
@@ -367,7 +307,7 @@ class EventLog:
             raise UnavailableError(
                 "the event log is not available on this node; try another member"
             )
-        return page
+        return encode(page)
 
     # Closed chunks.
 

@@ -8,15 +8,14 @@ from functools import partial
 from microos._base.backoff import Backoff
 from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId
-from microos._kernel.consensus.ask_member.failover import MemberAsker, is_denial, is_verdict
+from microos._kernel.consensus.ask_member.failover import MemberAsker, is_verdict
 from microos._kernel.execution.handle import in_caller
 from microos._kernel.kernel import Kernel
-from microos.errors import LimitError, MicroosError, NoQuorumError, UnavailableError
+from microos.errors import MicroosError, NoQuorumError
 from microos.event._log.chunk import EventFilter
 from microos.event._log.publisher import EventPublisher
 from microos.event._log.state_machine import PublishResult, Retention, SetRetention
 from microos.event._store import GAP, READ, READ_WAIT, EventPage, ReadEventsRequest
-from microos.event._topic import awaits_token
 from microos.rpc.messages import LONG_POLL
 
 RESPONSE_TIMEOUT = 60.0
@@ -73,7 +72,7 @@ class RemoteLog:
 
         Raises:
             NoQuorumError: If no member responds in time.
-            MicroosError: If a member denied the request, or the members kept rejecting it.
+            MicroosError: If some events are unavailable, or the members kept rejecting the request.
         """
         deadline = self._clock.now() + request.wait + RESPONSE_TIMEOUT
         while True:
@@ -102,20 +101,11 @@ class RemoteLog:
         # A long poll can't distinguish an idle topic from a broken connection, so abort the poll if
         # the state stream fails over to another member.
         with kernel.log.until_following_another(member):
-            await self._wait_for_token(until)
             reply = await kernel.calls.attempt(member, READ, encode(request), until, flags=flags)
             return _decode(reply.body)
         return None
 
-    async def _wait_for_token(self, deadline: float) -> None:
-        """Hold a read back while a member would filter out events that this service may read."""
-        while self._kernel.local.is_untrusted and awaits_token(self._kernel.access):
-            retry_at = self._clock.now() + RETRY_DELAYS.initial
-            if retry_at >= deadline:
-                raise UnavailableError("cannot read events: this service has no token yet")
-            await self._clock.sleep_until(retry_at)
-
 
 def _is_final(error: MicroosError) -> bool:
     # A member only reports a gap once it has asked all the others for the events.
-    return is_denial(error) or isinstance(error, LimitError) or error.reason == GAP
+    return error.reason == GAP

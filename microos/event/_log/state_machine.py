@@ -24,13 +24,12 @@ import msgspec
 
 from microos._base import limits
 from microos._base.hashing import xxh3
-from microos._base.security.access import ADMIN, Authorizer, is_client_name
+from microos._base.security.access import ADMIN, Authorizer
 from microos._base.types import SessionId, pack_position
 from microos.errors import LimitError, OverloadedError
 from microos.event._log.chunk import EventChunk, decode_chunk
 from microos.event._log.ids import IdWindow, IdWindowSnapshot
 from microos.event._record import EventRecord, StoredEvent, decode_record, key_hash
-from microos.event._topic import require_publishable
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import TypedStateMachine
 
@@ -405,31 +404,6 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             self._closed_topics[topic] -= size
             if not self._closed_topics[topic]:
                 del self._closed_topics[topic]
-
-    # Untrusted clients.
-
-    def authorize(self, command: Command, access: Authorizer) -> None:
-        match command:
-            case PublishEvents():
-                records = map(decode_record, command.records)
-                for topic, origin in dict.fromkeys((each.topic, each.origin) for each in records):
-                    require_publishable(access, topic)
-                    if not (access.runs(origin) or is_client_name(origin)):
-                        # A database's outbox relays the events of other services.
-                        access.require_scope("event.publish", "microos:event:write")
-            case SetRetention() if command == SetRetention():
-                access.require_scope("event.retention", "microos:event:read")
-            case SetRetention():
-                command.authorize(access)
-                allowed = max(limits.CLIENT_TOPIC_QUOTAS_MAX, len(self.retention.quotas))
-                if len(self.retention._changed(command).quotas) > allowed:
-                    raise LimitError(
-                        f"an untrusted client can't give more than {allowed} topics a quota; "
-                        "remove unused quotas first",
-                        reason="count",
-                    )
-            case _:
-                super().authorize(command, access)
 
     # This node's cache of closed chunks, which is not part of the replicated state.
 

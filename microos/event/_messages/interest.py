@@ -43,10 +43,8 @@ from microos._base import limits
 from microos._base.backoff import Backoff
 from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
-from microos._base.security.access import on_behalf_of
 from microos._base.telemetry.log_record import log_event
-from microos._base.types import BootId, NodeId, is_untrusted, registered_id
-from microos._kernel.calls.incoming import IncomingCall
+from microos._base.types import BootId, NodeId
 from microos._kernel.calls.peer import DeferredResponder
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import health_of
@@ -55,13 +53,9 @@ from microos.discovery._record import Subscription
 from microos.errors import (
     LimitError,
     MicroosError,
-    RemoteProtocolError,
-    UnauthorizedError,
     UnavailableError,
 )
-from microos.event._messages.client_load import ClientLoad
 from microos.event._messages.pattern_index import PatternIndex
-from microos.event._topic import require_subscribable
 from microos.gossip.members import MEMBERS_MAX, GossipMember, MemberState
 
 ENDPOINT = "microos.subscriptions"
@@ -79,9 +73,6 @@ TIMEOUT = 5.0
 """Seconds after which an unacknowledged update is sent again."""
 
 RETRY_BACKOFF = Backoff(0.02, 1.0)
-
-DENIED_BACKOFF = Backoff(0.05, 5.0)
-"""The seconds after which a client offers the subscriptions again that it had no right to."""
 
 JOIN_POLL_INTERVAL = 0.02
 """Seconds between the checks of whether a node that has just started has found its cluster."""
@@ -137,7 +128,7 @@ class InterestStatus(IntEnum):
 
     APPLIED = 0
     FULL = 1
-    """It ignored some additions, because the sender's machine has too many subscriptions."""
+    """It ignored some additions, because the sender has too many subscriptions."""
     START_OVER = 2
     """It lacks the earlier updates."""
     GONE = 3
@@ -151,8 +142,6 @@ class InterestAck(msgspec.Struct, frozen=True, array_like=True):
     introductions: Annotated[tuple[PeerId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     dead_introductions: Annotated[tuple[PeerId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     """Further peers that have been declared dead, but may only be frozen or partitioned."""
-    denied: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=UPDATE_SIZE)] = ()
-    """The additions that were ignored, because the untrusted sender may not read their topics."""
 
 
 _decode_update: Decoder[InterestUpdate] = Decoder(InterestUpdate)
@@ -237,10 +226,6 @@ class _InterestPeer:
         """How long it has kept us waiting for an acknowledgment, as `_count_silence` counts."""
         self.is_full = False
         """Whether it ignored some of our latest additions for lack of room."""
-        self.denied: dict[str, None] = {}
-        """The subscriptions that it has denied. A handler's must work once the right is granted."""
-        self.denials = 0
-        self.offer_again_at = inf
 
         # What it tells us.
         self.generation = 0
@@ -284,9 +269,7 @@ class _SubscriptionTable:
         self._by_process: dict[PeerId, dict[str, Subscription]] = {}
         self._index = PatternIndex[tuple[PeerId, str]]()
         self._sizes: Counter[NodeId] = Counter()
-        """The size of each node's subscriptions. A machine's untrusted clients count as one."""
-        self._loads: dict[NodeId, ClientLoad] = {}
-        """The load of each untrusted machine."""
+        """The size of each node's subscriptions."""
 
     def of(self, id: PeerId) -> Mapping[str, Subscription]:
         return self._by_process.get(id, {})
@@ -295,46 +278,32 @@ class _SubscriptionTable:
         return [(id, self._by_process[id][name]) for id, name in self._index.match(topic)]
 
     def has_room(self, id: PeerId, subscription: Subscription) -> bool:
-        size = self._sizes[registered_id(id.node_id)] + _size_of(subscription)
+        size = self._sizes[id.node_id] + _size_of(subscription)
         return size <= limits.SUBSCRIPTION_SEGMENTS_MAX
-
-    def is_crowded(self, id: PeerId, subscription: Subscription) -> bool:
-        """Return whether a subscription would make some topic too expensive to publish to."""
-        if not is_untrusted(id.node_id):
-            return False
-        load = self._loads.get(registered_id(id.node_id)) or ClientLoad()
-        return not load.has_room(subscription.patterns)
 
     def add(self, id: PeerId, subscription: Subscription) -> None:
         self.remove(id, [subscription.name])
         self._by_process.setdefault(id, {})[subscription.name] = subscription
-        machine = registered_id(id.node_id)
-        self._sizes[machine] += _size_of(subscription)
-        if is_untrusted(id.node_id):
-            self._loads.setdefault(machine, ClientLoad()).add(subscription.patterns)
+        self._sizes[id.node_id] += _size_of(subscription)
         for pattern in subscription.patterns:
             self._index.add(pattern, (id, subscription.name))
             self._evict(pattern)
 
     def remove(self, id: PeerId, names: Iterable[str]) -> None:
         """Remove subscriptions of a process, ignoring the names that it doesn't have."""
-        machine = registered_id(id.node_id)
         subscriptions = self._by_process.get(id, {})
         for name in names:
             subscription = subscriptions.pop(name, None)
             if subscription is None:
                 continue
-            self._sizes[machine] -= _size_of(subscription)
-            if is_untrusted(id.node_id):
-                self._loads[machine].remove(subscription.patterns)
+            self._sizes[id.node_id] -= _size_of(subscription)
             for pattern in dict.fromkeys(subscription.patterns):
                 self._index.remove(pattern, (id, name))
                 self._evict(pattern)
         if not subscriptions:
             self._by_process.pop(id, None)
-        if not self._sizes[machine]:
-            del self._sizes[machine]
-            self._loads.pop(machine, None)
+        if not self._sizes[id.node_id]:
+            del self._sizes[id.node_id]
 
     def clear(self, id: PeerId) -> None:
         self.remove(id, list(self.of(id)))
@@ -389,10 +358,6 @@ class SubscriptionDirectory:
         eligibility.on_splits_changed(self.cache.clear)
         kernel.members.on_change(self._on_members_changed)
         kernel.calls.serve_inline(ENDPOINT, self._receive)
-        if kernel.local.is_untrusted:
-            kernel.access.on_change(self._on_policy_changed)
-        else:
-            kernel.gateway.serve(ENDPOINT, self._receive_from_client, while_draining=True)
 
     def _start(self) -> None:
         if not self._is_started:
@@ -409,14 +374,6 @@ class SubscriptionDirectory:
                 "subscriptions have reached the limit of "
                 f"{limits.SUBSCRIPTION_SEGMENTS_MAX} segments; spread them over more nodes, or "
                 "subscribe to a wildcard pattern such as `user.*` and filter in the application",
-                reason="count",
-            )
-        if self._table.is_crowded(self._id, subscription):
-            raise LimitError(
-                f"cannot subscribe to {subscription.patterns[0]!r}: an untrusted machine may have "
-                f"{limits.CLIENT_TOPIC_SUBSCRIPTIONS_MAX} subscriptions to one topic, and "
-                f"{limits.CLIENT_WILDCARD_SEGMENTS_MAX} segments from the first wildcards "
-                "on; subscribe once, and distribute the messages in the application",
                 reason="count",
             )
 
@@ -652,7 +609,7 @@ class SubscriptionDirectory:
         """Return the peer for a process, or None if it has left or there is no room for it."""
         if id in self._peers:
             return self._peers[id]
-        if id.node_id == self._id.node_id or not self._has_room_for(id.node_id):
+        if id.node_id == self._id.node_id or len(self._peers) >= MEMBERS_MAX:
             return None
         peer = _InterestPeer(id, self._new_backlog(), self._clock.now())
         self._peers[id] = peer
@@ -665,14 +622,6 @@ class SubscriptionDirectory:
     def _new_backlog(self) -> _SubscriptionBacklog:
         self._generation += 1
         return _SubscriptionBacklog(self._generation, self._table.of(self._id))
-
-    def _has_room_for(self, node_id: NodeId) -> bool:
-        if not is_untrusted(node_id):
-            return len(self._peers) < MEMBERS_MAX
-        # A client can invent any number of node IDs. Leave room for its machine's dead processes.
-        machine = registered_id(node_id)
-        siblings = sum(registered_id(id.node_id) == machine for id in self._peers)
-        return siblings < 2 * limits.CLIENT_PROCESSES_MAX
 
     def _review(self, peer: _InterestPeer) -> None:
         """Bring a peer in line with the member table."""
@@ -709,31 +658,12 @@ class SubscriptionDirectory:
 
     async def _send_updates(self, peer: _InterestPeer) -> None:
         """Send a peer this process's changes, one update at a time, until it is forgotten."""
-        with on_behalf_of(None):
-            access = self._kernel.access
-            if self._kernel.local.is_untrusted and access.is_token_pending:
-                await access.authority.wait_for_token(TIMEOUT)  # Our rights depend on it.
-            while not peer.is_forgotten:
-                if self._clock.now() >= peer.offer_again_at:
-                    self._offer_again(peer)
-                backlog = peer.backlog
-                if backlog.added or backlog.removed or self._clock.now() >= peer.refresh_at:
-                    await self._deliver(peer, self._next_update(peer))
-                else:
-                    await self._wait_for_work(peer, min(peer.refresh_at, peer.offer_again_at))
-
-    def _offer_again(self, peer: _InterestPeer) -> None:
-        own = self._table.of(self._id)
-        peer.backlog.added |= {name: own[name] for name in peer.denied if name in own}
-        peer.denied.clear()
-        peer.offer_again_at = inf
-
-    def _on_policy_changed(self) -> None:
-        for peer in self._peers.values():
-            peer.denials = 0
-            if peer.denied:
-                self._offer_again(peer)
-                peer.has_work.set()
+        while not peer.is_forgotten:
+            backlog = peer.backlog
+            if backlog.added or backlog.removed or self._clock.now() >= peer.refresh_at:
+                await self._deliver(peer, self._next_update(peer))
+            else:
+                await self._wait_for_work(peer, peer.refresh_at)
 
     async def _wait_for_work(self, peer: _InterestPeer, until: float) -> None:
         peer.has_work = trio.Event()
@@ -777,8 +707,7 @@ class SubscriptionDirectory:
         while peer.is_live and not peer.is_forgotten:
             try:
                 deadline = self._clock.now() + TIMEOUT
-                route = self._route_to(peer.id)
-                reply = await self._kernel.calls.attempt(route, ENDPOINT, body, deadline)
+                reply = await self._kernel.calls.attempt(peer.id.node_id, ENDPOINT, body, deadline)
                 return _decode_ack(reply.body)
             except MicroosError as error:
                 if error.reason == "unknown_endpoint":
@@ -788,17 +717,6 @@ class SubscriptionDirectory:
                     failures += 1
                     self._review(peer)  # Give up on a silent peer that gossip has never listed.
         return None
-
-    def _route_to(self, id: PeerId) -> NodeId:
-        """Return the node to call. An untrusted client reaches other clients through a member."""
-        if not self._kernel.local.is_untrusted:
-            return id.node_id
-        member = self._member(id)
-        if member is not None and not member.is_client:
-            return id.node_id
-        if self._kernel.log.followed is None:
-            raise UnavailableError("no member is reachable")
-        return self._kernel.log.followed
 
     def _on_ack(self, peer: _InterestPeer, update: InterestUpdate, ack: InterestAck) -> None:
         """Act on a peer's response to `update`, and wake the tasks that were waiting for it."""
@@ -815,11 +733,6 @@ class SubscriptionDirectory:
             return
 
         self._track_room(peer, update, is_full=ack.status is InterestStatus.FULL)
-        if ack.denied and self._kernel.local.is_untrusted:
-            if not peer.denied:
-                peer.offer_again_at = self._clock.now() + DENIED_BACKOFF.delay(peer.denials)
-                peer.denials += 1
-            peer.denied |= dict.fromkeys(ack.denied)
         if update.wants_introductions:
             self._accept_introductions(peer, ack)
 
@@ -845,9 +758,8 @@ class SubscriptionDirectory:
 
     def _report_full(self, peer: _InterestPeer) -> None:
         reason = (
-            "the subscriptions of this machine's clients exceed the limit of "
-            f"{limits.SUBSCRIPTION_SEGMENTS_MAX} pattern segments, or too many of them match "
-            "the same topics; spread them over more machines"
+            "the subscriptions of this node exceed the limit of "
+            f"{limits.SUBSCRIPTION_SEGMENTS_MAX} pattern segments; spread them over more nodes"
         )
         log_event(
             self._kernel.runtime.observe,
@@ -860,40 +772,7 @@ class SubscriptionDirectory:
     # Receiving updates.
 
     def _receive(self, body: bytes, caller: NodeId, _: DeferredResponder) -> bytes:
-        update = _decode_update(body)
-        is_forwarded = update.sender.node_id != caller
-        if is_forwarded and update.added and self._member(update.sender) is None:
-            # An acknowledgment promises delivery, which takes either a link or an address.
-            raise UnavailableError("this node doesn't know the subscriber yet; retry shortly")
-        return encode(self._apply(update))
-
-    async def _receive_from_client(self, call: IncomingCall) -> bytes:
-        """Apply or forward an untrusted client's update, without what it may not subscribe to."""
-        update = _decode_update(call.body)
-        if sum(map(_size_of, update.added[:-1])) >= UPDATE_SIZE:
-            raise RemoteProtocolError("an update adds too many subscriptions at once")
-        allowed = []
-        denied = []
-        for subscription in update.added:
-            try:
-                require_subscribable(self._kernel.access, subscription.patterns)
-            except UnauthorizedError:
-                denied.append(subscription.name)
-            else:
-                allowed.append(subscription)
-        sender = PeerId(call.caller, update.sender.boot)
-        update = msgspec.structs.replace(update, sender=sender, added=tuple(allowed))
-
-        node_id = update.receiver.node_id
-        with on_behalf_of(None):
-            if node_id == self._id.node_id:
-                ack = self._apply(update)
-            else:
-                deadline = min(call.deadline, self._clock.now() + TIMEOUT)
-                body = encode(update)
-                reply = await self._kernel.calls.attempt(node_id, ENDPOINT, body, deadline)
-                ack = _decode_ack(reply.body)
-        return encode(msgspec.structs.replace(ack, denied=tuple(denied)))
+        return encode(self._apply(_decode_update(body)))
 
     def _apply(self, update: InterestUpdate) -> InterestAck:
         """Apply a peer's update, provided that it is the next one, and return the response."""
@@ -901,7 +780,7 @@ class SubscriptionDirectory:
             return InterestAck(InterestStatus.GONE)
         peer = self._meet(update.sender)
         if peer is None:
-            raise UnavailableError("the sender has left, or its machine runs too many processes")
+            raise UnavailableError("the sender has left, or this node has too many peers")
         peer.heard_at = self._clock.now()
         if update.generation > peer.generation and update.number == 0:
             self._start_over(peer, update.generation)
@@ -912,8 +791,6 @@ class SubscriptionDirectory:
         # updates. That includes update 0, which is why only a new generation clears the table.
         if update.number == peer.next_number:
             status = self._apply_changes(peer, update)
-        elif update.number == peer.next_number - 1:
-            status = self._add_all(peer, update.added)  # Some may have been denied the first time.
         if update.wants_introductions:
             return self._introduce(status, is_subscriber=update.is_subscriber)
         return InterestAck(status)
@@ -944,14 +821,9 @@ class SubscriptionDirectory:
 
     def _add_all(self, peer: _InterestPeer, added: Iterable[Subscription]) -> InterestStatus:
         status = InterestStatus.APPLIED
-        table = self._table
         for subscription in added:
-            if table.of(peer.id).get(subscription.name) == subscription:
-                continue
-            if table.has_room(peer.id, subscription) and not table.is_crowded(
-                peer.id, subscription
-            ):
-                table.add(peer.id, subscription)
+            if self._table.has_room(peer.id, subscription):
+                self._table.add(peer.id, subscription)
             else:
                 status = InterestStatus.FULL
         return status

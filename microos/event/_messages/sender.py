@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import accumulate
 from typing import Annotated
@@ -23,27 +23,18 @@ import trio
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
-from microos._base.security.access import on_behalf_of
-from microos._base.types import NodeId, is_untrusted, registered_id
-from microos._kernel.calls.incoming import IncomingCall
+from microos._base.types import NodeId
 from microos._kernel.calls.outgoing import Outcome
 from microos._kernel.kernel import Kernel
 from microos.discovery._eligibility import group_weights
 from microos.errors import (
     MicroosError,
     RemoteProtocolError,
-    UnauthorizedError,
     UnavailableError,
 )
 from microos.event._messages.interest import SubscriptionTarget
-from microos.event._topic import (
-    may_read,
-    require_publishable,
-)
 
 ENDPOINT = "microos.messages"
-FORWARD_ENDPOINT = "microos.messages.forward"
-"""The endpoint at which a trusted node accepts an untrusted client's messages for any node."""
 
 TIMEOUT = 5.0
 """Seconds to wait for a message to be acknowledged."""
@@ -60,9 +51,6 @@ BATCH_BYTES = 64 * limits.KIB
 
 RECIPIENTS_MAX = 16_384
 """The number of subscriptions that one envelope may name, which bounds the work for a batch."""
-
-CLIENT_FALLBACKS_MAX = 16
-"""How often a delivery fails over within one untrusted machine, which may reject it on purpose."""
 
 YIELD_EVERY = 64
 """The number of messages after which a publisher yields to the application's other tasks."""
@@ -87,8 +75,8 @@ class MessageEnvelope(msgspec.Struct, frozen=True, array_like=True, gc=False):
     value: msgspec.Raw
     span: bytes = b""
     """The publisher's span context (see `rpc/messages.py`), or empty outside a trace."""
-    client_id: str = ""
-    """The sender, if a member has authorized the message: an untrusted client, or that member."""
+    is_republished: bool = False
+    """Whether this is an event that was authorized earlier, for its original publisher."""
     more_subscriptions: Annotated[tuple[str, ...], msgspec.Meta(max_length=RECIPIENTS_MAX)] = ()
     """The node's other subscriptions that get the same message."""
 
@@ -102,42 +90,6 @@ _Fallbacks = Sequence[SubscriptionTarget]
 NO_FALLBACKS: _Fallbacks = ()
 
 _decode_indexes: Decoder[list[int]] = Decoder(list[int])
-
-
-class _Undelivered(msgspec.Struct, frozen=True):
-    """The deliveries that didn't reach their subscriptions, by their index in the batch.
-
-    On the wire, both sets share one list, in which an unreadable delivery appears as `~index`.
-    """
-
-    rejected: set[int]
-    """Those that the receiving node has rejected."""
-    unreadable: set[int]
-    """Those that weren't sent, because the receiving node may not read their topic."""
-
-    @staticmethod
-    def from_bytes(body: bytes) -> _Undelivered:
-        indexes = _decode_indexes(body)
-        return _Undelivered(
-            rejected={index for index in indexes if index >= 0},
-            unreadable={~index for index in indexes if index < 0},
-        )
-
-    def to_bytes(self) -> bytes:
-        return encode([~index for index in sorted(self.unreadable)] + sorted(self.rejected))
-
-    def failed(self, fallbacks: Sequence[_Fallbacks]) -> set[int]:
-        """Return the deliveries that must fail over or count as lost."""
-        failed = set()
-        for index, others in enumerate(fallbacks):
-            # A message that its only subscriber may not read doesn't count as lost.
-            if index in self.rejected or (index in self.unreadable and others):
-                failed.add(index)
-        return failed
-
-
-_OnResponse = Callable[[Outcome | _Undelivered], None]
-"""Receives the outcome of a batch: a response, an error, or the result of `_deliver`."""
 
 
 class _MessageOutbox(msgspec.Struct, eq=False):
@@ -160,23 +112,19 @@ class _MessageOutbox(msgspec.Struct, eq=False):
 
 _Batch = Annotated[list[MessageEnvelope], msgspec.Meta(max_length=IN_FLIGHT_MAX)]
 decode_batch: Decoder[list[MessageEnvelope]] = Decoder(_Batch)
-_decode_forwarded: Decoder[tuple[NodeId, list[MessageEnvelope]]] = Decoder(tuple[NodeId, _Batch])
 
 
 class MessageSender:
-    """Sends this node's messages, and those that it forwards for untrusted clients."""
+    """Sends this node's messages."""
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
-        self._access = kernel.access
         self._clock = kernel.runtime.clock
         self._random = kernel.runtime.random("messages")
         self._outboxes: dict[NodeId, _MessageOutbox] = {}
         self._published = 0
         self._confirmed = trio.lowlevel.ParkingLot()
         """The tasks that wait for an outbox to drain. Every response wakes them."""
-        if not kernel.local.is_untrusted:
-            kernel.gateway.serve(FORWARD_ENDPOINT, self._forward_for_client)
         kernel.shutdown.on_leave(self._finish_sending)
 
     def send_to_all(
@@ -212,14 +160,14 @@ class MessageSender:
         value: msgspec.Raw,
         receivers: Sequence[Sequence[SubscriptionTarget]],
         span: bytes,
-        client_id: str = "",
+        is_republished: bool = False,
     ) -> Sequence[_MessageOutbox]:
         """Send a message to one target of each receiver, and return the outboxes that it used.
 
         Args:
             receivers: The subscriptions of each group or lone subscriber. One of them gets the
                 message, and the others are its fallbacks.
-            span, client_id: See `MessageEnvelope`.
+            span, is_republished: See `MessageEnvelope`.
         """
         # Sort the chosen subscriptions by node, so that the message travels to each node once.
         by_node: defaultdict[NodeId, dict[str, _Fallbacks]] = defaultdict(dict)
@@ -236,7 +184,9 @@ class MessageSender:
                 end = start + RECIPIENTS_MAX
                 first_name = names[start]
                 more_names = names[start + 1 : end]
-                envelope = MessageEnvelope(topic, first_name, value, span, client_id, more_names)
+                envelope = MessageEnvelope(
+                    topic, first_name, value, span, is_republished, more_names
+                )
                 outboxes.append(self._enqueue(node_id, envelope, fallbacks[start:end]))
         return outboxes
 
@@ -253,11 +203,6 @@ class MessageSender:
             best = [t for t in best if t.standing.group == rule]
         target = self._random.choice(best)
         others = [t for t in targets if t is not target]
-        if len(others) > CLIENT_FALLBACKS_MAX and is_untrusted(target.node_id):
-            machine = registered_id(target.node_id)
-            siblings = [t for t in others if registered_id(t.node_id) == machine]
-            others = [t for t in others if registered_id(t.node_id) != machine]
-            others += siblings[-CLIENT_FALLBACKS_MAX:]  # The newest are the likeliest to be alive.
         return target, others
 
     def _choose_rule(self, targets: Sequence[SubscriptionTarget]) -> str:
@@ -288,117 +233,26 @@ class MessageSender:
         outbox.fallbacks = []
         outbox.size = 0
         outbox.calls += 1
-        kernel = self._kernel
-        node_id = outbox.node_id
-        deadline = self._clock.now() + TIMEOUT
         if outbox.calls > limits.RPC_CALLS_MAX:
             # A slow node no longer holds publishers back, so nothing else bounds its backlog.
             done(UnavailableError("the node has too many unacknowledged messages"))
-        elif node_id == kernel.node_id or not (kernel.local.is_untrusted or is_untrusted(node_id)):
-            kernel.calls.post(node_id, ENDPOINT, encode(envelopes), deadline, done, gather=True)
-        elif kernel.local.is_untrusted:
-            self._send_as_client(node_id, envelopes, deadline, done)
         else:
-            kernel.tasks.spawn(partial(self._send_to_client, node_id, envelopes, deadline, done))
-
-    def _send_as_client(
-        self, node_id: NodeId, envelopes: list[MessageEnvelope], deadline: float, done: _OnResponse
-    ) -> None:
-        """Hand this untrusted client's batch to a trusted node, which authorizes it."""
-        calls = self._kernel.calls
-        next_hop = self._kernel.log.followed if is_untrusted(node_id) else node_id
-        if next_hop is None:
-            calls.scheduler.call_soon(partial(done, UnavailableError("no member")))
-        else:
-            body = encode((node_id, envelopes))
-            calls.post(next_hop, FORWARD_ENDPOINT, body, deadline, done, gather=True)
-
-    async def _send_to_client(
-        self, node_id: NodeId, envelopes: list[MessageEnvelope], deadline: float, done: _OnResponse
-    ) -> None:
-        """Send a batch to an untrusted client. Authorizing it may block, so this needs a task."""
-        try:
-            undelivered = await self._deliver(node_id, _by_index(envelopes), deadline)
-        except MicroosError as error:
-            done(error)
-        else:
-            done(undelivered)
-
-    async def _forward_for_client(self, call: IncomingCall) -> bytes:
-        """Deliver the messages that an untrusted client is allowed to publish."""
-        node_id, envelopes = _decode_forwarded(call.body)
-        _check_recipients(envelopes)
-        allowed = {}
-        for index, envelope in _by_index(envelopes).items():
-            try:
-                require_publishable(self._access, envelope.topic)
-            except UnauthorizedError:
-                self._kernel.runtime.counters["messages.forbidden"] += 1
-                continue
-            # A forwarded event has a header, so it can be slightly larger than a message.
-            if len(envelope.value) + len(envelope.span) > limits.MESSAGE_MAX + 2 * limits.KIB:
-                self._kernel.runtime.counters["messages.lost"] += 1
-            else:
-                allowed[index] = msgspec.structs.replace(envelope, client_id=call.caller)
-        with on_behalf_of(None):
-            deadline = min(call.deadline, self._clock.now() + TIMEOUT)
-            undelivered = await self._deliver(node_id, allowed, deadline)
-            return undelivered.to_bytes()
-
-    async def _deliver(
-        self, node_id: NodeId, envelopes: Mapping[int, MessageEnvelope], deadline: float
-    ) -> _Undelivered:
-        """Send a node the messages that it may read, and return the deliveries that have failed.
-
-        Args:
-            envelopes: The messages, each under the index of its first delivery.
-        """
-        readable = await self._readable_by(node_id, envelopes, deadline)
-        withheld = {index: each for index, each in envelopes.items() if index not in readable}
-        unreadable = set(_delivery_indexes(withheld))
-        if not readable:
-            return _Undelivered(rejected=set(), unreadable=unreadable)
-
-        body = encode(list(readable.values()))
-        reply = await self._kernel.calls.attempt(node_id, ENDPOINT, body, deadline)
-        if not reply.body:  # The node has accepted everything.
-            return _Undelivered(rejected=set(), unreadable=unreadable)
-
-        # The node numbers only the deliveries that it was sent, so translate its indexes back to
-        # those of the whole batch.
-        rejected_at_node = _Undelivered.from_bytes(reply.body).rejected
-        rejected = {
-            index_in_batch
-            for index_at_node, index_in_batch in enumerate(_delivery_indexes(readable))
-            if index_at_node in rejected_at_node
-        }
-        return _Undelivered(rejected=rejected, unreadable=unreadable)
-
-    async def _readable_by(
-        self, node_id: NodeId, envelopes: Mapping[int, MessageEnvelope], deadline: float
-    ) -> Mapping[int, MessageEnvelope]:
-        """Return the messages that may be sent to a node, under the same indexes."""
-        if not is_untrusted(node_id):
-            return envelopes  # A trusted node authorizes what it receives itself.
-        with on_behalf_of(await self._kernel.gateway.identify(node_id, deadline)):
-            return {
-                index: envelope
-                for index, envelope in envelopes.items()
-                if may_read(self._access, envelope.topic)
-            }
+            body = encode(envelopes)
+            deadline = self._clock.now() + TIMEOUT
+            self._kernel.calls.post(outbox.node_id, ENDPOINT, body, deadline, done, gather=True)
 
     def _on_response(
         self,
         outbox: _MessageOutbox,
         envelopes: Sequence[MessageEnvelope],
         fallbacks: Sequence[_Fallbacks],
-        outcome: Outcome | _Undelivered,
+        outcome: Outcome,
     ) -> None:
         """Process an acknowledgment, resending rejected messages to other group members.
 
         Args:
             fallbacks: One item for each delivery in the batch.
-            outcome: The node's response, an error, or the result of `_deliver`.
+            outcome: The node's response, or an error.
         """
         outbox.calls -= 1
         outbox.count -= len(envelopes)
@@ -410,9 +264,6 @@ class MessageSender:
         elif isinstance(outcome, MicroosError):
             # The batch may have arrived, and failing over could deliver a message twice.
             self._kernel.runtime.counters["messages.lost"] += len(fallbacks)
-        elif isinstance(outcome, _Undelivered):
-            outbox.is_slow = False
-            failed = outcome.failed(fallbacks)
         else:
             outbox.is_slow = False
             if outcome.body:  # It is empty if the node has accepted everything.
@@ -430,12 +281,11 @@ class MessageSender:
     def _read_response(self, body: bytes, fallbacks: Sequence[_Fallbacks]) -> set[int]:
         """Return the failed deliveries in a response. If it is malformed, count all as lost."""
         try:
-            undelivered = _Undelivered.from_bytes(body)
+            return set(_decode_indexes(body))
         except RemoteProtocolError:
             # We can't tell what has been delivered, so nothing may fail over.
             self._kernel.runtime.counters["messages.lost"] += len(fallbacks)
             return set()
-        return undelivered.failed(fallbacks)
 
     def _fail_over(
         self,
@@ -453,7 +303,9 @@ class MessageSender:
                     receivers.append(fallbacks[index])
                 else:
                     self._kernel.runtime.counters["messages.lost"] += 1
-            self.send(envelope.topic, envelope.value, receivers, envelope.span, envelope.client_id)
+            self.send(
+                envelope.topic, envelope.value, receivers, envelope.span, envelope.is_republished
+            )
 
     async def _wait_for_room(self, full: Sequence[_MessageOutbox]) -> None:
         """Yield to other tasks, and wait up to `WAIT_MAX` for each full outbox to drain."""
@@ -481,16 +333,3 @@ def _by_index(envelopes: Iterable[MessageEnvelope]) -> dict[int, MessageEnvelope
         indexed[index] = envelope
         index += len(envelope.subscriptions())
     return indexed
-
-
-def _delivery_indexes(envelopes: Mapping[int, MessageEnvelope]) -> Iterator[int]:
-    for first, envelope in envelopes.items():
-        yield from range(first, first + len(envelope.subscriptions()))
-
-
-def _check_recipients(envelopes: Sequence[MessageEnvelope]) -> None:
-    """Reject an untrusted client's batch if it would cause more work than an honest one can."""
-    recipients = [envelope.subscriptions() for envelope in envelopes]
-    is_too_large = sum(map(len, recipients)) > BATCH_SIZE + RECIPIENTS_MAX
-    if is_too_large or any(len(set(names)) < len(names) for names in recipients):
-        raise RemoteProtocolError("a batch of messages names too many subscriptions, or one twice")

@@ -10,11 +10,6 @@ accepts or rejects it for each of them separately, so that each group can fail o
 Authorization is enforced at both ends. The receiver identifies the sending service from the
 connection and drops any message that the service isn't allowed to publish.
 
-An untrusted client exchanges messages only with trusted nodes, which check both its service and its
-token. Messages between two untrusted clients therefore pass through a member:
-
-    untrusted publisher ─▶ trusted node: may it write? ─▶ may it read? ─▶ untrusted subscriber
-
 Delivery is at most once: a message is lost if the subscriber stops or is overloaded. Subscribers
 acknowledge messages on arrival, so a publisher never waits for handlers. Nodes without a matching
 subscription receive no messages.
@@ -244,7 +239,6 @@ class MessageBus:
         Args:
             is_republished: Whether the event was authorized earlier, for its original publisher.
         """
-        client_id = self._kernel.node_id if is_republished else ""
         receivers = []
         for targets in self._directory.receivers(topic):
             available = [target for target in targets if self._sender.has_room(target.node_id)]
@@ -252,7 +246,7 @@ class MessageBus:
                 receivers.append(available)
             else:
                 self._kernel.runtime.counters["messages.lost"] += 1
-        self._sender.send(topic, msgspec.Raw(value), receivers, span, client_id)
+        self._sender.send(topic, msgspec.Raw(value), receivers, span, is_republished)
 
     def may_have_subscribers(self, topic: str) -> bool:
         """Return False if `forward_event` is known to be pointless. Thread-safe."""
@@ -354,8 +348,8 @@ class MessageBus:
         self, envelope: MessageEnvelope, sender: NodeId, reader: _MessageInbox | None
     ) -> bool:
         """Return whether the sender may publish a message, and this node may read it."""
-        # A `client_id` means that a member has already authorized the publisher.
-        if not envelope.client_id and not self._may_send(envelope.topic, sender):
+        # A republished event was authorized for its original publisher, who isn't the sender.
+        if not envelope.is_republished and not self._may_send(envelope.topic, sender):
             return False
         # Readers perform their own check, using the account on whose behalf they are reading.
         return reader is not None or may_read(self.access, envelope.topic)
@@ -386,12 +380,10 @@ class MessageBus:
         else:
             arguments = _ARRAY_OF_ONE + value
         deadline = self._clock.now() + subscriber.timeout
-        # If a member has forwarded the message, the envelope names the original sender.
-        caller = NodeId(envelope.client_id or sender)
         incoming = IncomingCall(
             name,
             arguments,
-            caller,
+            sender,
             deadline,
             attempt=1,
             metadata=NO_METADATA,
@@ -525,7 +517,7 @@ def _one_per_subscription(envelope: MessageEnvelope) -> list[MessageEnvelope]:
     # A decoded value refers to the whole batch, so a queued one would keep all the names alive.
     value = envelope.value.copy()
     return [
-        MessageEnvelope(envelope.topic, name, value, envelope.span, envelope.client_id)
+        MessageEnvelope(envelope.topic, name, value, envelope.span, envelope.is_republished)
         for name in envelope.subscriptions()
     ]
 

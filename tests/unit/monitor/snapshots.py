@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from microos._kernel.membership.ring_membership import RingAdvert
-from microos.event._delegated import GroupInfo
+from microos.event._groups.info import GroupInfo
 from microos.metrics._traffic import CallStatistics
 from microos.monitor._reachability import ReachabilityReport
 from microos.monitor._reports import ServiceHealth

@@ -17,7 +17,7 @@ from microos._base.codec import encode
 from microos._base.types import Address
 from microos._kernel.membership.ring_membership import RingAdvert
 from microos._kernel.net.reachability import TcpResult
-from microos.event._delegated import GroupInfo
+from microos.event._groups.info import GroupInfo
 from microos.kv._durable.store import DurableUsage
 from microos.log._recent import LogLine, recent
 from microos.monitor import Finding

@@ -5,7 +5,6 @@ from collections.abc import Mapping
 # Importing a module registers its operations.
 from microos._node.admin.operations import (  # noqa: F401
     accounts,
-    admission,
     application_metrics,
     backup,
     call_gateway,

@@ -74,8 +74,8 @@ async def restore(
     then restore the backup into it.
 
     Args:
-        allow_unauthenticated: Accept a backup that isn't encrypted, or that was taken before a
-            member was revoked. Someone else could have forged such a file, including its accounts.
+        allow_unauthenticated: Accept a backup that isn't encrypted. Someone else could have forged
+            such a file, including its accounts.
 
     Example:
         microos restore /backups/monday

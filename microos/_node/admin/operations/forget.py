@@ -51,8 +51,7 @@ async def forget_node(node: Node, member: MemberName, *, timeout: float) -> Ackn
     """Stop listing a node that won't return.
 
     MEMBER is the node's name or ID. The command fails while the node is running, and until other
-    nodes have taken over its vote and its replicas. It doesn't revoke the node, which can still
-    rejoin.
+    nodes have taken over its vote and its replicas. A forgotten node can still rejoin.
 
     Example:
         microos forget node n3

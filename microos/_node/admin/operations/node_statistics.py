@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Literal
 
 from msgspec import Struct
 
 import microos.monitor
-from microos._base.types import registered_id
 from microos._node.admin.cluster_view import ClusterView, Period, failing_checks, milliseconds
 from microos._node.admin.registry import AdminCaller, http_operation
 from microos._node.internals import features_of
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos.auth._cluster import AdmittedMachine
     from microos.gossip.members import GossipMember
     from microos.ring.ring import Ring
 
@@ -24,7 +21,7 @@ RaftRoleName = Literal["leader", "follower", "learner", "observer"]
 
 
 class NodeDetail(Struct):
-    """A member, a voter that is down (state `dead` or `stopped`), or a `revoked` machine."""
+    """A member, or a voter that is down (state `dead` or `stopped`)."""
 
     name: str
     id: str
@@ -37,8 +34,6 @@ class NodeDetail(Struct):
     services: list[str] = []
     raft_role: RaftRoleName | None = None
     slots: int = 0
-    rights: str = ""
-    """The permissions in the node's certificate, if the cluster uses join tokens."""
     cpu: float | None = None
     """The node's CPU usage as a fraction of one core, or null if it isn't known."""
     version: str | None = None
@@ -52,40 +47,26 @@ class NodeDetail(Struct):
     """The health checks that are failing, with their output."""
 
 
-@http_operation(
-    "dashboard.nodes",
-    "GET /nodes",
-    scope="microos:node:read",
-    resource="members",
-    includes=("cluster.list",),
-)
+@http_operation("dashboard.nodes", "GET /nodes", scope="microos:node:read", resource="members")
 async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> list[NodeDetail]:
     """Return the role, services and resource usage of every node."""
     cluster = await ClusterView.with_traffic(caller, span)
 
-    # Collect what the ring, the member registry and the health checks know about each node.
+    # Collect what the ring and the health checks know about each node.
     ring, _ = features_of(node).kernel.ring.current()
     zones = {member.node_id: member.zone for member in ring.members}
     slot_counts = _count_slots(ring)
-    machines = node.auth.cluster.machines()
-    rights_by_machine = {machine.node: _rights(machine) for machine in machines}
-    revoked_rows = _revoked_machines(machines)
     checks = await failing_checks(caller)
 
     rows: dict[str, NodeDetail] = {}
     for member in cluster.members:
-        if member.node_id in revoked_rows:
-            continue  # It is listed at the end, as revoked.
         row = _describe_member(cluster, member)
         row.zone = zones.get(member.node_id, "")
         row.slots = slot_counts[member.node_id]
-        # A member is registered under its own ID, but untrusted clients share their machine's.
-        machine_id = registered_id(member.node_id)
-        row.rights = rights_by_machine.get(machine_id, "")
         row.checks = [check for check in checks if check.node == member.name]
         rows[member.node_id] = row
     _add_outages(node, rows)
-    return [*rows.values(), *revoked_rows.values()]
+    return list(rows.values())
 
 
 def _count_slots(ring: Ring) -> Counter[str]:
@@ -134,24 +115,6 @@ def _add_outages(node: Node, rows: dict[str, NodeDetail]) -> None:
             state = "stopped" if outage.node_id in stopped_ids else "dead"
             rows[outage.node_id] = NodeDetail(outage.name, outage.node_id, outage.address, state)
         rows[outage.node_id].since = milliseconds(outage.since)
-
-
-def _revoked_machines(machines: Iterable[AdmittedMachine]) -> dict[str, NodeDetail]:
-    revoked = {}
-    for machine in machines:
-        if machine.revoked_at is not None:
-            since = milliseconds(machine.revoked_at)
-            revoked[machine.node] = NodeDetail(
-                machine.name, machine.node, machine.address, "revoked", since
-            )
-    return revoked
-
-
-def _rights(machine: AdmittedMachine) -> str:
-    services = ", ".join(machine.services) or "all services"
-    if machine.is_client:
-        return f"untrusted client that may register {services}"
-    return f"may register {services}"
 
 
 def _role(cluster: ClusterView, name: str) -> RaftRoleName:

@@ -15,7 +15,6 @@ from urllib.parse import quote, urlsplit
 
 from msgspec import Struct
 
-from microos._base.types import is_untrusted
 from microos._node.admin.operations.prometheus import http_servers
 from microos._node.admin.registry import http_operation
 from microos._node.internals import features_of
@@ -83,8 +82,7 @@ async def configuration(node: Node, routers: bool = True) -> TraefikConfiguratio
     """
     by_service: dict[str, list[Instance]] = {}
     for instance in http_servers(node):
-        # What an untrusted client merely announces isn't confined to the allowed networks.
-        if instance.labels.get(OPT_IN) == "true" and not is_untrusted(instance.node):
+        if instance.labels.get(OPT_IN) == "true":
             by_service.setdefault(instance.service, []).append(instance)
 
     # Retrying a refused connection bridges the time until a check fails. Having this entry also

@@ -182,7 +182,7 @@ function NodeSummary({ node }) {
         <span>
           <b>${node.name}</b>
           ${" "}${describeState(node)}${" "}
-          <span class="mono dim">ID ${node.id} ${node.rights}</span>
+          <span class="mono dim">ID ${node.id}</span>
         </span>
         <span class="row gap">
           <a class="link" href="#/logs?node=${node.name}">Logs</a>
