@@ -195,9 +195,6 @@ caller.
 
 AUDIT_RECORDS_MAX = 10_000
 
-CLIENT_AUDIT_RECORDS = 1000
-"""The number of config audit records that an untrusted client receives with each projection."""
-
 HISTORY_VERSIONS = 20
 """The number of versions retained per document, including the current one."""
 

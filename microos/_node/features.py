@@ -165,7 +165,7 @@ def build_features(
     resolver = ConfigResolver(kernel, kernel.name, _config_scopes(kernel, service_names))
     declared_values = DeclaredValues(kernel, resolver, front_ends.application.run_function)
     config = Config(kernel, resolver, declared_values)
-    config_edits = ConfigEdits(kernel, resolver, declared_values)
+    config_edits = ConfigEdits(resolver, declared_values)
     eligibility = Eligibility(catalog, service_records(services))
     routes = Routes(kernel, routing, config, eligibility)
     locks = LockStateMachine()

@@ -10,7 +10,6 @@ if TYPE_CHECKING:
     from microos._base.security.policy import Decision, EnforcementMode, Rule
     from microos.auth._accounts import Account, Accounts
     from microos.auth._auth import Auth
-    from microos.auth._cluster import AdmittedMachine, ClusterCredentials
     from microos.auth._issuer import Token
     from microos.auth._logins import Logins
     from microos.auth._new_secret import generate_secret
@@ -20,10 +19,8 @@ __all__ = [
     "AccessPolicy",
     "Account",
     "Accounts",
-    "AdmittedMachine",
     "AuditRecord",
     "Auth",
-    "ClusterCredentials",
     "Decision",
     "EnforcementMode",
     "Identity",

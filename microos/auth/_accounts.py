@@ -7,24 +7,25 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from microos._base import limits
 from microos._base.arguments import require_str
-from microos._base.security.access import ADMIN, SCOPE, check_scope_name
-from microos._kernel.consensus.ask_member.operations import MemberOperation
+from microos._base.security.access import ADMIN, SCOPE, SIGN_UP, check_scope_name
 from microos._kernel.execution.handle import Handle, any_thread
 from microos._kernel.kernel import Kernel
 from microos.auth import _passwords as passwords
 from microos.auth._driver import AuthDriver
 from microos.auth._log import TIMEOUT
 from microos.auth._messages import (
-    AccountCredentials,
     CreateAccount,
     DeleteAccount,
     StoredAccount,
     UpdateAccount,
     require_name,
 )
-from microos.auth._state_machine import ACCOUNT_READ
-from microos.errors import ConflictError, RejectedError, UnauthorizedError
+from microos.auth._secrets import AccountCredentials
+from microos.errors import ConflictError, LimitError, RejectedError, UnauthorizedError
+
+ACCOUNT_READ = "microos:account:read"
 
 
 class Account(msgspec.Struct, frozen=True):
@@ -68,9 +69,6 @@ class Accounts(Handle):
     `NoQuorumError`, `UncertainError` or `OverloadedError`. If a write is cancelled, it may or may
     not take effect.
 
-    An untrusted client receives the accounts only if its own account has the scope
-    `microos:account:read`, and never their hashes.
-
     Example:
         >>> secret = await node.auth.accounts.create("billing", scopes=["orders:read"])
         >>> (await node.auth.accounts.authenticate("billing", secret)).name
@@ -81,22 +79,13 @@ class Accounts(Handle):
     def __init__(self, kernel: Kernel, driver: AuthDriver) -> None:
         self._driver = driver
         self._access = kernel.access
-        self._is_untrusted = kernel.local.is_untrusted
         self._log = driver.log
         self._state_machine = driver.log.state_machine
-        self._authenticate = MemberOperation(
-            kernel,
-            "auth.authenticate",
-            AccountCredentials,
-            Account,
-            self._check_secret,
-            idempotent=True,
-        )
 
     @any_thread
     def list(self) -> tuple[Account, ...]:
         """Return all accounts, sorted by name."""
-        self._driver.require_readable("account.list", ACCOUNT_READ)
+        self._access.require_scope("account.list", ACCOUNT_READ)
         accounts = tuple(self._state_machine.accounts.values())
         return tuple(sorted(map(without_secret, accounts), key=lambda account: account.name))
 
@@ -110,7 +99,7 @@ class Accounts(Handle):
         Raises:
             ConflictError: If there is no such account (`absent`).
         """
-        self._driver.require_readable("account.list", ACCOUNT_READ)
+        self._access.require_scope("account.list", ACCOUNT_READ)
         return without_secret(self._stored(name))
 
     def _stored(self, name: str) -> StoredAccount:
@@ -165,7 +154,7 @@ class Accounts(Handle):
             redirects=redirects,
             metadata=metadata,
         )
-        self._state_machine.authorize_creation(account, self._access)
+        self._authorize_creation(account)
 
         if secret is None:
             # This subclass of `str` marks a secret as random, so that it needs no slow hash.
@@ -209,7 +198,7 @@ class Accounts(Handle):
             RejectedError: If the secret is easy to guess (`weak_password`).
             ValueError: If an argument is invalid, which includes such a secret.
         """
-        self._driver.require_readable("account.update", ADMIN)
+        self._access.require_scope("account.update", ADMIN)
         current = self._stored(name)
 
         # Build the whole new account from the current one and the changes.
@@ -275,11 +264,7 @@ class Accounts(Handle):
         """
         require_str("name", name)
         address = self._driver.secrets.client_address(address)
-        return await self._authenticate.run(
-            AccountCredentials(name, secret, address, user), TIMEOUT
-        )
-
-    async def _check_secret(self, credentials: AccountCredentials, timeout: float) -> Account:
+        credentials = AccountCredentials(name, secret, address, is_user=user)
         return without_secret(await self._driver.secrets.authenticate(credentials))
 
     async def recover(self, name: str, proof: bytes, *, timeout: float = TIMEOUT) -> str:
@@ -313,6 +298,29 @@ class Accounts(Handle):
                 name, secret=generated, scopes=scopes, disabled=False, timeout=timeout
             )
         return secret
+
+    def _authorize_creation(self, account: StoredAccount) -> None:
+        """Raise `UnauthorizedError` unless the current actor may create an account.
+
+        Whoever creates an account knows its secret, and so gains whatever the account has. Short of
+        `microos:admin`, it can therefore only pass on its own application scopes. It can't set
+        metadata either, because handlers trust those claims just as they trust scopes.
+        """
+        has_platform_scope = any(scope.lower().startswith("microos:") for scope in account.scopes)
+        has_extras = account.redirects or account.login_scopes or account.metadata
+        if not account.is_user or has_platform_scope or has_extras:
+            self._access.require_scope("account.create", ADMIN)
+            return
+        for scope in (SIGN_UP, *account.scopes):
+            self._access.require_scope("account.create", scope)
+        count = len(self._state_machine.accounts)
+        is_nearly_full = count >= limits.SIGN_UP_ACCOUNTS_MAX
+        if is_nearly_full and not self._access.has_scope("account.create", ADMIN):
+            raise LimitError(
+                f"the cluster has {count} accounts, and the remaining ones are "
+                "reserved for administrators to create; delete unused accounts",
+                reason="count",
+            )
 
     def _require_other_admin(self, name: str) -> None:
         """Raise `RejectedError` if the policy is enforced and this is its only administrator."""
@@ -417,4 +425,4 @@ def is_administrator(account: StoredAccount) -> bool:
 
 def read_account(accounts: Accounts, name: str) -> Account:
     """Like `Accounts.get`, for operations with a scope of their own, such as `policy.explain`."""
-    return accounts.get(name) if accounts._is_untrusted else without_secret(accounts._stored(name))
+    return without_secret(accounts._stored(name))

@@ -5,9 +5,7 @@
     await node.auth.policy.allow("orders.*", source="web")
 
 Accounts and public keys are replicated to every node, so any node can issue and verify tokens
-locally. Only logins, revocations and changes to accounts or rules go through the Raft log. Clients
-that joined with a token hold no secrets, and forward what needs one to a member
-(`_kernel/consensus/ask_member/operations.py`).
+locally. Only logins, revocations and changes to accounts or rules go through the Raft log.
 
 If a service is configured with a service account (`auth.client_id`), its token is renewed
 automatically, and outgoing calls carry a copy that only this node can use. Calls made on behalf of
@@ -22,18 +20,17 @@ from typing import Any, NamedTuple
 from microos._base.arguments import require_seconds, require_str
 from microos._base.security.access import ADMIN, ADMIN_READ, Identity
 from microos._base.security.audit import AuditRecord, newest_first
-from microos._kernel.consensus.ask_member.operations import MemberOperation
 from microos._kernel.execution.handle import Handle, any_thread
 from microos._kernel.kernel import Kernel
 from microos.auth import _tokens as tokens
 from microos.auth._accounts import Accounts, is_administrator, require_list
-from microos.auth._cluster import ClusterCredentials
 from microos.auth._driver import AuthDriver
 from microos.auth._issuer import Token
 from microos.auth._log import TIMEOUT
 from microos.auth._logins import Logins, login_of
-from microos.auth._messages import AccountCredentials, IssueRequest, RevokeAccess, RevokeRequest
+from microos.auth._messages import RevokeAccess
 from microos.auth._policy import AccessPolicy
+from microos.auth._secrets import AccountCredentials
 from microos.errors import RejectedError, UnauthorizedError
 
 
@@ -70,12 +67,9 @@ class Auth(Handle):
     """The authorization rules."""
     logins: Logins
     """The steps of an OAuth 2 login."""
-    cluster: ClusterCredentials
-    """Join tokens, admitted machines and the cluster's own keys."""
 
     def __init__(self, kernel: Kernel, driver: AuthDriver) -> None:
         self._kernel = kernel
-        self._driver = driver
         self._log = driver.log
         self._state_machine = driver.log.state_machine
         self._issuer = driver.issuer
@@ -85,25 +79,6 @@ class Auth(Handle):
         self.accounts = Accounts(kernel, driver)
         self.policy = AccessPolicy(kernel, driver, self.accounts)
         self.logins = Logins(kernel, driver, self.accounts)
-        self.cluster = ClusterCredentials(kernel)
-
-        # These need the cluster's secrets, so an untrusted client forwards them to a member.
-        self._revoke = MemberOperation(
-            kernel,
-            "auth.revoke",
-            request_type=RevokeRequest,
-            response_type=bool,  # Whether the token was valid.
-            handler=self._revoke_here,
-            idempotent=True,
-            writes=True,
-        )
-        self._rotate = MemberOperation(
-            kernel,
-            "auth.rotate",
-            request_type=bool,  # The `invalidate` argument of `rotate`.
-            response_type=bool,
-            handler=self._rotate_here,
-        )
 
     async def issue(
         self,
@@ -143,25 +118,19 @@ class Auth(Handle):
         require_str("name", name)
         require_list("scopes", scopes)
         require_list("audience", audience)
-        if ttl is None:
-            ttl = self._kernel.settings.auth.token_ttl
-        elif not ttl >= 1.0:  # Unlike `ttl < 1.0`, this also rejects NaN.
+        if ttl is not None and not ttl >= 1.0:  # Unlike `ttl < 1.0`, this also rejects NaN.
             raise ValueError(f"ttl must be at least 1 s, got {ttl!r}")
 
-        request = IssueRequest(
-            AccountCredentials(name, secret, self._secrets.client_address(address), is_user=user),
-            scopes=None if scopes is None else tuple(scopes),
-            ttl=ttl,
-            audience=tuple(audience),
-            issuer=issuer,
-        )
-        return await self._issuer.request(request)
+        address = self._secrets.client_address(address)
+        credentials = AccountCredentials(name, secret, address, is_user=user)
+        account = await self._secrets.authenticate(credentials)
+        return await self._issuer.issue(account, scopes, audience=audience, ttl=ttl, issuer=issuer)
 
     async def verify(self, token: str) -> Identity:
         """Verify an access token and return the identity that it proves.
 
         This method performs I/O only if the token is newer than this node's replica of the
-        accounts and keys, or if an untrusted client hasn't seen the token since they last changed.
+        accounts and keys.
 
         Args:
             token: The encoded JWT, without a `Bearer` prefix.
@@ -172,8 +141,7 @@ class Auth(Handle):
                 `misdirected`. The rejection is recorded in the audit log.
             UnavailableError: If the token comes from the external provider (`oidc.issuer`), and the
                 key that signed it can't be downloaded (`provider`).
-            NoQuorumError: If this node has never joined the cluster, or is an untrusted client that
-                can't reach a member.
+            NoQuorumError: If this node has never joined the cluster.
         """
         return await self._issuer.verify(token)
 
@@ -221,29 +189,22 @@ class Auth(Handle):
             RejectedError: If the token comes from the external provider (`oidc.issuer`).
         """
         require_seconds("timeout", timeout)
-        address = self._secrets.client_address(address)
-        credentials = None
-        if client is not None:
-            credentials = AccountCredentials(client, secret, address, is_user=False)
-        await self._revoke.run(RevokeRequest(token, credentials), timeout)
-
-    async def _revoke_here(self, request: RevokeRequest, timeout: float) -> bool:
-        """Revoke a token, and return whether it was valid."""
-        if request.client is None:
+        if client is None:
             requester = None  # The application itself is asking, and may revoke any token.
         else:
-            requester = await self._secrets.identify(request.client)  # An OAuth client's name.
+            address = self._secrets.client_address(address)
+            credentials = AccountCredentials(client, secret, address, is_user=False)
+            requester = await self._secrets.identify(credentials)  # An OAuth client's name.
 
-        self._reject_external_token(request.token)
-        target = await self._revocation_target(request.token)
+        self._reject_external_token(token)
+        target = await self._revocation_target(token)
         if target is None:
-            return False
+            return
         if requester is not None:
             self._require_may_revoke(requester, target)
 
         context = self._log.audit_context(requester or "")
         await self._log.submit(RevokeAccess(context, target.id, target.account), timeout)
-        return True
 
     def _reject_external_token(self, token: str) -> None:
         provider = self._issuer.provider
@@ -320,32 +281,24 @@ class Auth(Handle):
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
         """
         require_seconds("timeout", timeout)
-        await self._rotate.run(invalidate, timeout)
-
-    async def _rotate_here(self, invalidate: bool, timeout: float) -> bool:
         self._kernel.access.require_scope("token.rotate", ADMIN)
         await self._issuer.rotate(timeout, invalidate=invalidate)
-        return True
 
     @any_thread
     def audit(self, *, limit: int = 100) -> tuple[AuditRecord, ...]:
         """Return recent audit records, newest first.
 
         They cover logins, rejected tokens, backups, forced lock releases, and changes to accounts,
-        rules, keys and machines. Every node holds a replica, so this method does no I/O. An
-        untrusted client needs the scope `microos:admin:read`, and holds only the latest 100 of each
-        kind.
+        rules and keys. Every node holds a replica, so this method does no I/O.
 
         Args:
             limit: The maximum number of records to return. Defaults to 100.
         """
-        self._driver.require_readable("audit", ADMIN_READ)
+        self._kernel.access.require_scope("audit", ADMIN_READ)
         trails = [
             self._state_machine.audit,
             self._state_machine.login_audit,
             *self._state_machine.rejections.values(),
             *(trail() for trail in self._kernel.state_machines.audit_trails),
         ]
-        if self._kernel.admission is not None:
-            trails.append(self._kernel.admission.registry.audit)
         return newest_first(trails, limit)

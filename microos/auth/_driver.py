@@ -11,15 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-import trio
-
-from microos._base.security.access import (
-    Actor,
-    Identity,
-    TokenAuthority,
-    TokenRecipient,
-    on_behalf_of,
-)
+from microos._base.security.access import Identity, TokenAuthority, TokenRecipient
 from microos._kernel.execution.handle import Handle
 from microos._kernel.kernel import Kernel
 from microos.auth import _tokens as tokens
@@ -32,9 +24,6 @@ from microos.settings import AuthSettings
 
 if TYPE_CHECKING:
     from microos.auth._oidc import ExternalProvider
-
-CONFIRM_RETRY_DELAY = 0.5
-"""Seconds that an untrusted client waits after no member could confirm a token."""
 
 
 class AccountAuthority(TokenAuthority):
@@ -55,11 +44,6 @@ class AccountAuthority(TokenAuthority):
 
     async def verify(self, token: str, recipient: TokenRecipient | None) -> Identity:
         return await self._issuer.verify(token, recipient)
-
-    async def bind(self, token: str, timeout: float) -> str:
-        if self._kernel.registered is None:
-            return token  # Only a cluster with join tokens has untrusted callees.
-        return await self._issuer.bind(token, timeout)
 
     async def load_policy(self, timeout: float) -> None:
         await self._kernel.log.barrier(timeout=timeout)
@@ -91,36 +75,19 @@ class AuthDriver(Handle):
 
         self.log = AuthLog(kernel, name)
         self.secrets = SecretChecker(kernel, self.log)
-        self.issuer = TokenIssuer(kernel, settings, self.log, self.secrets, services)
+        self.issuer = TokenIssuer(kernel, settings, self.log, services)
         self.rejections = self.issuer.rejections
-        self.own_token = ServiceToken(kernel, settings, self.log, self.issuer)
+        self.own_token = ServiceToken(kernel, settings, self.log, self.secrets, self.issuer)
         if kernel.settings.oidc.issuer:
             self.issuer.provider = self._create_provider()
 
-        # Let the authorizer ask us about tokens, and keep it up to date as accounts, rules and
-        # cluster secrets change.
+        # Let the authorizer ask us about tokens, and keep it up to date as accounts and rules
+        # change.
         self._authority = AccountAuthority(kernel, self.issuer, self.own_token)
         kernel.access.register_authority(self._authority)
         kernel.state_machines.register(self.log.state_machine, self._on_event)
-        if kernel.keyring is not None:
-            kernel.keyring.on_change(self._on_secrets_changed)
 
         kernel.tasks.on_start(self._run)
-        self._must_confirm_tokens = trio.Event()
-        """Set when an untrusted client must ask a member about its tokens again."""
-        if kernel.local.is_untrusted:
-            kernel.tasks.on_start(self._confirm_tokens)
-
-    def require_readable(self, operation: str, scope: str) -> None:
-        """Like `require_scope`, for an operation that reads this node's replica.
-
-        An untrusted client needs the scope in every policy mode. Its projection would otherwise
-        lack the state, which must not be mistaken for there being none.
-        """
-        self._access.require_scope(operation, scope)
-        if self._kernel.local.is_untrusted:
-            with on_behalf_of(Actor(self._access.own, self._access.source, self._kernel.node_id)):
-                self._access.require_scope(operation, scope)
 
     def _create_provider(self) -> ExternalProvider:
         """Create the verifier for the tokens of the external provider (`oidc.issuer`)."""
@@ -132,19 +99,13 @@ class AuthDriver(Handle):
         """Return a random 256-bit secret."""
         return tokens.base64url(self._kernel.runtime.entropy(32))
 
-    def _on_secrets_changed(self) -> None:
-        """Stop trusting the signing keys of exposed secrets, here and on this node's clients."""
-        self.log.state_machine.projection_version += 1
-        self._apply_changes()
-
     def _on_event(self, event: object) -> None:
         self._apply_changes()
 
     def _apply_changes(self) -> None:
         """Apply changed accounts, keys and rules, even to streams that are already open."""
-        self.issuer.changed()
+        self.issuer.tokens.changed()
         self._access.replace(self.log.state_machine.rules.values(), self.log.state_machine.mode)
-        self._must_confirm_tokens.set()
         self._drop_invalid_tokens()
 
     def _drop_invalid_tokens(self) -> None:
@@ -157,28 +118,8 @@ class AuthDriver(Handle):
                     provider.verify_offline(token)
                 else:
                     self.issuer.tokens.verify(token)
-            except tokens.UnconfirmedTokenError:
-                pass  # `_confirm_tokens` asks a member, and then calls this method again.
             except UnauthorizedError:
                 end_stream()
-
-    async def _confirm_tokens(self) -> None:
-        """After each change, ask a member about the tokens that this untrusted client is using."""
-        clock = self._kernel.runtime.clock
-        while True:
-            await self._must_confirm_tokens.wait()
-            # Replace the event first, so that a change during the requests causes another round.
-            self._must_confirm_tokens = trio.Event()
-            try:
-                in_use = [self._access.request_token(), *self._access.streams.values()]
-                for token in filter(None, in_use):
-                    # The response is cached either way, and `_drop_invalid_tokens` acts on it.
-                    with suppress(UnauthorizedError):
-                        await self.issuer.inspect(token)
-            except MicroosError:
-                self._must_confirm_tokens.set()
-                await clock.sleep_until(clock.now() + CONFIRM_RETRY_DELAY)
-            self._drop_invalid_tokens()
 
     async def _run(self) -> None:
         """Load the stored rules, then keep the service account's token valid."""

@@ -54,15 +54,6 @@ ACCOUNT_INTERVAL = FAILURE_INTERVAL
 NETWORK_INTERVAL = 600.0
 """Seconds between a network's failures on an account that has reached its limit."""
 
-MACHINE_FACTOR = 4
-"""How many addresses' worth of failures an untrusted client's machine may cause.
-
-With a factor of 1, a single stranger could lock everyone out of a login page on that machine.
-"""
-
-VIA = " via "
-"""Separates an address from the ID of the untrusted machine that reported it."""
-
 UNKNOWN_CLIENT_HINT = " (pass the client's `address`, so that each client has a limit of its own)"
 
 FAMILIAR_MAX = 16
@@ -123,7 +114,13 @@ class GuessLimiter:
             if client is None:
                 client_wait = min(client_wait, network_wait)
             wait = max(wait, account_wait, client_wait)
-        _reject_if_waiting(wait, UNKNOWN_CLIENT_HINT if client is None else "")
+        if wait > 0.0:
+            hint = UNKNOWN_CLIENT_HINT if client is None else ""
+            raise OverloadedError(
+                f"too many failed login attempts; try again in {ceil(wait)} s{hint}",
+                reason="rate_limit",
+                retry_after=wait,
+            )
 
     def record_failure(self, name: str, address: str | None, now: float) -> None:
         client, network = _identify(address)
@@ -151,40 +148,11 @@ class GuessLimiter:
             del self._familiar[next(iter(self._familiar))]
 
 
-class MachineGuessLimiter:
-    """Tracks the failures that untrusted clients cause, whichever addresses they claim."""
-
-    def __init__(self) -> None:
-        factor = MACHINE_FACTOR
-        self._pairs = LeakyBuckets(FAILURE_BURST * factor, FAILURE_INTERVAL / factor)
-        self._machines = LeakyBuckets(CLIENT_BURST * factor, CLIENT_INTERVAL / factor)
-
-    def check(self, name: str, machine: str, now: float) -> None:
-        """Raise `OverloadedError` if the machine must wait before its next attempt."""
-        _reject_if_waiting(
-            max(self._pairs.wait((name, machine), now), self._machines.wait(machine, now))
-        )
-
-    def record_failure(self, name: str, machine: str, now: float) -> None:
-        self._pairs.add((name, machine), now)
-        self._machines.add(machine, now)
-
-
-def _reject_if_waiting(wait: float, hint: str = "") -> None:
-    if wait > 0.0:
-        raise OverloadedError(
-            f"too many failed login attempts; try again in {ceil(wait)} s{hint}",
-            reason="rate_limit",
-            retry_after=wait,
-        )
-
-
 def _identify(address: str | None) -> tuple[str | None, str | None]:
     """Return the keys of an address's client and network."""
     if address is None:
         return None, None
-    host, via, machine = address.partition(VIA)
-    return client_of(host) + via + machine, network_of(host) + via + machine
+    return client_of(address), network_of(address)
 
 
 def _digest(key: object) -> bytes:

@@ -1,10 +1,7 @@
 """Issues and verifies access tokens.
 
-A trusted node issues and verifies tokens without contacting other nodes. A write to the Raft log is
-needed only to rotate the signing key, which happens every 30 days and after each revocation.
-
-Untrusted clients have only the public keys. They verify signatures themselves, so forged tokens
-never reach a member, but a member must issue their tokens and confirm that a token isn't revoked.
+A node issues and verifies tokens without contacting other nodes. A write to the Raft log is needed
+only to rotate the signing key, which happens every 30 days and when the cluster secret changes.
 """
 
 from __future__ import annotations
@@ -17,25 +14,14 @@ from typing import TYPE_CHECKING
 import msgspec
 import trio
 
-from microos._base import limits
-from microos._base.security.access import Identity, TokenRecipient, current_client, on_behalf_of
+from microos._base.security.access import Identity, TokenRecipient
 from microos._base.security.keyring import DecryptionError, Keyring
-from microos._kernel.consensus.ask_member.operations import MemberOperation
 from microos._kernel.diagnostics import ClusterEstablished
 from microos._kernel.kernel import Kernel
 from microos.auth import _tokens as tokens
-from microos.auth._log import TIMEOUT, AuthLog
-from microos.auth._messages import (
-    AddSigningKey,
-    BindRequest,
-    ConfirmRequest,
-    IssueRequest,
-    SigningKey,
-    StoredAccount,
-    TokenStatus,
-)
+from microos.auth._log import AuthLog
+from microos.auth._messages import AddSigningKey, SigningKey, StoredAccount
 from microos.auth._rejections import RejectionAuditor
-from microos.auth._secrets import SecretChecker
 from microos.auth._state_machine import ACCESS_TOKEN_TTL_MAX
 from microos.errors import (
     LimitError,
@@ -92,46 +78,23 @@ class TokenIssuer:
     """
 
     def __init__(
-        self,
-        kernel: Kernel,
-        settings: AuthSettings,
-        log: AuthLog,
-        secrets: SecretChecker,
-        services: Collection[str],
+        self, kernel: Kernel, settings: AuthSettings, log: AuthLog, services: Collection[str]
     ) -> None:
         self._kernel = kernel
         self._settings = settings
         self._clock = kernel.runtime.clock
         self._log = log
-        self._secrets = secrets
 
         # Trust in a signing key depends on this node's keyring, which the state machine doesn't
         # have.
         log.state_machine.is_trusted = self._is_trusted
         self.rejections = RejectionAuditor(kernel, log)
         self.tokens = tokens.TokenCodec(
-            log.state_machine,
-            issuer_name=self.name,
-            services=services,
-            wall=self._clock.wall,
-            has_accounts=not kernel.local.is_untrusted,
+            log.state_machine, issuer_name=self.name, services=services, wall=self._clock.wall
         )
         self.provider: ExternalProvider | None = None
         """Verifies the tokens of the external provider, if one is configured."""
 
-        # An untrusted client has a member run these operations. A trusted node runs them itself.
-        self._issue_operation = MemberOperation(
-            kernel, "auth.issue", IssueRequest, Token, self._authenticate_and_issue, idempotent=True
-        )
-        self._confirm_operation = MemberOperation(
-            kernel, "auth.confirm", ConfirmRequest, TokenStatus, self._status_of, idempotent=True
-        )
-        self._bind_operation = MemberOperation(
-            kernel, "auth.bind", BindRequest, str, self._bind_here, idempotent=True
-        )
-
-        self._bound_copies: dict[str, str] = {}
-        """Maps each recently forwarded token to a copy that only this node can use."""
         self._looking_for_key = trio.Lock()
         self._last_key_lookup = -inf
         """When an unknown key ID last made this node catch up with the Raft log."""
@@ -139,7 +102,6 @@ class TokenIssuer:
         """The ID of the cluster that this node last joined, which outlasts a client's outage."""
 
         kernel.telemetry.subscribe(ClusterEstablished, self._cluster_established)
-        kernel.state_machines.on_history_replaced(self.tokens.forget_confirmations)
         kernel.reencryption.register(self._reencrypt)
 
     def name(self) -> str:
@@ -151,20 +113,6 @@ class TokenIssuer:
         self._cluster_id = event.cluster
 
     # Token issuance.
-
-    async def request(self, request: IssueRequest) -> Token:
-        """Authenticate an account, and return a token for it. See `Auth.issue`."""
-        return await self._issue_operation.run(request, TIMEOUT)
-
-    async def _authenticate_and_issue(self, request: IssueRequest, timeout: float) -> Token:
-        account = await self._secrets.authenticate(request.credentials)
-        return await self.issue(
-            account,
-            request.scopes,
-            audience=request.audience,
-            ttl=request.ttl,
-            issuer=request.issuer,
-        )
 
     async def issue(
         self,
@@ -225,42 +173,16 @@ class TokenIssuer:
                 reason="invalid_grant" if login else "invalid_client",
             )
 
-    async def bind_own(self, token: str) -> str:
-        """Return the copy of the service account's token that this node's calls carry."""
-        return await self._bind_operation.run(BindRequest(token, is_own=True), TIMEOUT)
-
-    async def bind(self, token: str, timeout: float) -> str:
-        """Return a copy of someone else's token that only this node can use."""
-        # `changed` replaces the cache, which also discards a copy that is on its way.
-        cache = self._bound_copies
-        bound = cache.get(token)
-        if bound is None:
-            with on_behalf_of(None):  # The copy is for this node, even if it is serving a client.
-                bound = await self._bind_operation.run(BindRequest(token, is_own=False), timeout)
-            if len(cache) >= limits.DECISIONS_MAX:
-                cache.clear()
-            cache[token] = bound
-        return bound
-
-    def changed(self) -> None:
-        """Drop what is cached about tokens, after a change to the accounts, keys or revocations."""
-        self.tokens.changed()
-        self._bound_copies = {}
-
-    async def _bind_here(self, request: BindRequest, timeout: float) -> str:
-        """Bind a token to the requesting node. Holding the token is sufficient."""
+    async def bind(self, token: str) -> str:
+        """Return a copy of the service account's token that only this node can use."""
         # Take the key first. A key that was created after the verification might otherwise revive a
         # token whose own key has just been invalidated.
         key = await self._signing_key()
-        identity = await self.verify(request.token)
-        if identity.audience:
-            raise tokens.invalid_token("misdirected", "a token with an audience cannot be bound")
+        identity = await self.verify(token)
         # A callee uses its own account for the calls that a service causes, but never for a user's.
-        account = self._log.state_machine.accounts.get(identity.name)
-        is_service = request.is_own and account is not None and not account.is_user
-        holder = current_client() or self._kernel.node_id
+        is_service = not self._log.state_machine.accounts[identity.name].is_user
         return self.tokens.sign_bound(
-            identity, holder, is_service=is_service, key=key, keyring=self.keyring()
+            identity, self._kernel.node_id, is_service=is_service, key=key, keyring=self.keyring()
         )
 
     def _require_fresh_replica(self) -> None:
@@ -279,10 +201,6 @@ class TokenIssuer:
     def keyring(self) -> Keyring:
         """Return the cluster's keyring, or raise `RejectedError` if it has no secret."""
         keyring = self._kernel.keyring
-        if self._kernel.local.is_untrusted:
-            raise UnauthorizedError(
-                "a client that joined with a token holds no cluster keys; use a member instead"
-            )
         if keyring is None:
             raise RejectedError(
                 "issuing tokens requires a cluster secret to encrypt the signing keys; generate "
@@ -293,13 +211,13 @@ class TokenIssuer:
         return keyring
 
     def _is_trusted(self, key: SigningKey) -> bool:
-        """Return whether the cluster secret that protects a signing key is still trusted.
+        """Return whether this node has the cluster secret that protects a signing key.
 
-        A key thus becomes invalid as soon as this node revokes a member or drops a shared secret,
-        even if the key is committed later or returns with a backup.
+        A key thus becomes invalid as soon as this node runs without that secret, even if the key is
+        committed later or returns with a backup.
         """
         if self._kernel.keyring is None:
-            return True  # An untrusted client only receives the keys that its member trusts.
+            return False
         try:
             tokens.decrypt_key(key, self._kernel.keyring)
         except DecryptionError:
@@ -307,12 +225,12 @@ class TokenIssuer:
         return True
 
     async def _signing_key(self) -> SigningKey:
-        """Return the current signing key, first rotating it if it is untrusted or too old."""
+        """Return the current signing key, first rotating it if it is invalid or too old."""
         newest = self._trusted_current_key()
         if newest and newest.created / 1000 + KEY_ROTATION_INTERVAL < self._clock.wall():
             with suppress(UnavailableError):  # The old key still works without a quorum.
                 await self.rotate(KEY_TIMEOUT)
-        # A revocation may invalidate the new key while it is being committed.
+        # A rotation has no effect if another node has replaced the key first, so check again.
         deadline = self._clock.now() + KEY_TIMEOUT
         while (newest := self._trusted_current_key()) is None:
             await self.rotate(max(0.0, deadline - self._clock.now()))
@@ -326,10 +244,10 @@ class TokenIssuer:
         """Create a new signing key and make it the current one. See `Auth.rotate`."""
         keys = self._log.state_machine.keys
         newest = next(reversed(keys), "")
-        untrusted = tuple(id for id, key in keys.items() if not self._is_trusted(key))
+        obsolete = tuple(id for id, key in keys.items() if not self._is_trusted(key))
         audit_context = self._log.audit_context()
         key = tokens.new_key(self._kernel.runtime.entropy, self.keyring(), audit_context.time)
-        command = AddSigningKey(audit_context, key, newest, invalidate, untrusted)
+        command = AddSigningKey(audit_context, key, newest, invalidate, obsolete)
         await self._log.submit(command, timeout)
 
     async def _reencrypt(self) -> None:
@@ -365,8 +283,6 @@ class TokenIssuer:
         """Run `check`, and repeat it after catching up if this node may be behind the issuer."""
         try:
             return check(token)
-        except tokens.UnconfirmedTokenError:
-            pass  # Catching up wouldn't help. This takes a member's confirmation.
         except tokens.NewerTokenError:
             await self._log.catch_up()
         except tokens.UnknownKeyError:
@@ -376,24 +292,7 @@ class TokenIssuer:
                 reason = self._kernel.readiness.reason()
                 raise NoQuorumError(f"cannot verify tokens yet: {reason}") from None
 
-        return await self._check_with_confirmation(check, token)
-
-    async def _check_with_confirmation(
-        self, check: Callable[[str], Identity], token: str
-    ) -> Identity:
-        """Run `check`, and ask a member about the token whenever `check` can't decide alone.
-
-        That only happens on an untrusted client. It may have to ask more than once, because a
-        response is outdated if anything is invalidated before it arrives.
-        """
-        deadline = self._clock.now() + TIMEOUT
-        while True:
-            with suppress(tokens.UnconfirmedTokenError):
-                return check(token)
-            # `confirm` stores the response for the next `check`. `run` raises at the deadline.
-            request = ConfirmRequest(token, self._log.state_machine.last_invalidation)
-            status = await self._confirm_operation.run(request, deadline - self._clock.now())
-            self.tokens.confirm(token, request.invalidated, status)
+        return check(token)
 
     async def _look_for_new_keys(self) -> None:
         """Catch up with the Raft log, at most once per `KEY_LOOKUP_INTERVAL`.
@@ -405,19 +304,6 @@ class TokenIssuer:
             if self._clock.now() >= self._last_key_lookup + KEY_LOOKUP_INTERVAL:
                 self._last_key_lookup = self._clock.now()
                 await self._log.catch_up()
-
-    async def _status_of(self, request: ConfirmRequest, timeout: float) -> TokenStatus:
-        """Tell an untrusted client whether a token is valid. Holding the token is sufficient."""
-        is_behind_client = self._log.state_machine.last_invalidation < request.invalidated
-        if is_behind_client and not await self._log.catch_up():
-            raise NoQuorumError(f"node {self._kernel.name!r} is behind and cannot catch up")
-        try:
-            identity = await self._check(self.tokens.inspect, request.token)
-        except UnauthorizedError as error:
-            if error.facts.get("problem") != "revoked":
-                raise
-            return TokenStatus(revocation=str(error))
-        return TokenStatus(held=tuple(sorted(identity.held)))
 
 
 def _scopes_to_grant(account: StoredAccount, requested: Collection[str] | None) -> tuple[str, ...]:

@@ -12,7 +12,6 @@ import msgspec
 
 from microos._base.arguments import require_seconds
 from microos._base.exceptions import MultiStepChange
-from microos._kernel.consensus.ask_member.operations import MemberOperation
 from microos._kernel.execution.handle import Handle
 from microos._kernel.kernel import Kernel
 from microos.auth import _tokens as tokens
@@ -21,20 +20,16 @@ from microos.auth._driver import AuthDriver
 from microos.auth._issuer import Token
 from microos.auth._log import TIMEOUT
 from microos.auth._messages import (
-    AccountCredentials,
     AuthorizationCode,
-    AuthorizeRequest,
-    ClientRequest,
     ExchangeCode,
-    ExchangeRequest,
     IssueCode,
     LoginGranted,
     RefreshLogin,
-    RefreshRequest,
     StoredAccount,
     StoredLogin,
     normalize_name,
 )
+from microos.auth._secrets import AccountCredentials
 from microos.errors import NoQuorumError, RejectedError, UnauthorizedError
 
 VERIFIER = re.compile(r"[A-Za-z0-9._~-]{43,128}")
@@ -55,7 +50,7 @@ class Logins(Handle):
 
     Pass the user's password and the client's secret along, so that the cluster checks them. Leaving
     one out means that you vouch for that account, which needs the scope `microos:admin` if the
-    policy is enforced or this is an untrusted client.
+    policy is enforced.
 
     Example:
         >>> verifier = "dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk"  # From RFC 7636.
@@ -81,27 +76,6 @@ class Logins(Handle):
         self._state_machine = driver.log.state_machine
         self._accounts = accounts
 
-        # An operation calls its `_here` method on a node that holds the accounts: on this node, or
-        # on a member if this is an untrusted client.
-        self._client_scopes_operation: MemberOperation[ClientRequest, list[str]] = MemberOperation(
-            kernel,
-            "auth.client",
-            ClientRequest,
-            list[str],
-            self._client_scopes_here,
-            idempotent=True,
-        )
-        # These aren't idempotent, because they create or use up a code or a refresh token.
-        self._authorize_operation = MemberOperation(
-            kernel, "auth.authorize", AuthorizeRequest, str, self._authorize_here
-        )
-        self._exchange_operation = MemberOperation(
-            kernel, "auth.exchange", ExchangeRequest, Token, self._exchange_here
-        )
-        self._refresh_operation = MemberOperation(
-            kernel, "auth.refresh", RefreshRequest, Token, self._refresh_here
-        )
-
     async def client_scopes(self, client: str, redirect: str) -> list[str]:
         """Check a login link, and return the scopes that its client may request for users.
 
@@ -113,7 +87,21 @@ class Logins(Handle):
             RejectedError: If there is no such client with this URI (`invalid_request`). Don't
                 redirect the browser in that case.
         """
-        return await self._client_scopes_operation.run(ClientRequest(client, redirect), TIMEOUT)
+        name = normalize_name(client)
+        if name not in self._state_machine.accounts:
+            await self._log.catch_up()
+        account = self._state_machine.accounts.get(name)
+        if (
+            account is None
+            or account.is_disabled
+            or _without_port(redirect) not in map(_without_port, account.redirects)
+        ):
+            raise RejectedError(
+                "the requesting application is not registered with this redirect URL; ask its "
+                "developers to verify client_id and redirect_uri",
+                reason="invalid_request",
+            )
+        return list(account.login_scopes)
 
     async def authorize(
         self,
@@ -153,9 +141,27 @@ class Logins(Handle):
         require_list("scopes", scopes)
         require_seconds("timeout", timeout)
         address = self._driver.secrets.client_address(address)
-        user = AccountCredentials(name, password, address, is_user=True, device=device)
-        request = AuthorizeRequest(ClientRequest(client, redirect), user, tuple(scopes), challenge)
-        return await self._authorize_operation.run(request, timeout)
+        credentials = AccountCredentials(name, password, address, is_user=True, device=device)
+
+        allowed = await self.client_scopes(client, redirect)
+        check_login_scopes(client, scopes, allowed)
+
+        user = await self._verify_user(credentials)
+        granted = tuple(scope for scope in dict.fromkeys(scopes) if scope in user.scopes)
+
+        # Only the code's digest is replicated, so reading the Raft log doesn't reveal the code.
+        code = self._driver.new_secret()
+        record = AuthorizationCode(
+            digest=tokens.digest(code),
+            client=normalize_name(client),
+            account=user.name,
+            scopes=granted,
+            redirect=redirect,
+            challenge=challenge,
+            valid_from=user.valid_from,
+        )
+        await self._log.submit(IssueCode(self._log.audit_context(user.name), record), timeout)
+        return code
 
     async def exchange(
         self,
@@ -190,8 +196,35 @@ class Logins(Handle):
         require_seconds("timeout", timeout)
         address = self._driver.secrets.client_address(address)
         credentials = AccountCredentials(client, secret, address, is_user=False)
-        request = ExchangeRequest(credentials, code, redirect, verifier, issuer)
-        return await self._exchange_operation.run(request, timeout)
+        client_name = await self._driver.secrets.identify(credentials)
+
+        if not VERIFIER.fullmatch(verifier):
+            raise RejectedError(
+                "the PKCE code verifier must consist of 43 to 128 letters, digits and - . _ ~",
+                reason="invalid_request",
+            )
+        code_digest = tokens.digest(code)
+        await self._catch_up_or_reject(lambda: code_digest in self._state_machine.codes, "code")
+
+        # All refresh tokens of a login share a random prefix, from which its ID is derived.
+        prefix = self._kernel.runtime.entropy(12).hex()
+        refresh_token = self._new_refresh_token(prefix)
+
+        # The state machine compares the redirect URI and the challenge with those of the code.
+        context = self._log.audit_context(client_name)
+        command = ExchangeCode(
+            context,
+            digest=code_digest,
+            client=client_name,
+            redirect=redirect,
+            challenge=tokens.challenge_of(verifier),
+            login=_login_id(prefix),
+            refresh=tokens.digest(refresh_token),
+            expires=context.time + int(self._kernel.settings.auth.login_ttl * 1000),
+        )
+        return await self._grant(
+            command, refresh_token, requested=None, issuer=issuer, timeout=timeout
+        )
 
     async def refresh(
         self,
@@ -226,100 +259,9 @@ class Logins(Handle):
         require_seconds("timeout", timeout)
         address = self._driver.secrets.client_address(address)
         credentials = AccountCredentials(client, secret, address, is_user=False)
-        subset = None if scopes is None else tuple(scopes)
-        return await self._refresh_operation.run(
-            RefreshRequest(credentials, token, subset, issuer), timeout
-        )
+        client_name = await self._driver.secrets.identify(credentials)
 
-    # The remaining methods run on a node that holds the accounts.
-
-    async def _client_scopes_here(self, request: ClientRequest, timeout: float) -> list[str]:
-        name = normalize_name(request.client)
-        redirect = _without_port(request.redirect)
-        if name not in self._state_machine.accounts:
-            await self._log.catch_up()
-        client = self._state_machine.accounts.get(name)
-        if (
-            client is None
-            or client.is_disabled
-            or redirect not in map(_without_port, client.redirects)
-        ):
-            raise RejectedError(
-                "the requesting application is not registered with this redirect URL; ask its "
-                "developers to verify client_id and redirect_uri",
-                reason="invalid_request",
-            )
-        return list(client.login_scopes)
-
-    async def _authorize_here(self, request: AuthorizeRequest, timeout: float) -> str:
-        """Check the client and the user, commit a new authorization code, and return it."""
-        link = request.client  # The client's name and the redirect URI, from the login link.
-        allowed = await self._client_scopes_here(link, timeout)
-        check_login_scopes(link.client, request.scopes, allowed)
-
-        user = await self._verify_user(request.user)
-        granted = tuple(scope for scope in dict.fromkeys(request.scopes) if scope in user.scopes)
-
-        # Only the code's digest is replicated, so reading the Raft log doesn't reveal the code.
-        code = self._driver.new_secret()
-        record = AuthorizationCode(
-            digest=tokens.digest(code),
-            client=normalize_name(link.client),
-            account=user.name,
-            scopes=granted,
-            redirect=link.redirect,
-            challenge=request.challenge,
-            valid_from=user.valid_from,
-        )
-        await self._log.submit(IssueCode(self._log.audit_context(user.name), record), timeout)
-        return code
-
-    async def _verify_user(self, credentials: AccountCredentials) -> StoredAccount:
-        """Return a user's account, if the password is correct or the caller may vouch for them."""
-        # An untrusted client can claim any kind of account. If it claimed an OAuth client's,
-        # `identify` would accept the name of a public client without any proof.
-        credentials = msgspec.structs.replace(credentials, is_user=True)
-        if credentials.secret is not None:
-            return await self._driver.secrets.authenticate(credentials)
-        # For a user without a password, `identify` checks that the caller may vouch for them.
-        name = await self._driver.secrets.identify(credentials)
-        return self._accounts._stored(name)
-
-    async def _exchange_here(self, request: ExchangeRequest, timeout: float) -> Token:
-        """Start a login in exchange for an authorization code, and return its first tokens."""
-        client_name = await self._driver.secrets.identify(request.client)
-        if not VERIFIER.fullmatch(request.verifier):
-            raise RejectedError(
-                "the PKCE code verifier must consist of 43 to 128 letters, digits and - . _ ~",
-                reason="invalid_request",
-            )
-        code_digest = tokens.digest(request.code)
-        await self._catch_up_or_reject(lambda: code_digest in self._state_machine.codes, "code")
-
-        # All refresh tokens of a login share a random prefix, from which its ID is derived.
-        prefix = self._kernel.runtime.entropy(12).hex()
-        refresh_token = self._new_refresh_token(prefix)
-
-        # The state machine compares the redirect URI and the challenge with those of the code.
-        context = self._log.audit_context(client_name)
-        command = ExchangeCode(
-            context,
-            digest=code_digest,
-            client=client_name,
-            redirect=request.redirect,
-            challenge=tokens.challenge_of(request.verifier),
-            login=_login_id(prefix),
-            refresh=tokens.digest(refresh_token),
-            expires=context.time + int(self._kernel.settings.auth.login_ttl * 1000),
-        )
-        return await self._grant(
-            command, refresh_token, requested=None, issuer=request.issuer, timeout=timeout
-        )
-
-    async def _refresh_here(self, request: RefreshRequest, timeout: float) -> Token:
-        """Replace a login's refresh token, and return the new one with an access token."""
-        client_name = await self._driver.secrets.identify(request.client)
-        login_id = login_of(request.token)
+        login_id = login_of(token)
         if login_id is None:
             raise UnauthorizedError("the token is not a refresh token", reason="invalid_grant")
         await self._catch_up_or_reject(
@@ -327,22 +269,30 @@ class Logins(Handle):
         )
 
         # Check the scopes before the command uses up the client's refresh token.
-        if request.scopes is not None:
-            _require_scopes(self._state_machine.logins[login_id], request.scopes)
+        if scopes is not None:
+            _require_scopes(self._state_machine.logins[login_id], scopes)
 
         # The new token keeps the prefix, and so belongs to the same login.
-        prefix, _, _ = request.token.partition(".")
+        prefix, _, _ = token.partition(".")
         next_token = self._new_refresh_token(prefix)
         command = RefreshLogin(
             self._log.audit_context(client_name),
             client=client_name,
             login=login_id,
-            refresh=tokens.digest(request.token),
+            refresh=tokens.digest(token),
             next=tokens.digest(next_token),
         )
         return await self._grant(
-            command, next_token, requested=request.scopes, issuer=request.issuer, timeout=timeout
+            command, next_token, requested=scopes, issuer=issuer, timeout=timeout
         )
+
+    async def _verify_user(self, credentials: AccountCredentials) -> StoredAccount:
+        """Return a user's account, if the password is correct or the caller may vouch for them."""
+        if credentials.secret is not None:
+            return await self._driver.secrets.authenticate(credentials)
+        # For a user without a password, `identify` checks that the caller may vouch for them.
+        name = await self._driver.secrets.identify(credentials)
+        return self._accounts._stored(name)
 
     def _new_refresh_token(self, prefix: str) -> str:
         return f"{prefix}.{self._driver.new_secret()}"

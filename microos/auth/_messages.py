@@ -1,5 +1,4 @@
-"""The records and commands of the auth state machine, as stored in the Raft log, and the requests
-that untrusted clients send to a member.
+"""The records and commands of the auth state machine, as stored in the Raft log.
 
 Commands never contain plaintext secrets. Passwords are hashed with Argon2id, generated secrets,
 authorization codes and refresh tokens are hashed with SHA-256, and private keys are encrypted with
@@ -28,9 +27,6 @@ LogTime = Annotated[int, msgspec.Meta(ge=0)]
 It has no upper bound, because a login's expiry time may exceed the maximum timestamp of a Raft log
 entry (`raft/messages.py`).
 """
-
-HIDDEN_HASH = "*"
-"""Replaces a hash in a projection. In `UpdateAccount`, it keeps the current hash."""
 
 RejectionAction = Literal["reject token", "reject backup", "fetch provider keys"]
 """The audit actions that record bad input or a failure, rather than a change."""
@@ -186,8 +182,8 @@ class AddSigningKey(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """The ID of the key to replace. If that key is no longer current, the command has no effect."""
     invalidates: bool = False
     """Whether to remove all other keys immediately, regardless of `after`."""
-    untrusted: Annotated[tuple[Name, ...], msgspec.Meta(max_length=limits.SIGNING_KEYS_MAX)] = ()
-    """The IDs of keys whose cluster secret is no longer trusted. They are removed to make room."""
+    obsolete: Annotated[tuple[Name, ...], msgspec.Meta(max_length=limits.SIGNING_KEYS_MAX)] = ()
+    """The IDs of keys whose cluster secret is no longer in use. They are removed to make room."""
 
 
 class AddRule(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -296,91 +292,6 @@ class LoginGranted(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 AuthResult = AuthCommandApplied | LoginGranted
-
-
-# Requests that an untrusted client sends to a member. They never enter the Raft log.
-
-
-class AccountCredentials(msgspec.Struct, frozen=True, array_like=True):
-    """An unverified claim to be an account."""
-
-    name: str
-    secret: str | None
-    """The plaintext secret, or None if the caller says that it has verified the secret itself."""
-    address: str | None = None
-    """The end user's address, for the limits on guesses."""
-    is_user: bool | None = None
-    """The kind of account that is acceptable, or None for both."""
-    device: str = ""
-    """A secret that identifies the end user's browser, for the limits on guesses."""
-
-    def __repr__(self) -> str:
-        return f"<Credentials for {self.name!r}>"
-
-
-class IssueRequest(msgspec.Struct, frozen=True, array_like=True):
-    credentials: AccountCredentials
-    scopes: tuple[str, ...] | None
-    ttl: Annotated[float, msgspec.Meta(ge=1.0)]
-    audience: tuple[str, ...] = ()
-    issuer: str = ""
-
-
-class BindRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Asks for a copy of a token that only the requesting node can use."""
-
-    token: str
-    is_own: bool
-    """Whether the token is that of the node's service account."""
-
-
-class ConfirmRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Asks whether a token, whose signature the client has verified, has been revoked."""
-
-    token: str
-    invalidated: Number
-    """The client's `AuthStateMachine.last_invalidation`. The response must not be older."""
-
-
-class TokenStatus(msgspec.Struct, frozen=True, array_like=True):
-    held: tuple[str, ...] = ()
-    """All scopes of the token's account."""
-    revocation: str = ""
-    """The error message if the token has been revoked."""
-
-
-class RevokeRequest(msgspec.Struct, frozen=True, array_like=True):
-    token: str
-    client: AccountCredentials | None
-
-
-class ClientRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Asks for the scopes that a login client may request."""
-
-    client: str
-    redirect: str
-
-
-class AuthorizeRequest(msgspec.Struct, frozen=True, array_like=True):
-    client: ClientRequest
-    user: AccountCredentials
-    scopes: tuple[str, ...]
-    challenge: str
-
-
-class ExchangeRequest(msgspec.Struct, frozen=True, array_like=True):
-    client: AccountCredentials
-    code: str
-    redirect: str
-    verifier: str
-    issuer: str
-
-
-class RefreshRequest(msgspec.Struct, frozen=True, array_like=True):
-    client: AccountCredentials
-    token: str
-    scopes: tuple[str, ...] | None
-    issuer: str
 
 
 class AuthStateChanged(msgspec.Struct, frozen=True):

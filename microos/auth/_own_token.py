@@ -11,7 +11,6 @@ is obtained along with the token and serves for all callees, so a call never wai
 from __future__ import annotations
 
 from collections import deque
-from contextlib import suppress
 from math import inf
 
 import trio
@@ -20,9 +19,9 @@ from microos._base.security.access import Identity, acts_for_itself
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.kernel import Kernel
 from microos.auth._issuer import TokenIssuer
-from microos.auth._log import TIMEOUT, AuthLog
-from microos.auth._messages import AccountCredentials, IssueRequest
-from microos.auth._tokens import UnconfirmedTokenError, UnknownKeyError
+from microos.auth._log import AuthLog
+from microos.auth._secrets import AccountCredentials, SecretChecker
+from microos.auth._tokens import UnknownKeyError
 from microos.errors import MicroosError, RejectedError, UnauthorizedError, UnavailableError
 from microos.settings import AuthSettings
 
@@ -35,8 +34,8 @@ RETRY_DELAY = 5.0
 REPLACEMENT_WAIT = 2.0
 """Seconds that a denied call waits for a new token."""
 
-RECENT_TOKENS_MAX = 8
-"""The number of tokens to remember. Each renewal adds two: a token and its bound copy."""
+RECENT_TOKENS_MAX = 4
+"""The number of bound tokens to remember."""
 
 
 class ServiceToken:
@@ -47,6 +46,7 @@ class ServiceToken:
         kernel: Kernel,
         settings: AuthSettings,
         log: AuthLog,
+        secrets: SecretChecker,
         issuer: TokenIssuer,
     ) -> None:
         self._kernel = kernel
@@ -54,6 +54,7 @@ class ServiceToken:
         self._clock = kernel.runtime.clock
         self._settings = settings
         self._log = log
+        self._secrets = secrets
         self._issuer = issuer
 
         self._is_valid = trio.Event()
@@ -90,13 +91,8 @@ class ServiceToken:
         self._access.call_token = call_token
         self._access.own = identity
         self._access.token_error = ""
-        self._recent_tokens += (identity.token, call_token)
-        if self._kernel.local.is_untrusted:
-            # What this client may read depends on its token.
-            with suppress(MicroosError):
-                await self._kernel.log.barrier(timeout=TIMEOUT)
-        if self._access.own is identity:
-            self._is_valid.set()
+        self._recent_tokens.append(call_token)
+        self._is_valid.set()
         return identity
 
     def _on_renewal_failed(self, error: MicroosError) -> None:
@@ -127,11 +123,9 @@ class ServiceToken:
         credentials = AccountCredentials(
             settings.client_id, settings.client_secret, address="auth.client_secret"
         )
-        request = IssueRequest(credentials, settings.scopes or None, settings.token_ttl)
-        token = await self._issuer.request(request)
-        call_token = await self._issuer.bind_own(token.access_token)
-        if self._kernel.local.is_untrusted:
-            await self._log.catch_up()  # The member may just have created the signing key.
+        account = await self._secrets.authenticate(credentials)
+        token = await self._issuer.issue(account, settings.scopes or None)
+        call_token = await self._issuer.bind(token.access_token)
         return await self._issuer.verify(token.access_token), call_token
 
     def revalidate(self) -> None:
@@ -142,8 +136,6 @@ class ServiceToken:
 
         try:
             self._issuer.tokens.verify(own.token)
-        except UnconfirmedTokenError:
-            pass  # The driver asks a member, and then calls this method again.
         except UnauthorizedError as error:
             self._on_invalidated(error)
         else:
@@ -152,14 +144,9 @@ class ServiceToken:
 
     def _on_invalidated(self, error: UnauthorizedError) -> None:
         """Mark the token as invalid, and have `run` replace it."""
-        # In two cases, this process keeps the account's permissions during the renewal:
-        # - Only the signing key has been revoked. The account is fine, so its reads and watches
-        #   shouldn't be denied in the meantime.
-        # - This is an untrusted client, whose config would vanish if it became anonymous. Members
-        #   authorize its requests anyway.
-        is_key_revoked = isinstance(error, UnknownKeyError)
-        keeps_permissions = is_key_revoked or self._kernel.local.is_untrusted
-        if not keeps_permissions:
+        # If only the signing key has been revoked, the account is fine. This process then keeps its
+        # permissions, so that its reads and watches aren't denied during the renewal.
+        if not isinstance(error, UnknownKeyError):
             self._access.own = None
 
         # A trio event can't be cleared, so replace it. If it isn't set, tasks may be waiting on it,
@@ -199,11 +186,6 @@ class ServiceToken:
         with self._clock.timeout_at(min(deadline, self._clock.now() + REPLACEMENT_WAIT)):
             if self._is_current(rejected):
                 await self._log.catch_up()  # The token may have just been revoked.
-                # An untrusted client can only revalidate a token that it has asked a member about.
-                own = self._access.own
-                if own is not None:
-                    with suppress(MicroosError):
-                        await self._issuer.inspect(own.token)
                 self.revalidate()
             await self._is_valid.wait()
         if self._access.own is None or self._is_current(rejected):
@@ -211,8 +193,7 @@ class ServiceToken:
         return self._access.call_token
 
     def _is_current(self, token: str) -> bool:
-        own = self._access.own
-        return own is not None and token in (own.token, self._access.call_token)
+        return self._access.own is not None and token == self._access.call_token
 
 
 def _describe_failure(account: str, reason: str) -> str:

@@ -12,7 +12,6 @@ proves knowledge of that secret by using it to authenticate the account name.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from hashlib import sha256
 from hmac import compare_digest
@@ -38,11 +37,6 @@ takes as long as rejecting a wrong password.
 """
 
 GENERATED_PREFIX = "$sha256$"
-
-_OWN_HASH = re.compile(
-    rf"\$argon2id\$v=19\$m={MEMORY},t={ROUNDS},p=1\$[A-Za-z0-9+/]{{22}}\$[A-Za-z0-9+/]{{43}}"
-    r"|\$sha256\$[0-9a-f]{64}"
-)
 
 SCORE_MIN = 3
 """The lowest acceptable zxcvbn score, which corresponds to more than 100 million guesses."""
@@ -96,11 +90,6 @@ def hash_secret(secret: str, entropy: Callable[[int], bytes]) -> str:
 
     kdf = Argon2id(salt=entropy(16), length=32, iterations=ROUNDS, lanes=1, memory_cost=MEMORY)
     return kdf.derive_phc_encoded(secret.encode())
-
-
-def is_own_hash(hash: str) -> bool:
-    """Return whether a hash has the format and the cost of those that this module creates."""
-    return _OWN_HASH.fullmatch(hash) is not None
 
 
 def verify_secret(secret: str, hash: str) -> bool:

@@ -39,9 +39,7 @@ class AccessPolicy(Handle):
     def __init__(self, kernel: Kernel, driver: AuthDriver, accounts: Accounts) -> None:
         self._log = driver.log
         self._issuer = driver.issuer
-        self._driver = driver
         self._access = kernel.access
-        self._is_untrusted = kernel.local.is_untrusted
         self._accounts = accounts
 
     @any_thread
@@ -143,10 +141,10 @@ class AccessPolicy(Handle):
             RejectedError: If enforcement would lock everyone out, because no account has the
                 `microos:admin` scope or the cluster has no secret.
         """
-        self._driver.require_readable("policy.mode", ADMIN)
+        self._access.require_scope("policy.mode", ADMIN)
         if mode == "enforce":
             self._require_administrator()
-            is_own_change = not (self._is_untrusted or self._access.has_account or actor.get())
+            is_own_change = not (self._access.has_account or actor.get())
             if is_own_change:
                 # This process has no account, so it would otherwise lock itself out.
                 self._access.has_enabled_enforcement = True
@@ -154,9 +152,8 @@ class AccessPolicy(Handle):
 
     def _require_administrator(self) -> None:
         """Raise `RejectedError` unless some account could still change an enforced policy."""
-        if not self._is_untrusted:
-            # Raises if there is no cluster secret, because no account could then obtain a token.
-            self._issuer.keyring()
+        # Raises if there is no cluster secret, because no account could then obtain a token.
+        self._issuer.keyring()
         if not any(map(is_administrator, self._log.state_machine.accounts.values())):
             raise RejectedError(
                 "no account has the scope 'microos:admin', so this change would lock out all "

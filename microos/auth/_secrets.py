@@ -13,29 +13,43 @@ from hashlib import sha256
 from math import inf
 from typing import Any, TypeVar
 
+import msgspec
 import trio
 
-from microos._base.security.access import ADMIN, actor
+from microos._base.security.access import ADMIN
 from microos._base.security.web_request import RequestSender, current_sender
 from microos._base.telemetry.log_record import log_event
-from microos._base.types import registered_id
 from microos._kernel.kernel import Kernel
 from microos.auth import _passwords as passwords
-from microos.auth._guesses import VIA, GuessLimiter, MachineGuessLimiter
+from microos.auth._guesses import GuessLimiter
 from microos.auth._log import AuthLog
-from microos.auth._messages import AccountCredentials, StoredAccount, normalize_name
+from microos.auth._messages import StoredAccount, normalize_name
 from microos.errors import UnauthorizedError
 
 HASHES_MAX = 2
 """The maximum number of hashes computed concurrently. Each uses a CPU core and 46 MiB of memory."""
 
-ADDRESS_LENGTH = 100
-"""The number of characters that count in an address that an untrusted client reports."""
-
 PROXY_WARNING_INTERVAL = 60.0
 """Seconds between warnings about an untrusted proxy, because anyone can provoke them."""
 
 T = TypeVar("T")
+
+
+class AccountCredentials(msgspec.Struct, frozen=True):
+    """An unverified claim to be an account."""
+
+    name: str
+    secret: str | None
+    """The plaintext secret, or None if the caller says that it has verified the secret itself."""
+    address: str | None = None
+    """The end user's address, for the limits on guesses."""
+    is_user: bool | None = None
+    """The kind of account that is acceptable, or None for both."""
+    device: str = ""
+    """A secret that identifies the end user's browser, for the limits on guesses."""
+
+    def __repr__(self) -> str:
+        return f"<Credentials for {self.name!r}>"
 
 
 class SecretChecker:
@@ -48,7 +62,6 @@ class SecretChecker:
         self._hashes = trio.CapacityLimiter(HASHES_MAX)
         self._strength_checks = trio.CapacityLimiter(1)  # zxcvbn isn't thread-safe.
         self._guesses = GuessLimiter()
-        self._machine_guesses = MachineGuessLimiter()
         self._warned_at = -inf
 
     def client_address(self, address: str | None) -> str | None:
@@ -101,15 +114,14 @@ class SecretChecker:
     async def authenticate(self, credentials: AccountCredentials) -> StoredAccount:
         """Return the account if the secret is correct. See `Accounts.authenticate`."""
         name = normalize_name(credentials.name)
-        address, machine = _source_of(credentials)
         browser = _browser_of(credentials)
 
         # Failed attempts are limited per client, which is normally an address. A browser that has
         # logged in before is a client of its own, so others at its address can't lock it out.
         is_familiar_browser = browser is not None and self._guesses.is_familiar(name, browser)
-        client = browser if is_familiar_browser else address
+        client = browser if is_familiar_browser else credentials.address
 
-        account = await self._matching_account(name, credentials, client, machine)
+        account = await self._matching_account(name, credentials, client)
         if account is None:
             self._log_wrong_secret(name, client)
             raise UnauthorizedError("incorrect account name or secret", reason="invalid_client")
@@ -118,12 +130,12 @@ class SecretChecker:
         return account
 
     async def _matching_account(
-        self, name: str, credentials: AccountCredentials, client: str | None, machine: str
+        self, name: str, credentials: AccountCredentials, client: str | None
     ) -> StoredAccount | None:
         """Try the secret with `_attempt`, and return the account if it is correct."""
         secret = credentials.secret or ""
         account = self._find_account(name, credentials.is_user)
-        matches = await self._attempt(name, secret, account, client, machine)
+        matches = await self._attempt(name, secret, account, client)
         if not matches:
             await self._log.catch_up()  # The secret may just have been set on another node.
 
@@ -131,7 +143,7 @@ class SecretChecker:
         if latest is None or latest is account:
             return account if matches else None
         # The account was changed while we were hashing or catching up, so `matches` is outdated.
-        matches_latest = await self._attempt(name, secret, latest, client, machine)
+        matches_latest = await self._attempt(name, secret, latest, client)
         return latest if matches_latest else None
 
     def _find_account(self, name: str, is_user: bool | None) -> StoredAccount | None:
@@ -172,12 +184,7 @@ class SecretChecker:
         return (await self.authenticate(credentials)).name
 
     async def _attempt(
-        self,
-        name: str,
-        secret: str,
-        account: StoredAccount | None,
-        client: str | None,
-        machine: str,
+        self, name: str, secret: str, account: StoredAccount | None, client: str | None
     ) -> bool:
         """Return whether a secret is correct, and count a failure against the limits on guesses.
 
@@ -185,7 +192,6 @@ class SecretChecker:
 
         Args:
             client: The address or browser to charge for a failure, or None if it is unknown.
-            machine: The untrusted machine that the attempt came through, or an empty string.
 
         Raises:
             OverloadedError: If the client must wait before its next attempt.
@@ -198,22 +204,15 @@ class SecretChecker:
         if passwords.matches_generated(secret, stored_hash):
             return True
 
-        self._check_limits(name, client, machine)
+        self._guesses.check(name, client, self._clock.now())
         async with self._hashes:
             # Check again, because other guesses may have failed while we waited for our turn.
-            self._check_limits(name, client, machine)
+            self._guesses.check(name, client, self._clock.now())
             if await self._run_in_thread(passwords.verify_secret, secret, stored_hash):
                 self._guesses.record_success(name, client)
                 return True
             self._guesses.record_failure(name, client, self._clock.now())
-            if machine:
-                self._machine_guesses.record_failure(name, machine, self._clock.now())
             return False
-
-    def _check_limits(self, name: str, client: str | None, machine: str) -> None:
-        self._guesses.check(name, client, self._clock.now())
-        if machine and not self._guesses.is_familiar(name, client):
-            self._machine_guesses.check(name, machine, self._clock.now())
 
     async def _run_in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
         """Run a function in a worker thread."""
@@ -226,14 +225,3 @@ def _browser_of(credentials: AccountCredentials) -> str | None:
     if credentials.device == "":
         return None
     return f"browser {sha256(credentials.device.encode()).hexdigest()[:32]}"
-
-
-def _source_of(credentials: AccountCredentials) -> tuple[str | None, str]:
-    """Return the address to charge for a failure, and the untrusted machine behind it, if any."""
-    caller = actor.get()
-    if caller is None or not caller.client:
-        return credentials.address, ""
-    machine = registered_id(caller.client)
-    claimed = (credentials.address or "a client")[:ADDRESS_LENGTH]
-    # The suffix prevents a machine from using up the attempts of other addresses.
-    return f"{claimed}{VIA}{machine}", machine

@@ -15,10 +15,6 @@ Expiry is based on the timestamps in the Raft log, so all nodes agree on when an
 These timestamps don't advance while the cluster is down, which is safe for revocations. A code or a
 refresh token must not outlive its TTL, so its age is also checked against the wall clock.
 
-Untrusted clients receive the rules and the public keys, but never private keys, hashes, logins,
-codes or revocations. They learn only that something was invalidated, and then ask a member about
-each token that they use.
-
 Source: RFC 9700 (OAuth 2.0 Security Best Current Practice), §4.14 on refresh tokens.
 """
 
@@ -31,12 +27,11 @@ from typing import get_args
 import msgspec
 
 from microos._base import limits
-from microos._base.security.access import ADMIN, ADMIN_READ, LEEWAY, SIGN_UP, Authorizer, actor
+from microos._base.security.access import LEEWAY
 from microos._base.security.audit import AuditSnapshot, AuditTrail
 from microos._base.security.policy import EnforcementMode, Rule
 from microos._base.types import SessionId, pack_position
 from microos.auth._messages import (
-    HIDDEN_HASH,
     AddRule,
     AddSigningKey,
     AuthCommand,
@@ -59,9 +54,7 @@ from microos.auth._messages import (
     StoredAccount,
     StoredLogin,
     UpdateAccount,
-    normalize_name,
 )
-from microos.auth._passwords import is_own_hash
 from microos.errors import (
     ConflictError,
     LimitError,
@@ -105,21 +98,6 @@ They are recorded in a separate audit trail, so that a flood of logins can't evi
 records.
 """
 
-ADMIN_OPERATIONS = {
-    CreateAccount: "account.create",
-    UpdateAccount: "account.update",
-    DeleteAccount: "account.delete",
-    AddRule: "policy.add",
-    RemoveRule: "policy.remove",
-    SetPolicyMode: "policy.mode",
-}
-"""The commands that an untrusted client may submit, and their operations' names in the policy."""
-
-ACCOUNT_READ = "microos:account:read"
-
-PROJECTION_AUDIT_RECORDS = 100
-"""The records per trail in an untrusted client's projection, which is resent on each change."""
-
 
 class _AuthState(msgspec.Struct, frozen=True, array_like=True):
     revision: int = 0
@@ -134,7 +112,6 @@ class _AuthState(msgspec.Struct, frozen=True, array_like=True):
     audit: AuditSnapshot | None = None
     login_audit: AuditSnapshot | None = None
     rejections: dict[str, AuditSnapshot] = {}
-    invalidated: int = 0
 
 
 class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
@@ -153,11 +130,9 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         return {id: key for id, key in self.keys.items() if self.is_trusted(key)}
 
     def load(self, state: _AuthState) -> None:
-        """Replace the whole state with a snapshot or a projection. This defines the attributes."""
+        """Replace the whole state with a snapshot. This defines the attributes."""
         self.revision = state.revision
         """The Raft log position of the last command."""
-        self.last_invalidation = state.invalidated
-        """The position of the last command that changed the accounts, keys or revocations."""
 
         self.mode = state.mode
         self.accounts = {account.name: account for account in state.accounts}
@@ -248,8 +223,6 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
                 f"account {account.name!r} is at version {current.version}, but the "
                 f"update expected version {account.version}; reload the account and retry"
             )
-        if account.secret == HIDDEN_HASH:  # An untrusted client doesn't know the hash.
-            account = msgspec.structs.replace(account, secret=current.secret)
         version = current.version + 1
         self._put(account, version=version, ends_tokens=command.ends_tokens)
         self._log(command, "change account", account.name, _describe_changes(current, account))
@@ -259,7 +232,6 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         name = self._account(command.name).name
         self._end_logins_of(name)
         del self.accounts[name]
-        self.last_invalidation = self.revision
         self._log(command, "delete account", name)
         return AuthCommandApplied()
 
@@ -270,7 +242,6 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         self.accounts[account.name] = msgspec.structs.replace(
             account, version=version, valid_from=valid_from
         )
-        self.last_invalidation = self.revision
 
     def _account(self, name: str) -> StoredAccount:
         account = self.accounts.get(name)
@@ -294,7 +265,7 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
             return AuthCommandApplied()  # The key has already been added.
 
         # Nobody accepts the tokens of these keys any more, so remove them to make room.
-        for id in command.untrusted:
+        for id in command.obsolete:
             self.keys.pop(id, None)
         if len(self.keys) >= limits.SIGNING_KEYS_MAX:
             raise LimitError(
@@ -303,11 +274,10 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
                 reason="count",
             )
 
-        # The current key may have been among the untrusted ones.
+        # The current key may have been among the obsolete ones.
         if current_id is not None and current_id in self.keys:
             self.keys[current_id] = _retired(self.keys[current_id], now, command.audit_context.time)
         self.keys[command.key.id] = msgspec.structs.replace(command.key, replaced=0, expires=0)
-        self.last_invalidation = self.revision
         details = "all earlier keys invalidated" if command.invalidates else ""
         self._log(command, "replace signing key", command.key.id, details)
         return AuthCommandApplied()
@@ -493,7 +463,6 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         """
         self.logins.pop(id, None)
         self.revoked.pop(id, None)  # Keep the revocations ordered by expiry.
-        self.last_invalidation = self.revision
         if len(self.revoked) < limits.REVOKED_MAX:
             self.revoked[id] = now + REVOCATION_RETENTION * SECOND
         elif name in self.accounts:
@@ -547,79 +516,6 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         )
         return AuthCommandApplied()
 
-    # Untrusted clients.
-
-    def authorize(self, command: AuthCommand, access: Authorizer) -> None:
-        operation = ADMIN_OPERATIONS.get(type(command))
-        if operation is None:
-            return super().authorize(command, access)
-        if isinstance(command, CreateAccount):
-            self.authorize_creation(command.account, access)
-            _require_well_formed(command.account)
-        else:
-            access.require_scope(operation, ADMIN)
-        client = actor.get()
-        assert client is not None
-        if command.audit_context.by not in (access.actor(), client.source):
-            access.reject(operation, "its audit record names another author")
-        return None
-
-    def authorize_creation(self, account: StoredAccount, access: Authorizer) -> None:
-        """Raise `UnauthorizedError` unless the current actor may create an account.
-
-        Whoever creates an account knows its secret, and so gains whatever the account has. Short of
-        `microos:admin`, it can therefore only pass on its own application scopes. It can't set
-        metadata either, because handlers trust those claims just as they trust scopes.
-        """
-        has_platform_scope = any(scope.lower().startswith("microos:") for scope in account.scopes)
-        has_extras = account.redirects or account.login_scopes or account.metadata
-        if not account.is_user or has_platform_scope or has_extras:
-            access.require_scope("account.create", ADMIN)
-            return
-        for scope in (SIGN_UP, *account.scopes):
-            access.require_scope("account.create", scope)
-        is_nearly_full = len(self.accounts) >= limits.SIGN_UP_ACCOUNTS_MAX
-        if is_nearly_full and not access.has_scope("account.create", ADMIN):
-            raise LimitError(
-                f"the cluster has {len(self.accounts)} accounts, and the remaining ones are "
-                "reserved for administrators to create; delete unused accounts",
-                reason="count",
-            )
-
-    def projection(self, access: Authorizer) -> _AuthState:
-        """Return what the current actor may see, which never includes hashes or private keys."""
-        state = _AuthState(
-            # The actual revision changes with every login, which would change the projection too.
-            revision=self.last_invalidation,
-            invalidated=self.last_invalidation,
-            mode=self.mode,
-            accounts=tuple(map(_without_hash, self._visible_accounts(access))),
-            keys=tuple(map(_public_half, self.trusted_keys().values())),
-            rules=tuple(self.rules.values()),
-        )
-
-        if not access.has_scope("audit", ADMIN_READ):
-            return state
-        return msgspec.structs.replace(
-            state,
-            audit=self.audit.tail(PROJECTION_AUDIT_RECORDS),
-            login_audit=self.login_audit.tail(PROJECTION_AUDIT_RECORDS),
-            rejections={
-                action: trail.tail(PROJECTION_AUDIT_RECORDS)
-                for action, trail in self.rejections.items()
-            },
-        )
-
-    def _visible_accounts(self, access: Authorizer) -> list[StoredAccount]:
-        if access.has_scope("account.list", ACCOUNT_READ):
-            return list(self.accounts.values())
-        # Its own account tells the client when to renew its token for a new scope.
-        client = actor.get()
-        if client is None or client.identity is None:
-            return []
-        account = self.accounts.get(client.identity.name)
-        return [] if account is None else [account]
-
     # Snapshots and invariants.
 
     def dump(self) -> _AuthState:
@@ -636,7 +532,6 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
             audit=self.audit.snapshot(),
             login_audit=self.login_audit.snapshot(),
             rejections={action: trail.snapshot() for action, trail in self.rejections.items()},
-            invalidated=self.last_invalidation,
         )
 
     def check(self) -> None:
@@ -653,15 +548,6 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         assert not self.logins.keys() & self.revoked.keys()
 
 
-def _require_well_formed(account: StoredAccount) -> None:
-    """Reject an account that an untrusted client has built without the library's checks."""
-    if account.name != normalize_name(account.name):
-        raise RejectedError(f"invalid account name {account.name!r}")
-    # A hash sets its own cost, so a made-up one could exhaust the member that verifies a login.
-    if account.secret and not is_own_hash(account.secret):
-        raise RejectedError(f"the secret of the account {account.name!r} has an unsupported hash")
-
-
 def _retired(key: SigningKey, log_time: int, unix_time_ms: int) -> SigningKey:
     """Return a key marked as replaced. It stays valid until the last of its tokens has expired."""
     return msgspec.structs.replace(
@@ -669,15 +555,6 @@ def _retired(key: SigningKey, log_time: int, unix_time_ms: int) -> SigningKey:
         replaced=max(1, log_time),  # 0 would mark the key as current.
         expires=unix_time_ms + REVOCATION_RETENTION * 1000,
     )
-
-
-def _public_half(key: SigningKey) -> SigningKey:
-    return msgspec.structs.replace(key, encrypted_key=b"")
-
-
-def _without_hash(account: StoredAccount) -> StoredAccount:
-    """Hide an account's hash, but not whether it has one."""
-    return msgspec.structs.replace(account, secret=HIDDEN_HASH if account.secret else "")
 
 
 def _check_order(ends: Iterable[int]) -> None:

@@ -35,9 +35,9 @@ import msgspec
 from microos._base import limits
 from microos._base.codec import DECODE_ERRORS
 from microos._base.extras import missing_extra
-from microos._base.security.access import EXTERNAL_PREFIX, LEEWAY, Identity
+from microos._base.security.access import LEEWAY, Identity
 from microos._base.security.keyring import Keyring
-from microos.auth._messages import SigningKey, StoredAccount, TokenProblem, TokenStatus
+from microos.auth._messages import SigningKey, StoredAccount, TokenProblem
 from microos.auth._state_machine import ACCESS_TOKEN_TTL_MAX, AuthStateMachine
 from microos.errors import LimitError, UnauthorizedError
 
@@ -84,24 +84,12 @@ class _SignedToken(msgspec.Struct, frozen=True):
     claims: _TokenClaims
 
 
-class _MemberResponse(msgspec.Struct, frozen=True):
-    """What a member has told an untrusted client about a token."""
-
-    status: TokenStatus
-    last_invalidation: int
-    """The client's `AuthStateMachine.last_invalidation` when it asked. A new one outdates this."""
-
-
 class UnknownKeyError(UnauthorizedError):
     """The token's signing key is unknown to this node, because it is too new or has expired."""
 
 
 class NewerTokenError(UnauthorizedError):
     """The token is authentic, but was issued after an account change that this node lacks."""
-
-
-class UnconfirmedTokenError(Exception):
-    """An untrusted client must ask a member whether an authentic token has been revoked."""
 
 
 def jose() -> Any:
@@ -207,7 +195,6 @@ class TokenCodec:
         issuer_name: A function that returns this cluster's issuer name.
         services: This process's services, which are the audiences that it accepts.
         wall: A function that returns the current Unix time.
-        has_accounts: False on an untrusted client, which relies on `confirm` instead.
     """
 
     def __init__(
@@ -216,14 +203,11 @@ class TokenCodec:
         issuer_name: Callable[[], str],
         services: Collection[str],
         wall: Callable[[], float],
-        *,
-        has_accounts: bool = True,
     ) -> None:
         self._state_machine = state_machine
         self._issuer_name = issuer_name
         self._services = services
         self._wall = wall
-        self._has_accounts = has_accounts
 
         self._signed: dict[str, _SignedToken] = {}
         """The tokens whose signature has been verified, oldest first."""
@@ -231,8 +215,6 @@ class TokenCodec:
         """The identities of the verified tokens that are currently valid."""
         self._public_keys: dict[str, Any] = {}
         """The public keys that have been imported to verify signatures, keyed by key ID."""
-        self._confirmed: dict[str, _MemberResponse] = {}
-        """On an untrusted client, the latest response about each token."""
 
         self._private_key_id = ""
         self._private_key: Any = None
@@ -244,19 +226,9 @@ class TokenCodec:
         Signatures need to be verified again only if a signing key has been removed.
         """
         self._identities.clear()
-        if not self._public_keys.keys() <= self._state_machine.trusted_keys().keys():
+        if not self._public_keys.keys() <= self._state_machine.keys.keys():
             self._public_keys.clear()
             self._signed.clear()
-            self._confirmed.clear()
-
-    def forget_confirmations(self) -> None:
-        """Discard the members' responses, because a new history counts invalidations anew."""
-        self._confirmed.clear()
-
-    def confirm(self, token: str, last_invalidation: int, status: TokenStatus) -> None:
-        """Remember a member's response about a token, until the next invalidation."""
-        if token in self._signed:
-            self._confirmed[token] = _MemberResponse(status, last_invalidation)
 
     def sign(
         self,
@@ -316,31 +288,14 @@ class TokenCodec:
         """Return a copy of a verified token that only the node `holder` can use.
 
         Args:
-            is_service: Whether the token is that of the holder's own service account.
+            is_service: Whether the token belongs to a service's account, rather than a user's.
         """
-        is_from_provider = identity.name.startswith(EXTERNAL_PREFIX)
-        if is_from_provider:
-            claims = self._translate_claims(identity)
-        else:
-            claims = claims_of(identity.token)
-
+        claims = claims_of(identity.token)
         claims["exp"] = int(identity.expires)
         # The new audience makes verifiers that don't understand `cnf` reject the copy.
         claims["aud"] = BOUND_AUDIENCE
         claims["cnf"] = _Confirmation(node=holder, service=is_service)
         return self._sign(claims, key, keyring)
-
-    def _translate_claims(self, identity: Identity) -> dict[str, Any]:
-        """Return the claims of an external provider's token in our own format."""
-        return {
-            "iss": self._issuer_name(),
-            "sub": identity.name,
-            "client_id": identity.client,
-            "scope": " ".join(sorted(identity.scopes)),
-            "iat": int(self._wall()),
-            "jti": digest(identity.token)[:12].hex(),
-            "meta": identity.metadata,
-        }
 
     def _sign(self, claims: dict[str, Any], key: SigningKey, keyring: Keyring) -> str:
         if self._private_key_id != key.id:
@@ -370,7 +325,6 @@ class TokenCodec:
 
         Raises:
             UnknownKeyError, NewerTokenError: If this node may need to catch up with the Raft log.
-            UnconfirmedTokenError: If a member must confirm the token first.
             UnauthorizedError: If the token is invalid; the message says why.
             ImportError: If the `auth` extra is not installed.
         """
@@ -403,10 +357,7 @@ class TokenCodec:
         _check_validity_period(claims, key_expiry, self._wall())
 
         # Looking up the scopes that the account holds also raises if the token has been revoked.
-        if self._has_accounts:
-            held = self._held_scopes(claims)
-        else:
-            held = self._confirmed_scopes(token)
+        held = self._held_scopes(claims)
 
         return Identity(
             claims.sub,
@@ -424,7 +375,7 @@ class TokenCodec:
         )
 
     def _remember_signature(self, token: str, signed: _SignedToken) -> None:
-        # The other caches only hold tokens that are in `_signed`, so this bounds them too.
+        # `_identities` only holds tokens that are in `_signed`, so this bounds it too.
         while self._signed:
             oldest = next(iter(self._signed))
             has_expired = self._signed[oldest].claims.exp + LEEWAY < self._wall()
@@ -432,7 +383,6 @@ class TokenCodec:
                 break
             del self._signed[oldest]
             self._identities.pop(oldest, None)
-            self._confirmed.pop(oldest, None)
         self._signed[token] = signed
 
     def _verify_signature(self, token: str) -> _SignedToken:
@@ -466,12 +416,11 @@ class TokenCodec:
         """Return the key to verify a token with, as a joserfc object."""
         key = self._signing_key(key_id, token)
         if key.id not in self._public_keys:
-            # Checking once is enough, because `changed` discards keys that lose their trust.
+            # Checking once is enough, because a node's secrets don't change while it runs.
             if not self._state_machine.is_trusted(key):
                 raise invalid_token(
                     "revoked",
-                    "its signing key was revoked along with a machine or a cluster secret; "
-                    "request a new token",
+                    "its signing key was revoked along with a cluster secret; request a new token",
                     UnknownKeyError,
                 )
             self._public_keys[key.id] = jose().jwk.ECKey.import_key(_jwk(key.public))
@@ -496,20 +445,8 @@ class TokenCodec:
             return _foreign_token(origin, kind)
         return invalid_token("forged", reason, kind)
 
-    def _confirmed_scopes(self, token: str) -> frozenset[str]:
-        """Like `_held_scopes`, but according to a member."""
-        response = self._confirmed.get(token)
-        if response is None or response.last_invalidation != self._state_machine.last_invalidation:
-            raise UnconfirmedTokenError
-        status = response.status
-        if status.revocation:
-            raise UnauthorizedError(status.revocation, reason="unauthenticated", problem="revoked")
-        return frozenset(status.held)
-
     def _held_scopes(self, claims: _TokenClaims) -> frozenset[str]:
         """Return all scopes of a token's account, or raise an error if the token was revoked."""
-        if claims.sub.startswith(EXTERNAL_PREFIX):  # A bound copy of the provider's token.
-            return frozenset(claims.scope.split())
         state_machine = self._state_machine
         # If the token is newer than our replica, our copy of its account may be out of date.
         kind = NewerTokenError if claims.rev > state_machine.revision else UnauthorizedError

@@ -26,11 +26,6 @@ def document_resource(namespace: str, name: str) -> str:
     return name if namespace == DEFAULT else f"{namespace}:{name}"
 
 
-def is_built_in(namespace: str, name: str) -> bool:
-    """Return whether a document is one that every node may read."""
-    return (namespace, name.partition("@")[0]) in _BUILT_IN
-
-
 def require_write(access: Authorizer, namespace: str, name: str) -> None:
     """Raise `UnauthorizedError` unless the current actor may change a document."""
     resource = document_resource(namespace, name)

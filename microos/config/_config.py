@@ -42,15 +42,11 @@ from microos.config._secrets import (
     SecretsMode,
 )
 from microos.config._value import ConfigErrorDetail, ConfigValue, DeclaredValues
-from microos.errors import UnavailableError
 
 T = TypeVar("T")
 
 CHECK_TIMEOUT = 1.0
 """Seconds that `Config.check` waits for each node by default."""
-
-RENEWAL_POLL_INTERVAL = 0.05
-"""Seconds between attempts at a linearizable read while an untrusted client renews its token."""
 
 
 class ConfigItem(msgspec.Struct, frozen=True):
@@ -208,19 +204,7 @@ class Config(Handle):
             NoQuorumError: If a quorum of voters didn't respond in time.
         """
         require_seconds("timeout", timeout)
-        deadline = self._clock.now() + timeout
         await self._kernel.log.barrier(timeout=timeout)
-
-        # An untrusted client whose token has expired keeps its old documents, which may be stale.
-        while self._state_machine.is_withheld:
-            await self._clock.sleep_until(min(deadline, self._clock.now() + RENEWAL_POLL_INTERVAL))
-            if self._clock.now() >= deadline:
-                raise UnavailableError(
-                    f"cannot read config {path!r} because this client has not been able to renew "
-                    "its access token; check the log for `auth.no_token`"
-                )
-            # This fetches the documents if the token has been renewed in the meantime.
-            await self._kernel.log.barrier(timeout=deadline - self._clock.now())
         return self.read(path, namespace=namespace, secrets=secrets)
 
     def paths(self, *, namespace: str | None = None) -> tuple[str, ...]:
@@ -287,7 +271,7 @@ class Config(Handle):
         """Validate a proposed document against every running process, without changing anything.
 
         Each process checks the document against the types that it has declared with `value`. This
-        requires read access to the document, and untrusted clients without it are not asked.
+        requires read access to the document.
 
         Args:
             name: The name of a whole document.
@@ -477,8 +461,7 @@ class Config(Handle):
     ) -> tuple[AuditRecord, ...]:
         """Return the audit records of the documents that this process may read, newest first.
 
-        Every node retains the latest 10,000 records, and an untrusted client the latest 1,000 that
-        it may read. By default, the records are not filtered.
+        Every node retains the latest 10,000 records. By default, the records are not filtered.
 
         Args:
             name: Only include changes to this document.

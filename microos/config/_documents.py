@@ -1,28 +1,25 @@
 """The cluster's layer of the configuration: reading and changing its replicated documents.
 
 Every change passes through `ClusterDocuments.write`, which checks authorization and prevents
-secrets from being replaced by plaintext. `_state_machine.py` applies the change on every node. For
-an untrusted client, a member repeats these checks and encrypts the secrets.
+secrets from being replaced by plaintext. `_state_machine.py` applies the change on every node.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 import msgspec
 
 from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
-from microos._base.codec import Decoder, encode_in_order
-from microos._base.hlc import HybridClock, to_unix_time
+from microos._base.codec import encode_in_order
+from microos._base.hlc import HybridClock
 from microos._base.security.access import OWNER_NAME, actor
 from microos._base.types import Version
 from microos._base.values import UNTYPED
 from microos._base.values.tags import MARKER
-from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos._kernel.kernel import Kernel
 from microos._kernel.shutdown.handover import HandoverBacklog
 from microos.config._access import document_resource, require_write
@@ -34,15 +31,12 @@ from microos.config._paths import (
     BUILT_IN,
     DEFAULT,
     Namespaces,
-    document_name,
     parse_path,
     reject_namespace_prefix,
 )
 from microos.config._secrets import (
-    SecretReader,
     SecretsMode,
     contains_mask,
-    decrypt_secrets,
     encrypt_secret,
     is_encrypted,
     may_contain_secrets,
@@ -51,22 +45,11 @@ from microos.config._secrets import (
     resolve,
     secret_reader,
 )
-from microos.config._state_machine import ConfigStateMachine, decode_plain
+from microos.config._state_machine import ConfigStateMachine
 from microos.errors import ConflictError, RejectedError
 
 TIMEOUT = 5.0
 """The default number of seconds to wait for a change to be committed."""
-
-CLOCK_SKEW_MAX = 300.0
-"""Seconds by which the time of an untrusted client's change may differ from a member's clock."""
-
-
-class _EncryptRequest(msgspec.Struct, frozen=True, array_like=True):
-    """An untrusted client's request to encrypt a secret that it is about to store."""
-
-    namespace: str
-    path: str
-    data: bytes
 
 
 class ClusterDocuments:
@@ -84,9 +67,6 @@ class ClusterDocuments:
         self._clock = kernel.runtime.clock
         self._hlc = HybridClock()
         self.state_machine = ConfigStateMachine()
-        self.state_machine.check_client_write = self._check_client_write
-        self.state_machine.decrypt_secrets = partial(decrypt_secrets, kernel.keyring)
-        self._encryption = self._create_encryption()
         kernel.state_machines.register(self.state_machine, on_event)
         kernel.reencryption.register(self._reencrypt)
         kernel.shutdown.add_handover("config", self._unclaimed)
@@ -123,18 +103,9 @@ class ClusterDocuments:
         return UNTYPED.convert(plain, "document")
 
     def plain_at(
-        self,
-        path: str,
-        namespaces: Namespaces,
-        documents: list[bytes],
-        secrets: SecretsMode,
-        proposed: Mapping[bytes, bytes] = {},
+        self, path: str, namespaces: Namespaces, documents: list[bytes], secrets: SecretsMode
     ) -> Any:
-        """Like `value_at`, but return the stored representation, with its type tags.
-
-        Args:
-            proposed: On an untrusted client, the plaintexts of secrets that aren't stored yet.
-        """
+        """Like `value_at`, but return the stored representation, with its type tags."""
         if not documents:
             return None
 
@@ -146,23 +117,12 @@ class ClusterDocuments:
 
         if has_secrets:
             # `resolve` follows the path too, and decrypts or masks the secrets that it finds.
-            return resolve(value, path, self._secret_reader(secrets, namespaces, proposed))
+            return resolve(value, path, secret_reader(secrets, self._kernel.keyring, namespaces))
 
         # The path's first segment names the document.
         for field in path.split(".")[1:]:
             value = value.get(field) if isinstance(value, dict) else None
         return value
-
-    def _secret_reader(
-        self, secrets: SecretsMode, namespaces: Namespaces, proposed: Mapping[bytes, bytes]
-    ) -> SecretReader:
-        keyring = self._kernel.keyring
-        if not self._kernel.local.is_untrusted:
-            return secret_reader(secrets, keyring, namespaces)
-        # An untrusted client has no keys, so it looks up the plaintexts that members have sent it.
-        stored = self.state_machine.plaintexts
-        plaintexts = {**stored, **proposed} if proposed else stored
-        return secret_reader(secrets, keyring, namespaces, plaintexts)
 
     async def write(
         self,
@@ -191,16 +151,12 @@ class ClusterDocuments:
     ) -> int:
         """Like `write`, for a change that has already been authorized."""
         require_seconds("timeout", timeout)
-        deadline = self._clock.now() + timeout
-        command = await self.build_command(
-            path, data, namespace, if_version, reason, secret, deadline
-        )
-        timeout = max(0.0, deadline - self._clock.now())
+        command = self.build_command(path, data, namespace, if_version, reason, secret)
         with self._kernel.telemetry.recorder.span("config", f"change {command.name}"):
             written = await self._kernel.log.execute(ConfigStateMachine, command, timeout=timeout)
         return written.version
 
-    async def build_command(
+    def build_command(
         self,
         path: str,
         data: bytes | None,
@@ -208,14 +164,12 @@ class ClusterDocuments:
         if_version: int | None,
         reason: str,
         secret: bool,
-        deadline: float,
     ) -> ConfigCommand:
         """Validate a write, and return its command for the Raft log.
 
         Args:
             data: The encoded value, or None to delete the value at `path`.
             secret: Whether to encrypt the value.
-            deadline: When an untrusted client stops waiting for a member to encrypt it.
         """
         name, *fields = parse_path(path)
         # A document that exists can be deleted, whatever its name.
@@ -224,7 +178,7 @@ class ClusterDocuments:
         if data is not None:
             self.require_secrets_intact(path, data, namespace, is_secret=secret)
             if secret:
-                data = await self._encrypt(path, namespace, data, deadline)
+                data = self._encrypt(path, namespace, data)
 
         if not isinstance(if_version, int | None):
             raise TypeError(f"if_version must be an int as returned by `set`, got {if_version!r}")
@@ -331,16 +285,7 @@ class ClusterDocuments:
         if not preserves_secrets(stored_at(path), msgspec.msgpack.decode(data)):
             raise _overwrites_secret(path)
 
-    async def _encrypt(self, path: str, namespace: str, data: bytes, deadline: float) -> bytes:
-        """Encrypt a value. An untrusted client has no keys, so it asks a member to do that."""
-        if not self._kernel.local.is_untrusted:
-            return self._encrypt_here(path, namespace, data)
-        # Validate the value first, because a member's rejection would be retried on other members
-        # until the deadline.
-        decode_plain(data)
-        return await self._encryption.query(_EncryptRequest(namespace, path, data), deadline)
-
-    def _encrypt_here(self, path: str, namespace: str, data: bytes) -> bytes:
+    def _encrypt(self, path: str, namespace: str, data: bytes) -> bytes:
         keyring = self._kernel.keyring
         if keyring is None:
             raise RejectedError(
@@ -349,66 +294,11 @@ class ClusterDocuments:
             )
         return encrypt_secret(data, keyring, self._kernel.runtime.entropy(12), namespace, path)
 
-    def _create_encryption(self) -> MemberQuery[_EncryptRequest, bytes]:
-        """Create the endpoint at which members encrypt the secrets of untrusted clients."""
-
-        def authorize(request: _EncryptRequest) -> None:
-            self.require_write(request.namespace, parse_path(request.path)[0])
-            decode_plain(request.data)  # Readers rely on a secret being well-formed.
-
-        async def encrypt(request: _EncryptRequest) -> bytes:
-            return self._encrypt_here(request.path, request.namespace, request.data)
-
-        return MemberQuery(
-            self._kernel,
-            "microos.config.encrypt",
-            Decoder[_EncryptRequest](_EncryptRequest),
-            Decoder[bytes](bytes),
-            encrypt,
-            authorize=authorize,
-        )
-
-    def _check_client_write(self, command: ConfigCommand) -> None:
-        """Reject an untrusted client's change if it would mislead the audit trail or readers."""
-        if command.name != document_name(command.name):
-            raise RejectedError(f"invalid document name {command.name!r}: dots are not allowed")
-        self._check_author_and_time(command)
-
-        if isinstance(command, PutDocument):
-            path = command.name
-            data = command.document
-        elif isinstance(command, PatchDocument):
-            path = ".".join((command.name, *command.path))
-            data = command.value
-        else:
-            return  # A delete stores no value.
-        reject_namespace_prefix(path)
-        decode_plain(data)  # This raises if the value is malformed.
-        # The client makes this check too, but with write-only access, it can't see the secrets that
-        # it would overwrite.
-        self.require_secrets_intact(path, data, command.namespace, is_secret=False)
-
-    def _check_author_and_time(self, command: ConfigCommand) -> None:
-        """Reject an untrusted client's change if its audit record would be false."""
-        access = self._access
-        resource = f"config.write/{command.name}"
-
-        # The author is `NODE` or `ACCOUNT@NODE`, and both parts must be the client's own.
-        node_name = command.author.rpartition("@")[2]
-        access.require_own_name(resource, node_name)
-        if command.author not in (node_name, _author(node_name)):
-            access.reject(resource, f"it is attributed to another account, {command.author!r}")
-
-        # The command's timestamp becomes the time of its audit record.
-        skew = abs(to_unix_time(command.hlc) - self._clock.wall())
-        if skew > CLOCK_SKEW_MAX:
-            access.reject(resource, f"the client's clock is off by {skew:.0f} s; synchronize it")
-
     async def _reencrypt(self) -> None:
         """Re-encrypt the secrets that were encrypted with an earlier cluster secret."""
         keyring = self._kernel.keyring
         entropy = self._kernel.runtime.entropy
-        assert keyring is not None  # Re-encryption runs only on nodes that have the keys.
+        assert keyring is not None  # Re-encryption runs only in a cluster with a secret.
 
         for item in self.state_machine.documents():
             if not may_contain_secrets(item.document):

@@ -7,7 +7,6 @@ from typing import Any
 
 from microos._base.security.audit import AuditRecord
 from microos._base.values import UNTYPED
-from microos._kernel.kernel import Kernel
 from microos.config._messages import ConfigCommand
 from microos.config._paths import parse_path
 from microos.config._resolver import ConfigResolver
@@ -21,8 +20,7 @@ class StoredValue(bytes):
 class ConfigEdits:
     """Reads documents as they are stored, and tries out changes without writing them."""
 
-    def __init__(self, kernel: Kernel, resolver: ConfigResolver, values: DeclaredValues) -> None:
-        self._clock = kernel.runtime.clock
+    def __init__(self, resolver: ConfigResolver, values: DeclaredValues) -> None:
         self._cluster = resolver.cluster
         self._state_machine = resolver.cluster.state_machine
         self._values = values
@@ -65,9 +63,8 @@ class ConfigEdits:
         """
         data = encode_value(path, value)
         self._cluster.require_write(namespace, parse_path(path)[0])
-        deadline = self._clock.now() + timeout
-        command = await self._cluster.build_command(
-            path, data, namespace, if_version, reason="", secret=secret, deadline=deadline
+        command = self._cluster.build_command(
+            path, data, namespace, if_version, reason="", secret=secret
         )
         return await self._check(path, command, timeout)
 
@@ -76,9 +73,8 @@ class ConfigEdits:
     ) -> tuple[tuple[ConfigErrorDetail, ...], tuple[str, ...]]:
         """Like `check_write`, but for `Config.delete`."""
         self._cluster.require_write(namespace, parse_path(path)[0])
-        deadline = self._clock.now() + timeout
-        command = await self._cluster.build_command(
-            path, None, namespace, if_version, reason="", secret=False, deadline=deadline
+        command = self._cluster.build_command(
+            path, None, namespace, if_version, reason="", secret=False
         )
         current = self._state_machine.get(namespace, command.name)
         if current is None or self._state_machine.preview(command) == current.document:

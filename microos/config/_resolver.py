@@ -29,7 +29,7 @@ from microos.config._layers import (
     encode_documents,
     nest_by_path,
 )
-from microos.config._messages import DocumentChanged, StoredDocument
+from microos.config._messages import DocumentChanged
 from microos.config._paths import (
     DEFAULT,
     Namespaces,
@@ -74,8 +74,6 @@ class ConfigResolver:
         self._state_machine = self.cluster.state_machine
 
         self._watches = WatchRegistry()
-        self._in_projection: dict[StoredDocument, None] = {}
-        """On an untrusted client, the documents in the previous projection, as an ordered set."""
         # A change of policy may end a watcher's permission to read its document.
         self._access.on_change(self._watches.check)
         kernel.telemetry.add_queues(self._queues)
@@ -326,13 +324,6 @@ class ConfigResolver:
         match event:
             case DocumentChanged():
                 self._notify_document(event.namespace, event.name)
-            case StateMachineRestored() if self._kernel.local.is_untrusted:
-                # An untrusted client restores a projection whenever any document in it changes.
-                before = self._in_projection
-                self._in_projection = dict.fromkeys(self._state_machine.documents())
-                for item in before | self._in_projection:
-                    if item not in before or item not in self._in_projection:
-                        self._notify_document(*item.key)
             case StateMachineRestored():
                 for key in self._watches:
                     self._watches.notify(key)

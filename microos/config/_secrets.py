@@ -2,9 +2,8 @@
 
     {"password": {"microos.sealed": key ID + nonce + ciphertext}}
 
-A secret is decrypted only in the process that reads it, or, for an untrusted client, by the member
-that sends it the document. The Raft log, snapshots, history, audit trail and CLI output contain
-either the ciphertext or the placeholder `(secret)`.
+A secret is decrypted only in the process that reads it. The Raft log, snapshots, history, audit
+trail and CLI output contain either the ciphertext or the placeholder `(secret)`.
 
 Each ciphertext is bound to its namespace, document and field, so copying it to a path that other
 accounts may read doesn't reveal it. As in the policy, `db@billing` counts as the document `db`.
@@ -12,8 +11,7 @@ accounts may read doesn't reveal it. As in the policy, `db@billing` counts as th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Literal
 
@@ -49,12 +47,6 @@ def _context(namespace: str, location: Sequence[str]) -> tuple[str, ...]:
     return ("config secret", namespace, name.partition("@")[0], *fields)
 
 
-def _encoded_plaintext(secret: Any, keyring: Keyring, context: Sequence[str]) -> bytes:
-    # The history and the documents that await re-encryption still use exposed keys. Forging such a
-    # ciphertext gains nothing, because anyone who may store it may also store any other value.
-    return keyring.decrypt_value(secret[FIELD], context, allow_exposed=True)
-
-
 def reencrypt_secrets(
     document: Any, keyring: Keyring, entropy: Callable[[int], bytes], namespace: str, name: str
 ) -> Any:
@@ -65,7 +57,7 @@ def reencrypt_secrets(
             return secret
         context = _context(namespace, location)
         try:
-            data = _encoded_plaintext(secret, keyring, context)
+            data = keyring.decrypt_value(secret[FIELD], context)
         except DecryptionError:
             return secret  # The key was retired too early, or the ciphertext has been moved.
         return {FIELD: keyring.encrypt_value(data, entropy(12), context)}
@@ -73,50 +65,15 @@ def reencrypt_secrets(
     return map_secrets(document, [name], reencrypt)
 
 
-def decrypt_secrets(
-    keyring: Keyring | None, namespace: str, name: str, document: bytes
-) -> dict[bytes, bytes]:
-    """Return the plaintext of each secret in a document that can be decrypted, by ciphertext."""
-    plaintexts: dict[bytes, bytes] = {}
-    if keyring is not None and may_contain_secrets(document):
-
-        def collect(secret: Any, location: Sequence[str]) -> None:
-            with suppress(DecryptionError):  # The client reports the error if it reads the secret.
-                context = _context(namespace, location)
-                plaintexts[secret[FIELD]] = _encoded_plaintext(secret, keyring, context)
-
-        map_secrets(msgspec.msgpack.decode(document), [name], collect)
-    return plaintexts
-
-
 def secret_reader(
-    secrets: SecretsMode,
-    keyring: Keyring | None,
-    namespaces: Sequence[str],
-    plaintexts: Mapping[bytes, bytes] | None = None,
+    secrets: SecretsMode, keyring: Keyring | None, namespaces: Sequence[str]
 ) -> SecretReader:
-    """Return the function that `resolve` applies to each secret from one of `namespaces`.
-
-    Args:
-        plaintexts: On an untrusted client, the result of `decrypt_secrets` on a member.
-    """
+    """Return the function that `resolve` applies to each secret from one of `namespaces`."""
     if secrets == "masked":
         return lambda secret, location: MASK
     if secrets == "encrypted":
         return lambda secret, location: secret
-    if plaintexts is not None:
-        return partial(_look_up_secret, plaintexts)
     return partial(_decrypt_secret, keyring, namespaces)
-
-
-def _look_up_secret(plaintexts: Mapping[bytes, bytes], secret: Any, location: Sequence[str]) -> Any:
-    if secret[FIELD] not in plaintexts:
-        path = ".".join(location)
-        raise RejectedError(
-            f"config {path!r} cannot be decrypted by the cluster, because it was copied "
-            "from another path, altered, or encrypted with a retired key; set it again"
-        )
-    return msgspec.msgpack.decode(plaintexts[secret[FIELD]])
 
 
 def _decrypt_secret(
@@ -131,7 +88,7 @@ def _decrypt_secret(
         )
 
     try:
-        data = _encoded_plaintext(secret, keyring, _context(namespaces[-1], location))
+        data = keyring.decrypt_value(secret[FIELD], _context(namespaces[-1], location))
     except DecryptionError as error:
         # A merged document doesn't say where a secret came from. The caller may read all layers.
         if len(namespaces) > 1:

@@ -18,21 +18,16 @@ library's limits or on the depth of the caller's stack.
 """
 
 from collections import deque
-from collections.abc import Callable
-from itertools import islice
 from typing import Any
 
 import msgspec
 
 from microos._base import limits
-from microos._base.callbacks import do_nothing
 from microos._base.codec import Decoder, encode_in_order
 from microos._base.hlc import to_unix_time
-from microos._base.security.access import Authorizer, actor
 from microos._base.security.audit import AuditRecord, AuditSnapshot, AuditTrail
 from microos._base.types import Revision, SessionId, Version, pack_position
 from microos._base.values.tags import is_tag, mark_as_set
-from microos.config._access import document_resource, is_built_in, require_write
 from microos.config._messages import (
     ConfigCommand,
     DeleteDocument,
@@ -63,10 +58,6 @@ class _ConfigState(msgspec.Struct, frozen=True, array_like=True):
     audit: AuditSnapshot | None = None
     earlier: tuple[StoredDocument, ...] = ()
     """Earlier versions, in the order in which they were replaced."""
-    plaintexts: tuple[tuple[bytes, bytes], ...] = ()
-    """In a projection, the ciphertext and plaintext of each secret. Always empty in a snapshot."""
-    is_withheld: bool = False
-    """Whether this projection is empty only because the client's token needs to be renewed."""
 
 
 class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _ConfigState]):
@@ -76,23 +67,6 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
     name = "config"
 
     def __init__(self) -> None:
-        # `ClusterDocuments` replaces these two hooks, because they need the node's keys and clock.
-        self.check_client_write: Callable[[ConfigCommand], None] = do_nothing
-        """Makes the checks on an untrusted client's command that need more than this state."""
-        self.decrypt_secrets: Callable[[str, str, bytes], dict[bytes, bytes]] = _decrypt_nothing
-        """Given a namespace, a name and a document, returns its plaintexts by ciphertext."""
-
-        self.is_withheld = False
-        """On an untrusted client, whether the documents await the renewal of its token."""
-        self.plaintexts: dict[bytes, bytes] = {}
-        """On an untrusted client, the plaintexts of the secrets, by ciphertext.
-
-        They come from the last two projections, because another thread may still be reading a
-        document from the one that has just been replaced.
-        """
-        self._latest_plaintexts: dict[bytes, bytes] = {}
-        """The plaintexts from the last projection alone."""
-
         self._documents: dict[_Key, StoredDocument] = {}
         self._deleted: dict[_Key, StoredDocument] = {}
         """Tombstones of deleted documents, oldest first."""
@@ -254,60 +228,6 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         """Return a document's latest version, which may be a tombstone or version 0."""
         return self._documents.get(key) or self._deleted.get(key, _NEVER_WRITTEN)
 
-    # Untrusted clients.
-
-    def authorize(self, command: ConfigCommand, access: Authorizer) -> None:
-        require_write(access, command.namespace, command.name)
-        _validate(command)
-        if not isinstance(command, DeleteDocument):
-            value = command.document if isinstance(command, PutDocument) else command.value
-            _check_size(command.name, value)
-            _check_values(command.name, value, self.get(command.namespace, command.name))
-        self.check_client_write(command)
-        if not (isinstance(command, DeleteDocument) or command.limits_values):
-            access.reject(f"config.write/{command.name}", "the command evades the limit on values")
-
-    def projection(self, access: Authorizer) -> _ConfigState:
-        """Return the documents that a client may read, with their history and their secrets."""
-        client = actor.get()
-        has_invalid_token = client is not None and bool(client.token_error)
-        if has_invalid_token and access.guards_data and access.mode == "enforce":
-            # An anonymous projection would make the client's documents appear to have been deleted.
-            return _ConfigState(is_withheld=True)
-
-        def may_see(namespace: str, name: str) -> bool:
-            return access.may_see("config.read", document_resource(namespace, name))
-
-        documents = []
-        plaintexts: dict[bytes, bytes] = {}  # The client has no keys, so we decrypt its secrets.
-        for item in self._latest_versions():
-            if may_see(*item.key):
-                documents.append(item)
-                plaintexts |= self.decrypt_secrets(*item.key, item.document)
-            elif is_built_in(*item.key):
-                # Every node needs the contents, but not their secrets, or who changed them and why.
-                documents.append(msgspec.structs.replace(item, author="", reason=""))
-
-        earlier = [item for item in self._earlier.values() if may_see(*item.key)]
-        for item in earlier:
-            plaintexts |= self.decrypt_secrets(*item.key, item.document)
-
-        return _ConfigState(
-            documents=tuple(documents),
-            audit=self._visible_audit(may_see),
-            earlier=tuple(earlier),
-            plaintexts=tuple(plaintexts.items()),
-        )
-
-    def _visible_audit(self, may_see: Callable[[str, str], bool]) -> AuditSnapshot:
-        """Return a trail of the latest records about the documents that a client may read."""
-        visible = (each for each in reversed(self.audit) if may_see(each.namespace, each.target))
-        newest_first = list(islice(visible, limits.CLIENT_AUDIT_RECORDS))
-        trail = AuditTrail(limits.CLIENT_AUDIT_RECORDS)
-        for record in reversed(newest_first):
-            trail.append(record)
-        return trail.snapshot()
-
     # Snapshots and invariants.
 
     def dump(self) -> _ConfigState:
@@ -321,11 +241,7 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         return sorted(items, key=lambda item: item.revision)
 
     def load(self, state: _ConfigState) -> None:
-        """Replace the state with a snapshot or, on an untrusted client, with a projection."""
-        self.is_withheld = state.is_withheld
-        if state.is_withheld:
-            return  # Keep serving the previous documents until the token has been renewed.
-
+        """Replace the state with a snapshot."""
         # Other threads keep reading meanwhile, so fill the tables in a scratch copy first.
         scratch = ConfigStateMachine()
         scratch.audit = AuditTrail(limits.AUDIT_RECORDS_MAX, state.audit)
@@ -334,13 +250,6 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         for item in state.earlier:
             scratch._add_to_history(item)
 
-        # A thread that has just fetched a document from the previous projection still needs its
-        # secrets.
-        new_plaintexts = dict(state.plaintexts)
-        self.plaintexts = self._latest_plaintexts | new_plaintexts
-        self._latest_plaintexts = new_plaintexts
-
-        # The documents become visible last, so that their plaintexts are already in place.
         self._documents = scratch._documents
         self._deleted = scratch._deleted
         self._earlier = scratch._earlier
@@ -368,10 +277,6 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
             indexed += revisions
         assert sorted(indexed) == sorted(self._earlier)
         self.audit.check()
-
-
-def _decrypt_nothing(namespace: str, name: str, document: bytes) -> dict[bytes, bytes]:
-    return {}
 
 
 def _audit_record(item: StoredDocument) -> AuditRecord:

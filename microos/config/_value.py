@@ -15,12 +15,10 @@ from microos._base.arguments import require_seconds
 from microos._base.codec import Decoder, encode, encode_in_order, type_name
 from microos._base.security.access import on_behalf_of
 from microos._base.telemetry.log_record import log_event
-from microos._base.types import NodeId, is_untrusted
 from microos._base.values import Codec, InvalidValueError, storage_codec_of
 from microos._kernel.calls.broadcast import scatter_gather
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.combiner import UpdateCombiner
-from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos._kernel.execution.handle import (
     Executor,
     Handle,
@@ -32,7 +30,6 @@ from microos._kernel.execution.handle import (
 )
 from microos._kernel.execution.watch import Watch
 from microos._kernel.kernel import Kernel
-from microos.config._access import document_resource
 from microos.config._documents import TIMEOUT
 from microos.config._layers import (
     apply_changes,
@@ -42,15 +39,12 @@ from microos.config._paths import (
     BUILT_IN,
     Namespaces,
     document_name,
-    over_default,
     reject_namespace_prefix,
 )
 from microos.config._resolver import ConfigResolver
 from microos.config._secrets import (
-    decrypt_secrets,
     may_contain_secrets,
 )
-from microos.config._state_machine import decode_plain
 from microos.config._typed import convert_to_declared
 from microos.errors import MicroosError, RejectedError
 from microos.gossip.members import GossipMember
@@ -343,13 +337,8 @@ class ConfigValue(Handle, Generic[T]):
 CHECK_ENDPOINT = "microos.config.faults"
 """The endpoint at which every node validates a proposed document against its declared types."""
 
-CHECK_TIMEOUT_MAX = 30.0
-"""The most seconds that a member waits for each node on behalf of an untrusted client."""
-
-_Check = tuple[str, str, bytes, list[tuple[bytes, bytes]]]
-"""A document's namespace, name and contents and, for an untrusted client, its plaintexts."""
-_Proposal = tuple[str, str, bytes, float]
-"""The arguments of `DeclaredValues.check`."""
+_Check = tuple[str, str, bytes]
+"""A document's namespace, name and contents."""
 _Verdict = tuple[tuple[ConfigErrorDetail, ...], tuple[str, ...]]
 """The validation errors, and the names of the nodes that didn't respond."""
 
@@ -372,7 +361,7 @@ class DeclaredValues:
         self._resolver = resolver
         self._executor = executor
         self._updates: UpdateCombiner[_ValueSnapshot] = UpdateCombiner(
-            "config.updates", kernel.runtime.random("config.updates"), kernel.calls.request_token
+            "config.updates", kernel.runtime.random("config.updates")
         )
         kernel.telemetry.add_queues(self._updates.queues)
         # Each handle caches its last valid value, so repeated declarations must return the same
@@ -382,7 +371,6 @@ class DeclaredValues:
         )(self._create)
         self._declared: deque[ConfigValue[Any]] = deque(maxlen=limits.CONFIG_VALUES)
         kernel.calls.serve(CHECK_ENDPOINT, self._serve_validation)
-        self._proposals = self._create_proposals()
 
     def declare(self, path: str, of: type[T], namespaces: Namespaces) -> ConfigValue[T]:
         """Return the handle for a path and type."""
@@ -410,62 +398,19 @@ class DeclaredValues:
 
     async def validate(self, namespace: str, name: str, data: bytes, timeout: float) -> _Verdict:
         """Like `check`, but only against the declared types. Empty `data` proposes a delete."""
-        kernel = self._kernel
-        if not kernel.local.is_untrusted:
-            return await self._ask_all((namespace, name, data, timeout))
-        timeout = min(timeout, CHECK_TIMEOUT_MAX)
-        deadline = kernel.runtime.clock.now() + timeout + TIMEOUT
-        return await self._proposals.query((namespace, name, data, timeout), deadline)
-
-    def _create_proposals(self) -> MemberQuery[_Proposal, _Verdict]:
-        """Create the endpoint at which a member runs `check` for an untrusted client."""
-
-        def authorize(proposal: _Proposal) -> None:
-            namespace, name, data, _ = proposal
-            for each in over_default(namespace):
-                self._kernel.access.require("config.read", document_resource(each, name))
-            if data:
-                decode_plain(data)
-
-        timeout = Annotated[float, msgspec.Meta(ge=0, le=CHECK_TIMEOUT_MAX)]
-        return MemberQuery(
-            self._kernel,
-            "microos.config.check",
-            Decoder[_Proposal](tuple[str, str, bytes, timeout]),
-            Decoder[_Verdict](_Verdict),
-            self._ask_all,
-            wait=CHECK_TIMEOUT_MAX,
-            authorize=authorize,
-        )
-
-    async def _ask_all(self, proposal: _Proposal) -> _Verdict:
-        namespace, name, data, timeout = proposal
+        body = encode((namespace, name, data))
         errors: list[ConfigErrorDetail] = []
 
         async def ask(member: GossipMember, deadline: float) -> None:
-            errors.extend(await self._ask(member.node_id, namespace, name, data, deadline))
+            reply = await self._kernel.calls.attempt(member.node_id, CHECK_ENDPOINT, body, deadline)
+            errors.extend(_decode_errors(reply.body))
 
         _, missing = await scatter_gather(self._kernel, ask, timeout)
         return tuple(dict.fromkeys(errors)), missing
 
-    async def _ask(
-        self, node_id: NodeId, namespace: str, name: str, data: bytes, deadline: float
-    ) -> list[ConfigErrorDetail]:
-        """Have one node validate a document, unless it is a client that may not read it."""
-        kernel = self._kernel
-        plaintexts: dict[bytes, bytes] = {}
-        if is_untrusted(node_id):
-            with on_behalf_of(await kernel.gateway.identify(node_id, deadline)):
-                if not kernel.access.may_see("config.read", document_resource(namespace, name)):
-                    return []
-            plaintexts = decrypt_secrets(kernel.keyring, namespace, name, data)
-        body = encode((namespace, name, data, list(plaintexts.items())))
-        reply = await kernel.calls.attempt(node_id, CHECK_ENDPOINT, body, deadline)
-        return _decode_errors(reply.body)
-
     async def _serve_validation(self, call: IncomingCall) -> bytes:
         """Return the errors that a proposed document would cause in this process's handles."""
-        namespace, name, document, plaintexts = _decode_check(call.body)
+        namespace, name, document = _decode_check(call.body)
         base_name, _, _ = name.partition("@")
         errors: list[ConfigErrorDetail] = []
         for declared in tuple(self._declared):  # A copy, because other threads may add handles.
@@ -477,7 +422,7 @@ class DeclaredValues:
             if documents is None:
                 continue  # The document is scoped to other nodes, or in another namespace.
             plain = self._resolver.cluster.plain_at(
-                declared._path, declared._namespaces, documents, "decrypted", dict(plaintexts)
+                declared._path, declared._namespaces, documents, "decrypted"
             )
             error = await self._executor(partial(declared._validation_error, plain))
             if error is not None:

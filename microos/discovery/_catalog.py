@@ -18,7 +18,6 @@ import msgspec
 from microos._base import limits
 from microos._base.callbacks import do_nothing
 from microos._base.codec import encode
-from microos._base.security.access import AccessDenied
 from microos._base.types import Address
 from microos._kernel.execution.watch import WatchRegistry
 from microos._kernel.kernel import Kernel
@@ -79,7 +78,7 @@ class ServiceCatalog:
         self._decoded_records: dict[bytes, tuple[ServiceRecord, ...]] = {}
         """The services in each member record that was in use at the last rebuild, by its bytes."""
         self._announced: dict[str, list[_Listing]] = {}
-        """The authorized listings of all members, by service name."""
+        """The listings of all members, by service name."""
         self._registered: dict[str, dict[str, _Listing]] = {}
         """The listings of the registered instances, by service name and instance ID."""
         self.snapshot: _Snapshot = MappingProxyType({})
@@ -199,7 +198,7 @@ class ServiceCatalog:
         ]
         self._update_services(listed_members)
         old_announced = self._announced
-        self._announced = self._admit_listings()
+        self._announced = self._listings_by_service()
         names = [*old_announced, *self._announced]
         changed = {name for name in names if old_announced.get(name) != self._announced.get(name)}
         self._replace_snapshot(changed)
@@ -229,13 +228,12 @@ class ServiceCatalog:
         self._services_by_member = services_by_member
         self._decoded_records = records_in_use
 
-    def _admit_listings(self) -> dict[str, list[_Listing]]:
-        """Return the listings by service, and report and omit those that aren't authorized."""
+    def _listings_by_service(self) -> dict[str, list[_Listing]]:
+        """Return the listings of all members, by service name."""
         by_service: dict[str, list[_Listing]] = {}
-        for member, member_listings in self._services_by_member.values():
-            for listing in member_listings:
-                if self._admit(member, listing.record.name):
-                    by_service.setdefault(listing.record.name, []).append(listing)
+        for services in self._services_by_member.values():
+            for listing in services.listings:
+                by_service.setdefault(listing.record.name, []).append(listing)
         return by_service
 
     def _replace_snapshot(self, changed: Collection[str]) -> None:
@@ -304,23 +302,6 @@ class ServiceCatalog:
             for index, change in enumerate(list(self.history)):
                 if change.name == member.name and change.time >= presumed[process]:
                     self.history[index] = msgspec.structs.replace(change, crashed=False)
-
-    def _admit(self, member: GossipMember, service: str) -> bool:
-        """Return whether a member may announce a service, and report a violation."""
-        if is_internal(service) or self._kernel.members.may_announce(member.node_id, service):
-            return True
-        if self._kernel.local.is_untrusted:
-            return False  # It may not know the machine yet, and members report real violations.
-        self._kernel.runtime.counters["admission.service"] += 1
-        denial = AccessDenied(
-            resource=f"cluster.announce/{service}",
-            account="",
-            source=member.name,
-            reason="the join token does not authorize this service",
-            enforced=True,
-        )
-        self._kernel.denials.report(denial)
-        return False
 
     def _decode_services(
         self, member: GossipMember, records_in_use: dict[bytes, tuple[ServiceRecord, ...]]

@@ -12,7 +12,7 @@ from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import INTERNAL
 from microos._kernel.kernel import Kernel
 from microos.discovery._catalog import ServiceCatalog
-from microos.discovery._registration import Registration, declared_id, declaring_owner
+from microos.discovery._registration import Registration, declared_id
 from microos.discovery._registry import Registry
 from microos.discovery._state_machine import DropDeclarers, RegistryStateMachine
 from microos.errors import MicroosError
@@ -74,11 +74,8 @@ class DeclaredInstance:
         if self._is_withdrawn:
             return False
         # The newest declaration decides, so that the version follows a deployment and its rollback.
-        deciding = [each for each in current.declarers if declaring_owner(each[0]) == current.owner]
-        return (
-            self._declarer not in deciding[-1:]
-            or current.as_requested() == self._request.as_requested()
-        )
+        is_newest = self._declarer == current.declarers[-1]
+        return not is_newest or current.as_requested() == self._request.as_requested()
 
     async def _update(self) -> None:
         if self._is_withdrawn:

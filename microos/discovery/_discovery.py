@@ -149,7 +149,6 @@ class Discovery(Handle):
         Raises:
             LimitError: If the name, a schema or the node's whole record is too large, or there are
                 too many endpoints or services.
-            UnauthorizedError: If this node's join token doesn't allow the service.
             TypeError: If `version`, `port` or `labels` has the wrong type.
             ValueError: If the port is out of range, or this node already serves RPC endpoints under
                 that name.
@@ -174,8 +173,6 @@ class Discovery(Handle):
     def _announce(self, record: ServiceRecord) -> None:
         service = record.name
         _check_name(service)
-        if not is_internal(service):
-            self._kernel.members.require_allowed(service)
         _check_endpoint_limits(service, record.endpoints, record.schemas)
         _check_port(service, record.port)
         self._check_not_shadowing(service, record.endpoints)

@@ -27,7 +27,7 @@ STARTING = 4
 
 
 class Standing(msgspec.Struct, frozen=True, array_like=True):
-    """An instance's claim to work. It is bounded, because untrusted clients report theirs too."""
+    """An instance's claim to work."""
 
     rank: Annotated[int, msgspec.Meta(ge=0, le=255)] = 0
     """0 for a normal instance. A higher rank gets work only if no lower one declares it."""

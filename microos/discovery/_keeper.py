@@ -20,14 +20,13 @@ from microos._base.codec import Decoder, encode
 from microos._base.hashing import xxh3
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import INTERNAL
-from microos._base.types import NodeId, is_untrusted
+from microos._base.types import NodeId
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel
 from microos.discovery._registration import (
     Declarer,
     Registration,
     RegistrationKey,
-    declaring_owner,
     machine_at,
 )
 from microos.discovery._registry import RENEW, Registry, rank_nodes
@@ -51,7 +50,7 @@ GOSSIP_GRACE = 10.0
 """Seconds for which a registration may name a process that gossip hasn't reported yet."""
 
 REPLACEMENT_GRACE = 20.0
-"""Seconds by which a checked `Service.external` outlives the last trusted node that declared it."""
+"""Seconds by which a checked `Service.external` outlives the last node that declared it."""
 
 PAUSE_MIN = 2.0
 """A sweep that is this many seconds late shows that the keeper may have missed renewals."""
@@ -123,16 +122,13 @@ class RegistrationKeeper:
         live = [each for each in self._kernel.members.all() if each.state <= MemberState.SUSPECT]
         if registration.declarers:
             nodes = [
-                each.node_id
-                for each in live
-                if (each.node_id, each.boot) in registration.declarers
-                and declaring_owner(each.node_id) == registration.owner
+                each.node_id for each in live if (each.node_id, each.boot) in registration.declarers
             ]
         else:
             local = [each for each in live if machine_at(each.address) == registration.machine]
             # Prefer members, because clients come and go, and their applications may block them.
             members = [each for each in local if not each.is_client]
-            nodes = [each.node_id for each in members or local if not is_untrusted(each.node_id)]
+            nodes = [each.node_id for each in members or local]
         return rank_nodes(registration.key, nodes)
 
     def _set_kept(self, key: RegistrationKey, registration: Registration | None) -> None:
@@ -191,8 +187,7 @@ class RegistrationKeeper:
         from microos._kernel.net.http_client import HttpRequestError
 
         deadline = self._clock.now() + _check_timeout(registration)
-        # An untrusted client only checks its own loopback URL, which a member has approved.
-        is_exempt = registration.is_admin or self._kernel.local.is_untrusted
+        is_exempt = registration.is_admin
         allowed = None if is_exempt else self._kernel.settings.discovery.allowed_networks
         ips = [registration.verified_ip]
         if not is_exempt:
@@ -299,7 +294,7 @@ class RegistrationKeeper:
             # A web server keeps its socket while it replaces all of the workers that declare it.
             is_last = stopped == registration.declarers
             is_serving = registration.health and registration.state == "passing"
-            may_wait = registration.is_admin and now - kept.wanted_at < REPLACEMENT_GRACE
+            may_wait = now - kept.wanted_at < REPLACEMENT_GRACE
             if is_last and is_serving and may_wait:
                 return None
             return DropDeclarers(registration.key, stopped, self._registry.audit_context(""))
@@ -313,7 +308,7 @@ class RegistrationKeeper:
             return self._verdict(registration, problem)
         needs_local_node = registration.machine and registration.health
         if needs_local_node and age > GOSSIP_GRACE and not self._nodes_beside(registration):
-            problem = f"no trusted node on {registration.machine} can check its loopback URL"
+            problem = f"no node on {registration.machine} can check its loopback URL"
             return self._verdict(registration, problem)
         return None
 

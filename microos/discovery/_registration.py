@@ -13,14 +13,7 @@ from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.codec import encode
-from microos._base.types import (
-    Address,
-    BootId,
-    NodeId,
-    is_loopback_host,
-    is_untrusted,
-    registered_id,
-)
+from microos._base.types import Address, BootId, NodeId, is_loopback_host
 from microos._base.urls import redact_url
 from microos.errors import ConflictError, LimitError
 
@@ -67,9 +60,9 @@ class Registration(msgspec.Struct, frozen=True, omit_defaults=True):
     ttl: float = 0.0
     subscriptions: tuple[HttpSubscription, ...] = ()
     secret: str = ""
-    """Signs the deliveries. It must never leave the trusted nodes."""
+    """Signs the deliveries. It must never leave the cluster's nodes."""
 
-    # The trusted node that takes the request fills these in.
+    # The node that takes the request fills these in.
     owner: str = ""
     owner_scopes: tuple[str, ...] | None = None
     """The scopes of the token with which the owner subscribed, or None if it had none."""
@@ -133,11 +126,6 @@ class Registration(msgspec.Struct, frozen=True, omit_defaults=True):
             note="",
             since=0.0,
         )
-
-
-def declaring_owner(node_id: str) -> str:
-    """Return the owner of what a node declares, in a form that no account's name can have."""
-    return f"(machine {registered_id(node_id)})" if is_untrusted(node_id) else "(cluster)"
 
 
 def declared_id(request: Registration) -> str:
@@ -208,7 +196,7 @@ def validate(request: Registration) -> None:
 
     if "url" in request.labels:
         raise ValueError("the label 'url' is reserved for the registered URL; choose another name")
-    for text in (request.version, request.machine, *request.labels, *request.labels.values()):
+    for text in (request.version, *request.labels, *request.labels.values()):
         if len(text) > limits.SERVICE_NAME_LENGTH or not text.isprintable():
             raise ValueError(
                 f"expected a version and labels of at most {limits.SERVICE_NAME_LENGTH} printable "

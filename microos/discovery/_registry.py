@@ -1,7 +1,7 @@
 """Takes registrations, and tells the catalog and other features about the committed ones.
 
-request ─▶ trusted node: rights, allowed networks ─▶ log ─▶ every node's catalog
-                 └─▶ a mere renewal goes to the instance's keeper instead (`_keeper.py`)
+request ─▶ any node: rights, allowed networks ─▶ log ─▶ every node's catalog
+             └─▶ a mere renewal goes to the instance's keeper instead (`_keeper.py`)
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -11,20 +11,16 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
+from microos._base.codec import encode
 from microos._base.hashing import xxh3
-from microos._base.security.access import ADMIN, REGISTER_PREFIX, AuditContext, current_client
-from microos._base.types import NodeId, is_loopback_host, is_untrusted
-from microos._kernel.calls.incoming import IncomingCall
-from microos._kernel.consensus.ask_member.failover import ask_member
+from microos._base.security.access import ADMIN, REGISTER_PREFIX, AuditContext
+from microos._base.types import NodeId, is_loopback_host
 from microos._kernel.kernel import Kernel
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._registration import (
     Registration,
     RegistrationKey,
     check_name,
-    declared_id,
-    declaring_owner,
     machine_at,
     validate,
 )
@@ -34,23 +30,18 @@ from microos.discovery._state_machine import (
     RegistrationChanged,
     RegistryStateMachine,
 )
-from microos.errors import MicroosError, RejectedError, UnauthorizedError, UnavailableError
+from microos.errors import MicroosError, UnauthorizedError, UnavailableError
 
 if TYPE_CHECKING:
     from microos._kernel.net.http_client import HttpClient
 
-REGISTER = "microos.registry.register"
-DEREGISTER = "microos.registry.deregister"
 RENEW = "microos.registry.renew"
 
-GATEWAY_TIMEOUT = 5.0
-"""Seconds that a member spends on an untrusted client's request."""
+DECLARED_OWNER = "(cluster)"
+"""The owner of every `Service.external`, in a form that no account's name can have."""
 
 ADDRESSES_MAX = 4
 """How many of a host name's addresses a check tries."""
-
-_decode_registration: Decoder[Registration] = Decoder(Registration)
-_decode_key: Decoder[RegistrationKey] = Decoder(RegistrationKey)
 
 
 class Registry:
@@ -69,9 +60,6 @@ class Registry:
         self._callbacks: list[Callable[[Sequence[RegistrationKey]], None]] = []
         kernel.state_machines.register(self.state_machine, self._on_event)
         kernel.state_machines.add_audit_trail(lambda: self.state_machine.audit)
-        if not kernel.settings.client:
-            kernel.gateway.serve(REGISTER, self._serve_register)
-            kernel.gateway.serve(DEREGISTER, self._serve_deregister)
 
     def on_change(self, callback: Callable[[Sequence[RegistrationKey]], None]) -> None:
         """Call `callback` with the keys that were added to, changed in or removed from the log."""
@@ -80,7 +68,7 @@ class Registry:
     def _on_event(self, event: object) -> None:
         known = self.registrations
         current = self.state_machine.registrations
-        # Any other event means that a snapshot or a projection has replaced the whole state.
+        # Any other event means that a snapshot has replaced the whole state.
         keys = [event.key] if isinstance(event, RegistrationChanged) else [*(known | current)]
         changes = {key: current.get(key) for key in keys if current.get(key) != known.get(key)}
         if not changes:
@@ -105,34 +93,13 @@ class Registry:
         if bool(request.health) == bool(request.ttl):
             raise ValueError("expected either health, a path to check, or ttl, but not both")
 
-        if self._kernel.local.is_untrusted:
-            await self._ask_member(REGISTER, self.locate(request), timeout)
-        else:
-            is_admin = access.has_scope("register", ADMIN)
-            new = replace(self.locate(request), owner=access.actor(), is_admin=is_admin)
-            await self._store(new, timeout)
+        is_admin = access.has_scope("register", ADMIN)
+        new = replace(self.locate(request), owner=access.actor(), is_admin=is_admin)
+        await self._store(new, timeout)
 
     async def declare(self, request: Registration, timeout: float) -> None:
-        """Register a `Service.external` of this node, or of the client that it is serving."""
-        kernel = self._kernel
-        if kernel.local.is_untrusted:
-            await self._ask_member(REGISTER, request, timeout)
-            return
-        node_id = NodeId(current_client() or kernel.node_id)
-        if not kernel.members.may_announce(node_id, request.service):
-            reason = "the join token does not authorize this service"
-            kernel.access.reject(f"cluster.announce/{request.service}", reason)
-
-        _, boot = request.declarers[0]
-        new = replace(self.locate(request), ttl=0.0, subscriptions=(), secret="")
-        new = replace(
-            new,
-            id=declared_id(new),
-            owner=declaring_owner(node_id),
-            is_admin=not is_untrusted(node_id),
-            declarers=((node_id, boot),),
-        )
-        await self._store(new, timeout)
+        """Register a `Service.external` of this node, which counts as an administrator."""
+        await self._store(replace(request, owner=DECLARED_OWNER, is_admin=True), timeout)
 
     async def deregister(self, key: RegistrationKey, timeout: float) -> bool:
         """Remove a registration on behalf of the current actor, and return whether it existed."""
@@ -140,17 +107,15 @@ class Registry:
         access.require_scope("deregister", REGISTER_PREFIX + key[0])
         if max(map(len, key)) > limits.SERVICE_NAME_LENGTH:
             return False
-        if self._kernel.local.is_untrusted:
-            return await self._ask_member(DEREGISTER, key, timeout) == encode(True)
         context = self.audit_context(access.actor())
         command = Deregister(key, access.has_scope("deregister", ADMIN), context)
         return await self._kernel.log.execute(RegistryStateMachine, command, timeout=timeout)
 
     def locate(self, request: Registration) -> Registration:
-        """Return only what a registrant may choose, along with the machine of a loopback URL."""
-        machine = request.machine or machine_at(self._kernel.local.address)
+        """Return the request with this node's machine filled in, if it has a loopback URL."""
+        machine = machine_at(self._kernel.local.address)
         is_local = is_loopback_host(request.address.host)
-        return replace(request.as_requested(), machine=machine if is_local else "")
+        return replace(request, machine=machine if is_local else "")
 
     async def verify(self, registration: Registration, deadline: float) -> list[str]:
         """Resolve the host, and return its IP addresses, starting with the one in use.
@@ -217,28 +182,6 @@ class Registry:
         except MicroosError:
             return False
         return True
-
-    # Untrusted clients.
-
-    async def _ask_member(self, endpoint: str, request: object, timeout: float) -> bytes:
-        return await ask_member(self._kernel, endpoint, encode(request), timeout, writes=True)
-
-    async def _serve_register(self, call: IncomingCall) -> bytes:
-        request = _decode_registration(call.body)
-        try:
-            if request.declarers:
-                validate(request)
-                await self.declare(request, GATEWAY_TIMEOUT)
-            else:
-                await self.register(request, GATEWAY_TIMEOUT)
-        except ValueError as error:
-            if isinstance(error, MicroosError):
-                raise
-            raise RejectedError(str(error)) from error
-        return b""
-
-    async def _serve_deregister(self, call: IncomingCall) -> bytes:
-        return encode(await self.deregister(_decode_key(call.body), GATEWAY_TIMEOUT))
 
 
 def rank_nodes(key: RegistrationKey, nodes: Sequence[NodeId]) -> list[NodeId]:

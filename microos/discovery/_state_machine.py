@@ -6,20 +6,13 @@ import msgspec
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.security.access import (
-    ADMIN_READ,
-    AuditContext,
-    Authorizer,
-    current_client,
-    is_client_name,
-)
+from microos._base.security.access import AuditContext
 from microos._base.security.audit import AuditSnapshot, AuditTrail
 from microos._base.types import SessionId, pack_position
 from microos.discovery._registration import (
     Declarer,
     Registration,
     RegistrationKey,
-    declaring_owner,
     parse_address,
     require_same_topics,
 )
@@ -30,9 +23,6 @@ from microos.raft.state_machine import TypedStateMachine
 NUMBER = 15
 
 NOTE_LENGTH = 500
-
-PROJECTION_AUDIT_RECORDS = 100
-"""The number of audit records that an untrusted client receives, if it may read them."""
 
 
 class Register(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -108,35 +98,6 @@ class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistrationsState]
         assert len(self.registrations) <= limits.REGISTRATIONS_MAX
         self.audit.check()
 
-    def projection(self, access: Authorizer) -> _RegistrationsState:
-        client_id = current_client()
-        shows_notes = access.has_scope("health", "microos:service:read")
-        visible = [
-            _visible_to(client_id, each, shows_notes) for each in self.registrations.values()
-        ]
-        may_audit = access.has_scope("audit", ADMIN_READ)
-        audit = self.audit.tail(PROJECTION_AUDIT_RECORDS) if may_audit else None
-        return _RegistrationsState(tuple(visible), audit)
-
-    def is_urgent_for(self, client_id: str) -> bool:
-        return False
-
-    def authorize(self, command: Command, access: Authorizer) -> None:
-        # Only the client can check a server on its own loopback interface. To register anything, it
-        # asks a member, which vouches for the owner and the address.
-        if isinstance(command, HealthVerdict) and command.key in self.registrations:
-            target = self.registrations[command.key]
-            is_own = target.owner == declaring_owner(current_client())
-            is_current = command.revision <= target.revision
-            if is_own and is_current and target.machine and not command.verified_ip:
-                return
-        elif isinstance(command, DropDeclarers):
-            node_ids = [node_id for node_id, _ in command.declarers]
-            is_anonymous = not command.context.by and is_client_name(command.context.node)
-            if node_ids == [current_client()] and is_anonymous:
-                return
-        super().authorize(command, access)
-
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> bool:
@@ -170,9 +131,7 @@ class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistrationsState]
             raise RejectedError("the registration's URL is malformed") from None
         if old is not None and old.declarers and new.declarers:
             others = [each for each in old.declarers if each[0] != new.declarers[0][0]]
-            # Another machine's declaration of the same URL shares the instance, but can't alter it.
-            may_replace = new.is_admin or new.owner == old.owner
-            new = replace(new if may_replace else old, declarers=(*others, *new.declarers))
+            new = replace(new, declarers=(*others, *new.declarers))
         elif old is not None:
             _require_owner(old, new.owner, is_admin=new.is_admin)
         if old is None or old.owner != new.owner:
@@ -209,8 +168,7 @@ class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistrationsState]
         remaining = tuple([each for each in old.declarers if each not in command.declarers])
         if remaining == old.declarers:
             return
-        # Other machines must not inherit the owner's rights, so they have to register afresh.
-        if any(declaring_owner(node_id) == old.owner for node_id, _ in remaining):
+        if remaining:
             self.registrations[old.key] = replace(old, declarers=remaining)
         else:
             self._remove(old, command.context, position, "the nodes that declared it have stopped")
@@ -249,12 +207,3 @@ def _require_undeclared(old: Registration) -> None:
             f"instance {old.id!r} of {old.service!r} is declared with `Service.external` or "
             "`microos-node --service`; stop the nodes that declare it instead"
         )
-
-
-def _visible_to(client_id: str, registration: Registration, shows_notes: bool) -> Registration:
-    """Return what an untrusted client needs to call an instance, or to keep its own registered."""
-    public = replace(registration, subscriptions=(), secret="", owner_scopes=None)
-    if registration.owner == declaring_owner(client_id):
-        return public
-    path, _, _ = public.health.partition("?")  # The query may hold a credential.
-    return replace(public, owner="", health=path, note=public.note if shows_notes else "")

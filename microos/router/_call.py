@@ -26,7 +26,7 @@ import msgspec
 
 from microos._base import shared_state
 from microos._base.exceptions import is_raised_as
-from microos._base.security.access import Authorizer, actor, acts_for_operator
+from microos._base.security.access import Authorizer, actor
 from microos._base.telemetry.durations import SpanDurations, is_mismatch
 from microos._base.telemetry.log_record import safe_str
 from microos._base.telemetry.span import CANCELLED
@@ -196,13 +196,6 @@ class CallDispatcher:
         endpoint.calls += 1
         endpoint.in_progress += 1
         try:
-            if access_token and acts_for_operator():
-                # An untrusted callee could replay an operator's token, so it gets a bound one.
-                # The callee isn't known yet, and retries and hedges may each choose another one.
-                binding = self._access.authority.bind(access_token, deadline - now)
-                call._bound_token = await self._scheduler.in_node(binding)
-                now = self._scheduler.now()
-
             if self.has_middleware:
                 _set_repeatable(call, is_repeatable=endpoint.is_idempotent(contract.idempotent))
                 with span.as_current():
@@ -505,7 +498,7 @@ class CallDispatcher:
             metadata=call._sent_metadata,
             flags=call._flags,
             span=call._span.encode_context(call.attempt),
-            token=call._token and call._token_for(attempt.node_id),
+            token=call._token,
             streams=call._streams,
             fail_if_peer_dead=partial(_can_fail_over, encoded),
         )

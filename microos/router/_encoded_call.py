@@ -51,11 +51,10 @@ class EncodedCall(msgspec.Struct, eq=False):
         call = self.call
         span = call._span
 
-        # `_sent_metadata` adds propagated trace headers, and `_token_for` chooses the token that
-        # suits the instance. Most calls have neither, so we spare them those function calls.
+        # `_sent_metadata` adds propagated trace headers. Most calls have none, so we spare them
+        # that function call.
         has_headers = span.trace.propagated or call._split_entry
         metadata = call._sent_metadata if has_headers else call.metadata
-        token = call._token_for(attempt.node_id) if call._token else ""
 
         return calls.post(
             attempt.node_id,
@@ -67,7 +66,7 @@ class EncodedCall(msgspec.Struct, eq=False):
             metadata=metadata or None,
             flags=call._flags,
             span=span.encode_context(call.attempt),
-            token=token,
+            token=call._token,
             gather=True,  # Under load, share a write with this loop iteration's other calls.
             fail_if_peer_dead=False,  # The callee may only be busy (see `FailIfPeerDead`).
         )

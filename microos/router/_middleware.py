@@ -34,7 +34,6 @@ import msgspec
 from microos._base import limits
 from microos._base.telemetry.span_recorder import OpenSpan, RecordedSpan
 from microos._base.telemetry.trace_context import replace_split_entry, with_split_entry
-from microos._base.types import NodeId, is_untrusted
 from microos._kernel.calls.incoming import NO_METADATA
 from microos._kernel.calls.outgoing import CallerStreams
 from microos.discovery._instance import Instance
@@ -160,8 +159,6 @@ class OutgoingCall(msgspec.Struct, eq=False):
     _was_hedged: bool = False
     _latest_attempt: Any = None
     """The latest `RoutedAttempt`."""
-    _bound_token: str = ""
-    """What an untrusted callee receives instead of `_token`, if that grants admin operations."""
     _split_entry: str | None = None
     """The call's encoded tags (`_tags.py`), or None to pass on the trace's baggage unchanged."""
 
@@ -169,12 +166,6 @@ class OutgoingCall(msgspec.Struct, eq=False):
     def span(self) -> OpenSpan:
         """The call's tracing span (see `microos.span`)."""
         return OpenSpan(self._span)
-
-    def _token_for(self, node_id: NodeId) -> str:
-        """Return the token to send to an instance."""
-        if self._bound_token and is_untrusted(node_id):
-            return self._bound_token
-        return self._token
 
     @property
     def keywords(self) -> dict[str, Any]:

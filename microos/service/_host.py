@@ -28,7 +28,7 @@ from microos.monitor._checks import CheckRunner
 from microos.router._middleware import filter_middleware
 from microos.rpc.messages import HandlerResponse
 from microos.service._lifespans import Lifespans
-from microos.service._service import Service, external_servers, service_records, task_context_of
+from microos.service._service import Service, service_records, task_context_of
 from microos.service._serving import (
     EndpointFilter,
     HandlerRunner,
@@ -120,8 +120,6 @@ class ServiceHost:
         """Start the lifespan hooks and announce the services. The kernel must be running."""
         if self._lifespans is not None:
             await self._lifespans.start()
-        for server in external_servers(self.services):
-            self._kernel.members.require_allowed(server.service)
         for record in service_records(self.services):
             announce_record(self._discovery, record)
 
@@ -198,12 +196,11 @@ class ServiceHost:
     def _register(
         self, calls: CallDriver, service: Service, endpoint: Endpoint, handler: Handler
     ) -> None:
-        gateway = self._kernel.gateway
+        as_caller = self._kernel.access_control.as_caller
         if service._is_protocol:
-            calls.serve(endpoint.name, gateway.as_caller(handler))
-            gateway.serve(endpoint.name, handler)
+            calls.serve(endpoint.name, as_caller(handler))
         elif service._is_reserved and not endpoint.public:
-            calls.serve(endpoint.name, gateway.as_caller(handler), is_application=True)
+            calls.serve(endpoint.name, as_caller(handler), is_application=True)
         else:
             calls.serve(endpoint.name, handler, is_application=True)
 

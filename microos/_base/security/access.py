@@ -7,10 +7,10 @@
 `policy.py` describes the resources that rules name, and the order in which they are evaluated.
 
 Buckets, documents, locks and topics whose names start with `microos.` or `microos:` are internal.
-Rules don't apply to them, and untrusted clients are denied access.
+Rules don't apply to them.
 
-A callee sees the token of every call that it receives, so a token that it must not reuse is *bound*
-to the calling node. Only a request that arrives on that node's connection can present such a token.
+A callee sees the token of every call that it receives, so a service's own token is *bound* to the
+calling node. Only a request that arrives on that node's connection can present such a token.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ from microos._base import limits
 from microos._base.fields import closest_name
 from microos._base.security.audit import AuditRecord
 from microos._base.security.policy import COMMAND, CompiledPolicy, EnforcementMode, Rule
-from microos._base.types import NodeId, client_name_suffix
 from microos.errors import MicroosError, UnauthorizedError
 
 ADMIN = "microos:admin"
@@ -67,8 +66,6 @@ PLATFORM_SCOPES = (
     "microos:monitor:write",
 )
 """The scopes that microos itself checks. Their prefix is reserved; all others are yours."""
-
-_PLATFORM_SCOPE_SET = frozenset(PLATFORM_SCOPES)
 
 SCOPE = re.compile(r"[!#-\[\]-~]{1,200}")
 """The syntax of a scope token (RFC 6749, §3.3), with a length limit."""
@@ -127,7 +124,7 @@ class Identity(msgspec.Struct, frozen=True):
     holder: str = ""
     """The ID of the only node that can use the token, or an empty string if any bearer can."""
     is_service: bool = False
-    """Whether the holder is a service that is calling for itself, rather than for someone else."""
+    """Whether the holder is calling with a service's account, rather than with a user's."""
 
     def __repr__(self) -> str:
         return f"<Identity {self.name}: {' '.join(sorted(self.scopes)) or 'no scopes'}>"
@@ -202,7 +199,7 @@ RESERVED_PREFIXES = ("microos.", "microos:")
 
 
 ActorKind = Literal["command", "http", "console", "owner", "application", "exempt"]
-"""Determines when a trusted caller needs an admin operation's scope.
+"""Determines when a caller needs an admin operation's scope.
 
 | Kind | Caller | Needs the scope |
 |---|---|---|
@@ -225,32 +222,19 @@ class Actor(msgspec.Struct, frozen=True):
     """None if the caller didn't present a valid token."""
     source: str = ""
     """The calling service. Admin operations have none."""
-    client: str = ""
-    """The node ID of the caller if it is an untrusted client, and otherwise an empty string."""
     token_error: str = ""
     """Why the token is invalid, if one was sent."""
     kind: ActorKind = "command"
-    is_delegated: bool = False
-    """Whether an untrusted client says that it is running an admin operation for someone else."""
-
-    @property
-    def sources(self) -> tuple[str, ...]:
-        """The calling services, all of which the rules must allow.
-
-        A delegated admin operation must not inherit the access of the client's service, and the
-        client must not escape the rules for its service by pretending to run one.
-        """
-        return (self.source, "") if self.is_delegated else (self.source,)
 
     @property
     def always_needs_scope(self) -> bool:
         """Whether admin operations require their scope of this caller in every policy mode."""
-        return bool(self.client) or self.kind in ("http", "console")
+        return self.kind in ("http", "console")
 
     @property
     def is_command(self) -> bool:
         """Whether this is the caller of an admin operation, rather than an application."""
-        return not self.client and self.kind != "application"
+        return self.kind != "application"
 
 
 class acting_as:
@@ -328,28 +312,8 @@ def acts_for_itself() -> bool:
     return caller is not None and caller.is_service
 
 
-def acts_for_operator() -> bool:
-    """Return whether the current code's calls forward a token that grants admin operations."""
-    identity = current_identity()
-    if identity is None or identity.holder or identity.audience:
-        return False
-    may_register = any(scope.startswith(REGISTER_PREFIX) for scope in sorted(identity.scopes))
-    return may_register or not identity.scopes.isdisjoint(_PLATFORM_SCOPE_SET)
-
-
 actor: ContextVar[Actor | None] = ContextVar("actor", default=None)
 """The caller that this code is serving, or None if the application is acting for itself."""
-
-
-def current_client() -> str:
-    """Return the node ID of the untrusted client that this code is serving, if there is one."""
-    who = actor.get()
-    return "" if who is None else who.client
-
-
-def is_client_name(node_name: str) -> bool:
-    """Return whether a node name may be that of the untrusted client that this code is serving."""
-    return node_name.endswith(client_name_suffix(current_client()))
 
 
 @contextmanager
@@ -389,10 +353,6 @@ class TokenAuthority:
     async def verify(self, token: str, recipient: TokenRecipient | None) -> Identity:
         """Verify a token and return its identity."""
         raise UnauthorizedError("this application cannot verify tokens", reason="unauthenticated")
-
-    async def bind(self, token: str, timeout: float) -> str:
-        """Return a copy of a token that an untrusted callee can't reuse."""
-        return token
 
     async def load_policy(self, timeout: float) -> None:
         """Fetch the latest policy, or raise `NoQuorumError`."""
@@ -514,8 +474,6 @@ class Authorizer:
         observe: Called with each `AccessDenied` event.
         is_known: False if the policy has yet to be loaded from the cluster.
         has_account: Whether this process's service has an account of its own.
-        may_announce: Returns whether a node's join token allows it to run a service. Pass None if
-            the cluster doesn't use join tokens.
     """
 
     def __init__(
@@ -525,11 +483,9 @@ class Authorizer:
         *,
         is_known: bool = True,
         has_account: bool = False,
-        may_announce: Callable[[NodeId, str], bool] | None = None,
     ) -> None:
         self.source = source
         self._observe = observe
-        self._may_announce = may_announce
         self.authority = TokenAuthority()
         """Verifies tokens. It knows no accounts until `register_authority` replaces it."""
 
@@ -540,11 +496,11 @@ class Authorizer:
         self.is_known = is_known
         """Whether this node has loaded the policy. A new node loads it while joining."""
         self.has_enabled_enforcement = False
-        """Whether this trusted process turned enforcement on, which mustn't lock it out."""
+        """Whether this process turned enforcement on, which mustn't lock it out."""
 
         # How this process authenticates itself.
         self.own: Identity | None = None
-        """This service's own account, if it has one. Only trusted nodes ever see its token."""
+        """This service's own account, if it has one. Calls never carry its token."""
         self.call_token = ""
         """The copy of that token that calls carry, which is bound to this node."""
         self.has_account = has_account
@@ -611,22 +567,17 @@ class Authorizer:
         Args:
             operation: One of `policy.OPERATIONS`, such as `kv.read`.
         """
-        acting = actor.get()
-        if name.startswith(RESERVED_PREFIXES):
-            if acting is not None and acting.client:
-                self.reject(f"{operation}/{name}", "it is internal to microos")
-        elif self.guards_data:
-            token_error = "" if self.own else self.token_error
-            who = acting or Actor(self.own, self.source, token_error=token_error)
-            for source in who.sources:
-                self.check(f"{operation}/{name}", source, who.identity, token_error=who.token_error)
+        if not self.guards_data or name.startswith(RESERVED_PREFIXES):
+            return
+        token_error = "" if self.own else self.token_error
+        who = actor.get() or Actor(self.own, self.source, token_error=token_error)
+        self.check(f"{operation}/{name}", who.source, who.identity, token_error=who.token_error)
 
     def require_scope(self, operation: str, scope: str) -> None:
         """Raise `UnauthorizedError` unless the current actor may perform an admin operation.
 
         Library methods that do what an admin operation does call this method, so the same scope and
-        the same rules apply however they are reached. An untrusted client needs the scope in every
-        policy mode; for other callers, see `ActorKind`.
+        the same rules apply however they are reached. `ActorKind` says who needs the scope.
 
         Args:
             operation: The operation's name in the policy, such as `account.create`.
@@ -697,8 +648,8 @@ class Authorizer:
             return True
         if who.kind != "application":
             return False
-        # A trusted process with neither a service nor an account is an operator's tool. An account
-        # counts even without a valid token, or a failed login would grant every operation.
+        # A process with neither a service nor an account is an operator's tool. An account counts
+        # even without a valid token, or a failed login would grant every operation.
         has_account = who.identity or who.token_error or (is_this_process and self.has_account)
         return not (who.source or has_account)
 
@@ -717,16 +668,7 @@ class Authorizer:
     def runs(self, service: str) -> bool:
         """Return whether the current actor may act as `service`. Admin operations never do."""
         who = actor.get() or Actor(self.own, self.source)
-        if who.client and (
-            self._may_announce is None or self._may_announce(NodeId(who.client), service)
-        ):
-            return True
         return bool(service) and service == who.source
-
-    def require_own_name(self, resource: str, node_name: str) -> None:
-        """Deny an untrusted client's command if it is attributed to another node."""
-        if not is_client_name(node_name):
-            self.reject(resource, f"it is attributed to another node, {node_name!r}")
 
     def allows(self, operation: str, name: str) -> bool:
         """Like `require`, but return False instead of raising."""
@@ -746,24 +688,13 @@ class Authorizer:
 
     def may_see(self, operation: str, name: str) -> bool:
         """Like `allows`, but for filtering state that nobody asked for, so nothing is recorded."""
-        who = actor.get() or Actor(self.own, self.source)
-        if name.startswith(RESERVED_PREFIXES):
-            return not who.client
-        if not self.guards_data or self.mode != "enforce":
+        if not self.guards_data or self.mode != "enforce" or name.startswith(RESERVED_PREFIXES):
             return True
+        who = actor.get() or Actor(self.own, self.source)
         identity = who.identity
         scopes = None if identity is None else identity.scopes
         held = frozenset() if identity is None else identity.held
-        return all(
-            self.policy.decide(f"{operation}/{name}", source, scopes, held=held).allowed
-            for source in who.sources
-        )
-
-    def request_token(self) -> str:
-        """Return the token with which an untrusted client authenticates an internal request."""
-        acting = actor.get()
-        identity = self.own if acting is None else acting.identity
-        return "" if identity is None else identity.token
+        return self.policy.decide(f"{operation}/{name}", who.source, scopes, held=held).allowed
 
     def accepts(self, operation: str, name: str, source: str) -> bool:
         """Return whether to accept a data operation that another node has submitted.

@@ -38,7 +38,7 @@ class AuditRecord(msgspec.Struct, frozen=True, gc=False):
     action: str
     """What happened, such as `create account`, `set config` or `delete config`."""
     target: str
-    """The name of the affected account, rule, key, machine or document."""
+    """The name of the affected account, rule, key or document."""
     details: str
     """A description of the change. For a config document, this is the author's stated reason."""
     revision: int
@@ -106,13 +106,6 @@ class AuditTrail:
     def snapshot(self) -> AuditSnapshot:
         """Return a snapshot from which this trail can be restored."""
         return AuditSnapshot(self._start, tuple(self._entries))
-
-    def tail(self, count: int) -> AuditSnapshot:
-        """Return a snapshot of only the latest `count` records."""
-        # Take one record more, because its hash is where the shorter chain starts.
-        entries = [*islice(reversed(self._entries), count + 1)]
-        start = entries.pop().digest if len(entries) > count else self._start
-        return AuditSnapshot(start, tuple(reversed(entries)))
 
     def check(self) -> None:
         """Assert that the trail is within its size limit, and verify the hash chain."""
