@@ -126,6 +126,7 @@ def program_section(program: argparse.ArgumentParser) -> Iterator[str]:
     options = [
         (" ".join([*action.option_strings, metavar(action)]).strip(), action.help or "")
         for action in program._actions
+        if action.help != argparse.SUPPRESS
     ]
     yield table(options)
     yield f"```text\n{program.epilog}```"

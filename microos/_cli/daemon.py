@@ -345,6 +345,8 @@ def _settings_from(options: argparse.Namespace) -> dict[str, Any]:
     if options.join:
         seeds = [seed.strip() for seed in ",".join(options.join).split(",")]
         overrides["seeds"] = tuple(seed for seed in seeds if seed)
+    if options.join_token is not None:
+        overrides["join_token"] = options.join_token
     if options.secret_file is not None:
         overrides["secret"] = read_secret(options.secret_file)
     return overrides

@@ -32,7 +32,10 @@ from typing import Any, get_args
 
 import pytest
 import trio
+from microos._kernel.gateway import TOKEN_MAX_AGE
 from msgspec.structs import replace
+from tests.support.scenarios.admission import SETTINGS, form_cluster
+from tests.support.scenarios.untrusted_clients import join_client
 
 import microos
 from microos import Node
@@ -50,7 +53,6 @@ from microos._base.security.access import (
 from microos._base.security.policy import Rule
 from microos._base.telemetry.span import Span
 from microos._base.types import registered_id
-from microos._kernel.gateway import TOKEN_MAX_AGE
 from microos._kernel.membership.ring_ownership import OwnershipStateMachine
 from microos._node.admin.operations import operations
 from microos._node.admin.registry import AdminCaller, AdminOperation
@@ -105,8 +107,6 @@ from microos.task._state_machine import TaskStateMachine
 from microos.trace._traces import ids_with_prefix
 from tests.support import attacker
 from tests.support.hostile_client import is_for_members
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]

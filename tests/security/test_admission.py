@@ -6,10 +6,18 @@ from contextlib import suppress
 
 import pytest
 import trio
+from microos._base.security.join_token import parse_token
 from msgspec.structs import replace
+from tests.support.scenarios.admission import (
+    SETTINGS,
+    bootstrap_cluster,
+    form_cluster,
+    has_three_voters,
+    join,
+    states,
+)
 
 from microos._base.codec import encode
-from microos._base.security.join_token import parse_token
 from microos._base.types import BootId, Incarnation, parse_address
 from microos._kernel.consensus.member.group import MemberGroup
 from microos._kernel.consensus.sessions.driver import SUBMIT
@@ -26,14 +34,6 @@ from microos.raft.sessions import CloseSessions
 from microos.testing._sim.machine import PORT
 from tests.support import attacker
 from tests.support.attacker import request_admission
-from tests.support.scenarios.admission import (
-    SETTINGS,
-    bootstrap_cluster,
-    form_cluster,
-    has_three_voters,
-    join,
-    states,
-)
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]

@@ -9,20 +9,20 @@ from typing import Any
 
 import pytest
 import trio
+from microos._kernel.membership.roster import ClientRoster
+from tests.support.scenarios.admission import form_cluster
+from tests.support.scenarios.untrusted_clients import join_client, run
 
 from microos._base import limits
 from microos._base.types import registered_id, untrusted_node_id
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.consensus.feed.protocol import FeedRequest
-from microos._kernel.membership.roster import ClientRoster
 from microos._kernel.net.handshake import UseLink, link_frame
 from microos._kernel.net.wire import Channel, pack_frames
 from microos.errors import MicroosError
 from microos.rpc.core import RpcConnection
 from microos.rpc.reassembly import ReassemblyTotal
 from tests.support import attacker
-from tests.support.scenarios.admission import form_cluster
-from tests.support.scenarios.untrusted_clients import join_client, run
 from tests.support.simulator.scenario import Cluster
 
 pytestmark = [pytest.mark.sim]

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from tests.support.scenarios.untrusted_clients import join_client
 
 from microos import Service
 from microos._base import limits
@@ -28,7 +29,6 @@ from microos.settings import DiscoverySettings
 from tests.support import attacker
 from tests.support.hostile_client import denied
 from tests.support.scenarios import admission
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.simulator.http_server import SimulatedHttpServer, set_addresses
 from tests.support.simulator.scenario import Cluster, run_cluster
 

@@ -15,8 +15,11 @@ from typing import Any, Self, get_args
 
 import pytest
 import trio
+from microos._kernel.membership.roster import AnnounceClient, ClientRoster
 from msgspec import msgpack
 from msgspec.structs import replace
+from tests.support.scenarios.admission import SETTINGS, form_cluster
+from tests.support.scenarios.untrusted_clients import join_client, run
 
 import microos
 from microos._base import limits
@@ -36,7 +39,6 @@ from microos._base.types import (
 )
 from microos._kernel.membership.health import HealthAdvert
 from microos._kernel.membership.ring_ownership import OwnershipStateMachine
-from microos._kernel.membership.roster import AnnounceClient, ClientRoster
 from microos.auth import _messages as auth
 from microos.auth._state_machine import AuthStateMachine
 from microos.config._messages import DeleteDocument, PatchDocument, PutDocument
@@ -69,8 +71,6 @@ from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleSpec
 from microos.task._state_machine import TaskStateMachine
 from tests.support import attacker
 from tests.support.hostile_client import is_for_members
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client, run
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 SMALL = 20

@@ -8,20 +8,8 @@ from math import inf
 
 import pytest
 import trio
-from msgspec.structs import replace
-
-from microos import Node
-from microos._base import limits
-from microos._base.security.access import ADMIN
-from microos._base.security.keyring import Keyring
 from microos._kernel.admission.registry import MemberRegistry, RegistryChanged, RemoveMembers
-from microos._kernel.reencryption import Reencryption
-from microos.auth._messages import AddSigningKey
-from microos.auth._passwords import create_recovery_proof
-from microos.auth._tokens import new_key
-from microos.errors import RejectedError, UnauthorizedError, UncertainError
-from microos.gossip.diagnostics import MemberSuspected
-from microos.settings import AuthSettings
+from msgspec.structs import replace
 from tests.support.scenarios.admission import (
     SETTINGS,
     form_cluster,
@@ -30,9 +18,21 @@ from tests.support.scenarios.admission import (
     is_ready,
     join,
 )
+from tests.support.scenarios.untrusted_clients import join_client
+
+from microos import Node
+from microos._base import limits
+from microos._base.security.access import ADMIN
+from microos._base.security.keyring import Keyring
+from microos._kernel.reencryption import Reencryption
+from microos.auth._messages import AddSigningKey
+from microos.auth._passwords import create_recovery_proof
+from microos.auth._tokens import new_key
+from microos.errors import RejectedError, UnauthorizedError, UncertainError
+from microos.gossip.diagnostics import MemberSuspected
+from microos.settings import AuthSettings
 from tests.support.scenarios.auth import WEB, is_valid, log_in
 from tests.support.scenarios.keys import key_ids
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]

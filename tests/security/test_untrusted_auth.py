@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
+from tests.support.scenarios.untrusted_auth import LINK, PASSWORD, run, start
 
 from microos._base.codec import encode
 from microos._base.security.access import AuditContext
@@ -36,7 +37,6 @@ from tests.support.scenarios.auth import (
     login_id_of,
     reasons,
 )
-from tests.support.scenarios.untrusted_auth import LINK, PASSWORD, run, start
 from tests.support.simulator.scenario import Cluster
 
 pytestmark = [pytest.mark.sim]

@@ -6,20 +6,22 @@ from functools import partial
 from typing import Any
 
 import pytest
+from microos._kernel.admission.registry import CreateJoinToken, MemberRegistry
+from microos._kernel.membership.roster import ClientRoster
 from msgspec import Struct
 from msgspec.structs import replace
+from tests.support.scenarios.admission import SETTINGS, form_cluster
+from tests.support.scenarios.untrusted_clients import join_client, run, thumbnails
 
 from microos._base import limits
 from microos._base.codec import encode
 from microos._base.security.access import ADMIN, AuditContext, Identity
 from microos._base.types import BootId, NodeId, registered_id, untrusted_node_id
-from microos._kernel.admission.registry import CreateJoinToken, MemberRegistry
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.calls.streams import ENDPOINT, INTERNAL_ENDPOINT
 from microos._kernel.consensus.feed.protocol import COMMIT, CommitRequest, FeedRequest
 from microos._kernel.consensus.sessions.driver import SUBMIT
 from microos._kernel.membership.health import HealthAdvert, health_of
-from microos._kernel.membership.roster import ClientRoster
 from microos._kernel.net.wire import Channel
 from microos._node.admin.operations import operations
 from microos._node.web.endpoint import HttpCaller
@@ -30,8 +32,6 @@ from microos.raft.sessions import CloseSessions, ExpireSessions, OpenSession
 from microos.service import Service
 from tests.support import attacker
 from tests.support.attacker import request_admission
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client, run, thumbnails
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]

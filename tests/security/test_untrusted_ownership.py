@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from tests.support.scenarios.admission import SETTINGS, form_cluster
+from tests.support.scenarios.untrusted_clients import join_client
 
 import microos
 from microos import Node
@@ -29,8 +31,6 @@ from microos.task._schedules import AdvanceSchedule, ScheduleSpec
 from microos.task._state_machine import TaskStateMachine
 from tests.support import attacker
 from tests.support.hostile_client import denied
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]

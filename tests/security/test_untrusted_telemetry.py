@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from tests.support.scenarios.admission import SETTINGS, form_cluster
+from tests.support.scenarios.untrusted_clients import join_client
 
 from microos._base import limits
 from microos._base.codec import encode, encode_in_order
@@ -24,8 +26,6 @@ from microos.service import Service
 from microos.settings import AuthSettings
 from microos.trace._traces import KEEP
 from tests.support import attacker
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.support.spans import trace_id_of
 

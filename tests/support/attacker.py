@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from microos._kernel.admission.credentials import admission_tls, obtain_credentials
+from microos._kernel.membership.roster import AnnounceClient
 from msgspec.structs import replace
 
 from microos import Node, Settings
@@ -17,12 +19,10 @@ from microos._base.clock import SystemClock
 from microos._base.codec import encode
 from microos._base.hashing import label_hash
 from microos._base.types import Address, NodeId, parse_address
-from microos._kernel.admission.credentials import admission_tls, obtain_credentials
 from microos._kernel.calls.outgoing import CallerStreams
 from microos._kernel.calls.streams import ItemReceiver
 from microos._kernel.consensus.feed.protocol import FEED, FeedRequest, FeedResponse
 from microos._kernel.membership.health import HealthAdvert
-from microos._kernel.membership.roster import AnnounceClient
 from microos._kernel.net.handshake import HandshakeConnection, exchange_hellos
 from microos._kernel.net.wire import pack_preface
 from microos._kernel.storage.memory import MemoryDisk

@@ -6,14 +6,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 import pytest
+from tests.support.scenarios.admission import SETTINGS, form_cluster
+from tests.support.scenarios.untrusted_clients import join_client
 
 from microos import Node
 from microos._base.security.access import Authorizer
 from microos.errors import UnauthorizedError
 from microos.service import Service
 from tests.support import attacker
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 Scenario = Callable[[Cluster, Node, Node], Awaitable[None]]

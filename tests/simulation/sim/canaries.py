@@ -669,15 +669,6 @@ CANARIES = (
         "test_a_late_response_does_not_reach_the_next_process_of_its_requester",
     ),
     Canary(
-        name="serves-replicas-to-untrusted-clients",
-        breaks="An untrusted client reads a replica directly, without any authorization.",
-        module="microos._kernel.calls.store_channel",
-        text="if peer.is_untrusted:",
-        replacement="if False:",
-        scenario="tests/unit/kv/memory/test_untrusted_store.py::"
-        "test_a_client_cannot_use_the_store_channel_on_its_link_or_its_data_connection",
-    ),
-    Canary(
         name="peeks-during-a-ring-change",
         breaks="A data path trusts a replica whose slot the node's thread is emptying.",
         module="microos.ring.replica",
@@ -1158,15 +1149,6 @@ CANARIES = (
         replacement="if False:",
         scenario="tests/unit/kv/durable/test_store.py::test_a_busy_counter_starves_no_update",
         violates=("test UnavailableError", "test UncertainError"),  # It times out at either step.
-    ),
-    Canary(
-        name="increments-without-permission-to-read",
-        breaks="An untrusted client that may only write learns a counter's value.",
-        module="microos.kv._durable.state_machine",
-        text='access.require("kv.read", bucket_of(command.name))',
-        replacement="pass",
-        scenario="tests/unit/kv/memory/test_untrusted_store.py::"
-        "test_the_owner_decides_about_every_operation",
     ),
     Canary(
         name="compacts-the-entries-that-follow-a-snapshot-in-transfer",

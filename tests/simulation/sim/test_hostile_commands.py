@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from hashlib import sha256
 from typing import Any
 
 import pytest
 
 from microos._base.codec import encode
-from microos._base.types import Address, BootId, Incarnation, Index, NodeId, Term, pack_position
-from microos._kernel.admission import registry
+from microos._base.types import BootId, Incarnation, Index, NodeId, Term, pack_position
 from microos._kernel.membership.ring_ownership import OwnershipStateMachine
 from microos.auth import _messages as accounts
 from microos.auth._state_machine import AuthStateMachine
@@ -49,7 +47,6 @@ COMMANDS: dict[int, Any] = {
     4: groups.Command,
     5: epochs.RingCommand,
     6: accounts.AuthCommand,
-    7: registry.RegistryCommand,
     8: durable.Command,
     9: durable.DeclareDurableBucket,
     10: losses.Command,
@@ -71,7 +68,6 @@ def new_state_machines() -> CompositeStateMachine:
             GroupStateMachine(),
             OwnershipStateMachine(),
             AuthStateMachine(),
-            registry.MemberRegistry(),
             durable.DurableStateMachine(),
             durable.DurableNames(),
             losses.DataLossStateMachine(),
@@ -95,8 +91,6 @@ def generator(rng: random.Random, state_machines: CompositeStateMachine) -> Mess
     )
     ring, auth = state_machines._state_machines[5], state_machines._state_machines[6]
     assert isinstance(ring, OwnershipStateMachine) and isinstance(auth, AuthStateMachine)
-    known = state_machines._state_machines[7]
-    assert isinstance(known, registry.MemberRegistry)
     digest_of_secret = one_of(b"1" * 32, b"2" * 32)
     fuzzer = MessageFuzzer(
         rng,
@@ -137,18 +131,9 @@ def generator(rng: random.Random, state_machines: CompositeStateMachine) -> Mess
             "digest": digest_of_secret,
             "refresh": digest_of_secret,
             "next": digest_of_secret,
-            "RegisteredMember.node_id": one_of("a", "b", "c"),
-            "RegisteredMember.address": one_of(Address("h", 1)),
-            "RegisteredMember.key": one_of(b"1" * 64, b"2" * 64, b"3" * 64),
-            "RegisterMember.secret": one_of(b"", b"1", b"1", b"2"),
-            "CreateJoinToken.digest": one_of(sha256(b"1").digest()),
-            "RemoveMembers.nodes": one_of(("a",), ("b", "b"), ("x",)),
-            "RotateTrafficKey.number": lambda: known.key_number + 1,
-            "copies": lambda: dict.fromkeys(known.remaining(rng.choice(["", "a"])), b"key"),
             "DurableWrite.items": one_of(((b"b\0k", b"1"),), ((b"b\0k", None), (b"", b"2"))),
             "DurableWrite.condition": one_of(None, None, bytes(16)),
             "DurableIncrement.name": one_of(b"b\0k"),
-            "revoked": one_of("", "a"),
         },
     )
     return fuzzer

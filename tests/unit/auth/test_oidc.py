@@ -13,6 +13,9 @@ import pytest
 import trio
 from joserfc import jws
 from joserfc.jwk import ECKey, OctKey, RSAKey
+from tests.support.scenarios.admission import SETTINGS as TOKENS
+from tests.support.scenarios.admission import form_cluster
+from tests.support.scenarios.untrusted_clients import join_client
 
 import microos
 from microos import blocking
@@ -26,9 +29,6 @@ from microos.errors import SettingsError, UnauthorizedError, UnavailableError
 from microos.settings import OidcSettings, Settings
 from tests.support.log_events import is_logged
 from tests.support.processes import TIMEOUT
-from tests.support.scenarios.admission import SETTINGS as TOKENS
-from tests.support.scenarios.admission import form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 ISSUER = "https://login.example"

@@ -42,7 +42,7 @@ GROUPS = {words: each for words, each in EVERYTHING.items() if isinstance(each, 
 COMMANDS = {words: each for words, each in EVERYTHING.items() if words not in GROUPS}
 
 DESTRUCTIVE = {
-    *("leave", "restore", "ring force-remove", "cluster revoke", "policy remove", "unlock"),
+    *("leave", "restore", "ring force-remove", "policy remove", "unlock"),
     *("account delete", "account recover", "token revoke", "config delete", "kv delete"),
     *("db delete", "db deregister", "event delete-group", "event retention", "event skip"),
     *("event discard", "task cancel", "task delete", "task bulk", "kv move", "forget events"),

@@ -30,6 +30,8 @@ from sqlalchemy.ext.asyncio import (
     create_async_engine,
 )
 from sqlmodel.ext.asyncio.session import AsyncSession as AsyncSQLModelSession
+from tests.support.scenarios.admission import SETTINGS, form_cluster
+from tests.support.scenarios.untrusted_clients import join_client
 
 import microos.aio
 from microos._base import limits
@@ -48,8 +50,6 @@ from microos.errors import (
 from microos.service import Service
 from microos.task._store import TaskStore
 from tests.support.processes import free_port
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.servers.databases import Server, running
 from tests.support.simulator.scenario import Cluster, run_cluster
 

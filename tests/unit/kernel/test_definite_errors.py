@@ -16,8 +16,6 @@ from microos._kernel.consensus.sessions.batch import CommandBatch
 from microos.errors import NoQuorumError, UnavailableError, UncertainError
 from microos.service import Service
 from tests.support import hostile_client
-from tests.support.scenarios import untrusted_auth
-from tests.support.scenarios.admission import SETTINGS
 from tests.support.scenarios.kv import ready
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -109,24 +107,6 @@ def test_a_lock_request_that_arrives_after_its_cancellation_is_undone(
             pass
 
     run_cluster(scenario, 1)
-
-
-@pytest.mark.guarantee("errors", "Definite errors")
-@pytest.mark.slow
-def test_a_forwarded_revocation_without_a_response_is_uncertain(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await untrusted_auth.start(cluster, "read")
-        client = cluster[3]
-        token = await client.auth.token()
-        lose_responses(monkeypatch, client, "microos.auth.revoke")
-
-        with pytest.raises(UncertainError):
-            await client.auth.revoke(token, timeout=0.5)
-        assert await cluster[0].auth.introspect(token) is None
-
-    run_cluster(scenario, 4, settings=SETTINGS, first=0)
 
 
 @pytest.mark.guarantee("errors", "Definite errors")

@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 import trio
 from prometheus_client.parser import text_string_to_metric_families
+from tests.support.scenarios.admission import SETTINGS, form_cluster, is_ready
+from tests.support.scenarios.untrusted_clients import join_client
 
 from microos import Node
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
@@ -20,9 +22,7 @@ from microos.metrics._metrics import CHECKPOINT_INTERVAL
 from microos.metrics._prometheus import render_cluster
 from microos.metrics._reports import MetricPurpose, MetricRequest
 from microos.service import Service
-from tests.support.scenarios.admission import SETTINGS, form_cluster, is_ready
 from tests.support.scenarios.clients import start_client
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]

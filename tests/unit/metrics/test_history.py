@@ -13,6 +13,8 @@ from typing import Any, cast
 import pytest
 import trio
 from msgspec.structs import replace
+from tests.support.scenarios.admission import SETTINGS, form_cluster, is_ready
+from tests.support.scenarios.untrusted_clients import join_client
 
 from microos._base.codec import encode_in_order
 from microos._base.limits import SERIES_MAX
@@ -40,8 +42,6 @@ from microos.metrics._traffic import (
     decode_archived,
     service_of,
 )
-from tests.support.scenarios.admission import SETTINGS, form_cluster, is_ready
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.scenarios.work import AGAIN, ONCE, Work, fail_unavailable, hang
 from tests.support.simulator.scenario import Cluster, run_cluster
 

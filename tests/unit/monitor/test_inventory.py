@@ -6,6 +6,8 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from tests.support.scenarios.admission import SETTINGS, form_cluster
+from tests.support.scenarios.untrusted_clients import join_client
 
 from microos._base import limits
 from microos._node.admin.operations import operations
@@ -21,8 +23,6 @@ from microos.monitor._inventory import (
 from microos.service import Service
 from microos.settings import Settings
 from tests.support.quorum_recovery import recover
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]

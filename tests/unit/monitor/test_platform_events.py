@@ -6,6 +6,8 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from tests.support.scenarios.admission import SETTINGS, form_cluster
+from tests.support.scenarios.untrusted_clients import join_client
 
 import microos
 from microos._base.codec import encode
@@ -13,8 +15,6 @@ from microos._kernel.consensus.ask_member.failover import ask_member
 from microos.errors import MicroosError, UnavailableError
 from microos.monitor._own_events import BATCH_SIZE, QUEUE_MAX, REPORT, SCRIPT_DURATION_MAX, OwnEvent
 from microos.service import Service
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]

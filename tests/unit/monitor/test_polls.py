@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 import trio
-
 from tests.support.scenarios.admission import SETTINGS
+
 from tests.support.scenarios.incidents import CALLER, Shop
 from tests.support.simulator.scenario import Cluster
 

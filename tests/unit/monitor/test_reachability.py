@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from msgspec.structs import replace
+from tests.support.scenarios.admission import SETTINGS
 
 from microos._base.codec import encode
 from microos._base.types import untrusted_node_id
@@ -13,7 +14,6 @@ from microos.discovery import Address, BootId, GossipMember, Incarnation, Member
 from microos.monitor._network_rules import diagnose_paths
 from microos.monitor._reachability import TARGETS_MAX, PathResult, ReachabilityReport, read_reports
 from microos.monitor._snapshot import STARTUP_GRACE
-from tests.support.scenarios.admission import SETTINGS
 from tests.support.scenarios.reachability import CALLER, run, start_client, start_members
 from tests.support.simulator.scenario import Cluster
 

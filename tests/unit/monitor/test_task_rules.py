@@ -6,15 +6,15 @@ from contextlib import suppress
 
 import pytest
 import trio
+from tests.support.scenarios.admission import SETTINGS, form_cluster
+from tests.support.scenarios.untrusted_clients import join_client
 
 import microos
 import microos.testing
 from microos import LimitError, Service, Settings
 from microos._node.node import Node
 from tests.support.log_events import is_logged
-from tests.support.scenarios.admission import SETTINGS, form_cluster
 from tests.support.scenarios.tasks import mailer, on_machine, send
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim

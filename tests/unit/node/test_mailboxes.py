@@ -6,6 +6,8 @@ import logging
 
 import pytest
 import trio
+from tests.support.scenarios.admission import SETTINGS, form_cluster
+from tests.support.scenarios.untrusted_clients import join_client
 
 from microos import Node, Service, Settings, UnauthorizedError
 from microos._node.internals import features_of
@@ -13,9 +15,7 @@ from microos._node.mailboxes import EVERYONE, Mailboxes, MailboxOptions
 from microos.auth import generate_secret
 from microos.discovery._record import Subscription
 from microos.errors import UnavailableError, UncertainError
-from tests.support.scenarios.admission import SETTINGS, form_cluster
 from tests.support.scenarios.subscriptions import ready_client
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]

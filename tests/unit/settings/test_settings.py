@@ -466,7 +466,7 @@ def test_explain_describes_every_field() -> None:
         field = name.rpartition(".")[2]
         words = describe_type(kind)
         assert f"\n# {words[0].upper()}{words[1:]}.\n{field} = " in text or (
-            name in ("data_dir", "secret", "join_token", "config.values")
+            name in ("data_dir", "secret", "config.values")
             or name in ("shutdown.drain_timeout", "task.processes")
         )
 

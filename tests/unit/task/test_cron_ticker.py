@@ -10,6 +10,8 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from tests.support.scenarios.admission import SETTINGS, form_cluster
+from tests.support.scenarios.untrusted_clients import join_client
 
 from microos import Service, Settings
 from microos.task._cron_ticker import _Ticker
@@ -18,8 +20,6 @@ from microos.task._schedules import ScheduleRecord, ScheduleSpec
 from microos.task._summary import ScheduleStatus
 from microos.task._table import TaskTable
 from tests.support.log_events import is_logged
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim

@@ -6,6 +6,8 @@ from typing import Any
 
 import pytest
 import trio
+from tests.support.scenarios.admission import SETTINGS, form_cluster
+from tests.support.scenarios.untrusted_clients import join_client
 
 from microos import Event, Service
 from microos._base.codec import encode
@@ -13,9 +15,7 @@ from microos.errors import UnauthorizedError
 from microos.event._record import EventRecord
 from microos.task._assignments import AssignmentFeed, PollAssignments
 from microos.task._commands import DelayEvent
-from tests.support.scenarios.admission import SETTINGS, form_cluster
 from tests.support.scenarios.tasks import mailer, on_machine, send
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.support.spans import trace_id_of
 

@@ -11,6 +11,8 @@ from typing import Any
 import pytest
 import trio
 from pydantic import BaseModel, SecretStr
+from tests.support.scenarios.admission import SETTINGS, form_cluster
+from tests.support.scenarios.untrusted_clients import join_client
 
 import microos
 from microos import testing
@@ -19,9 +21,7 @@ from microos._base.values.secrets import MASK
 from microos._node.internals import features_of
 from microos.task._progress import UNDECODABLE, decode_progress, encode_progress
 from microos.task._record import TaskRecord
-from tests.support.scenarios.admission import SETTINGS, form_cluster
 from tests.support.scenarios.tasks import on_machine
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.seeds import current_seed
 from tests.support.simulator.scenario import Cluster, run_cluster
 

@@ -46,8 +46,8 @@ async def test_open_raises_the_error_that_keeps_a_node_from_starting(
 ) -> None:
     await nodes.stop(0)
 
-    with pytest.raises(microos.StorageError, match="does not use join tokens"):
-        await nodes.open(0, bootstrap="tokens", seeds=())
+    with pytest.raises(microos.StorageError, match="belongs to cluster"):
+        await nodes.open(0, cluster="other")
 
-    await nodes.open(0, bootstrap=nodes.settings.bootstrap)
+    await nodes.open(0, cluster=nodes.settings.cluster)
     assert nodes[0].name == "n0"

@@ -101,8 +101,7 @@ class ClusterChecks:
             return
         node = self._machines[number].node
         state = node._kernel.log.digest() if node is not None else None
-        # Each untrusted client holds its own projection of the state.
-        if node is None or state is None or node._kernel.local.is_untrusted:
+        if node is None or state is None:
             return
         applied, digest = state
         has_log, group = node._kernel.log.is_local, node._kernel.log.group

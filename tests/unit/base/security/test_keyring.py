@@ -128,11 +128,6 @@ def test_another_key_with_the_same_id_does_not_decrypt() -> None:
     )
 
     assert reason_of(keyring(twin), keyring(A)) == "forged"
-    ring = keyring(A)
-    encrypted = ring.encrypt(BootId(7), 1, HEAD, b"payload")
-    ring.replace((twin,))
-    with pytest.raises(DecryptionError):
-        ring.decrypt(key_id(A), BootId(7), 1, HEAD, encrypted)
 
 
 @given(boots, boots, counters)
@@ -144,21 +139,6 @@ def test_every_sender_has_its_own_subkey(one: BootId, other: BootId, counter: in
     )
 
     assert same == (one == other)
-
-
-def test_replaced_keys_apply_to_the_next_packet() -> None:
-    ring = keyring(A)
-    before = ring.encrypt(BootId(7), 1, HEAD, b"before")
-
-    ring.replace((B, A))
-    after = ring.encrypt(BootId(7), 2, HEAD, b"after")
-
-    assert ring.primary_id == key_id(B)
-    assert ring.decrypt(key_id(A), BootId(7), 1, HEAD, before) == b"before"
-    assert keyring(B).decrypt(key_id(B), BootId(7), 2, HEAD, after) == b"after"
-    ring.replace((B,))
-    with pytest.raises(DecryptionError, match="is not in <Keyring"):
-        ring.decrypt(key_id(A), BootId(7), 1, HEAD, before)
 
 
 def test_only_authenticated_senders_are_remembered_up_to_a_limit() -> None:
@@ -244,18 +224,15 @@ def test_key_text_is_base64() -> None:
     assert base64.b64decode(format_key(C)) == C
 
 
-def test_a_stored_value_is_authentic_only_in_its_context_and_under_an_unexposed_key() -> None:
+def test_a_stored_value_is_authentic_only_in_its_context() -> None:
     context = ("config secret", "db", "password")
     ciphertext = keyring(A).encrypt_value(b"hunter2", bytes(12), context)
-    after_revocation = Keyring((B, A), "shop", exposed=1)
 
     assert keyring(B, A).decrypt_value(ciphertext, context) == b"hunter2"
-    assert after_revocation.decrypt_value(ciphertext, context, allow_exposed=True) == b"hunter2"
     for ring, other, reason in (
         (keyring(A), ("backup",), "forged"),
         (keyring(A), ("config secret", "dbpass", "word"), "forged"),
         (keyring(B), context, "unknown_key"),
-        (after_revocation, context, "exposed"),
     ):
         with pytest.raises(DecryptionError) as caught:
             ring.decrypt_value(ciphertext, other)

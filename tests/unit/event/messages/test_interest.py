@@ -8,6 +8,8 @@ from unittest.mock import Mock
 import pytest
 import trio
 from msgspec import Raw
+from tests.support.scenarios.admission import SETTINGS, form_cluster
+from tests.support.scenarios.untrusted_clients import join_client
 
 from microos._base import limits
 from microos._base.callbacks import do_nothing
@@ -26,10 +28,8 @@ from microos.event._messages.interest import (
 from microos.event._messages.sender import FORWARD_ENDPOINT, RECIPIENTS_MAX, MessageEnvelope
 from microos.testing._sim.simulation import MILLISECOND
 from tests.support.log_events import is_logged
-from tests.support.scenarios.admission import SETTINGS, form_cluster
 from tests.support.scenarios.messages import Order, Subscribers, wait_until_subscribed
 from tests.support.scenarios.subscriptions import WAIT_MAX, check_delivery, unconfirmed
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.scenarios.work import running_handlers
 from tests.support.simulator.scenario import Cluster, FaultProfile, run_cluster
 

@@ -62,7 +62,7 @@ class Node:
             on_batch=self._batch,
             on_diagnostic=self.diagnostics.append,
             on_error=self._on_error,
-            admit=lambda hello, key: self.rejection_reason,
+            admit=lambda hello: self.rejection_reason,
             tls_factory=None if keyring is None else self.tls(keyring),
         )
         self.links.serve_control(self._control)

@@ -116,7 +116,7 @@ async def test_a_process_without_a_link_gets_no_data_connection(
     assert await ask(stranger, b, UseData("orders.create")) == Bye("busy")
 
 
-@pytest.mark.parametrize("ending", ["closed", "broken", "replaced"])
+@pytest.mark.parametrize("ending", ["broken", "replaced"])
 async def test_a_data_connection_closes_with_its_link(
     sim: Simulation, autojump_clock: MockClock, nursery: trio.Nursery, ending: str
 ) -> None:
@@ -125,9 +125,7 @@ async def test_a_data_connection_closes_with_its_link(
     # A hostile peer would keep its end open.
     a.links.data.link_lost = lambda node_id, *, linger: None  # type: ignore[method-assign]
 
-    if ending == "closed":
-        b.links.close(a.node, "revoked")
-    elif ending == "broken":
+    if ending == "broken":
         [link] = b.open_links
         link.abort()
     else:

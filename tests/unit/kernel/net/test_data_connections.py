@@ -62,7 +62,7 @@ def test_calls_use_the_link_while_either_side_cannot_afford_a_data_connection(
     run(scenario)
 
 
-def test_closing_a_link_closes_its_data_connections_and_cancels_their_handlers() -> None:
+def test_losing_a_link_closes_its_data_connections_and_cancels_their_handlers() -> None:
     async def scenario(cluster: Cluster, work: Work) -> None:
         async def call() -> None:
             with pytest.raises(UncertainError):
@@ -74,10 +74,11 @@ def test_closing_a_link_closes_its_data_connections_and_cancels_their_handlers()
             nursery.start_soon(call)
             await cluster.wait_until(lambda: bool(work.runs_of(1)), 1.0)
             closed_at = trio.current_time()
-            cluster[SERVER]._kernel.transport.links.close(
-                cluster[CALLER]._kernel.node_id, "revoked"
-            )
-            assert accepted.is_closed
+            links = cluster[SERVER]._kernel.transport.links
+            link = links._peers[cluster[CALLER]._kernel.node_id].link
+            assert link is not None
+            link.abort()
+        assert accepted.is_closed
         assert work.runs_of(1)[0].ended == closed_at
         await cluster.sleep(0.1)
         assert connections(cluster, CALLER) == connections(cluster, SERVER) == []

@@ -519,18 +519,6 @@ async def test_bye_times_out_without_a_response(sim: Simulation, autojump_clock:
     assert a.connections == 0
 
 
-async def test_close_is_clean_on_both_sides(sim: Simulation, autojump_clock: MockClock) -> None:
-    a, b = await _pair(sim)
-
-    a.links.close(b.node, "forgotten")
-    await until(lambda: bool(b.losses))
-
-    assert a.losses[0].clean
-    assert b.losses[0].clean
-    assert a.send(b, b"again")
-    await until(lambda: b.bodies == [b"first", b"again"])
-
-
 async def test_invalid_frame_closes_the_link(sim: Simulation, autojump_clock: MockClock) -> None:
     a, b = await _pair(sim)
 

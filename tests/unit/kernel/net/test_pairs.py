@@ -112,7 +112,8 @@ def test_two_nodes_reconnect_after_any_sequence_of_faults(
                     case "heal":
                         sim.heal()
                     case "close":
-                        a.links.close(b.node, "tired")
+                        for link in a.open_links:
+                            link.close("protocol", discard=True)
                     case "dial":
                         nursery.start_soon(a.links.dial, b.address, None, 1.0)
                     case "restart":

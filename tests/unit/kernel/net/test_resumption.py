@@ -9,7 +9,6 @@ import trio
 from trio.testing import MockClock
 
 from microos._base import limits
-from microos._base.types import NodeId
 from microos._kernel.net.handshake import HandshakeConnection, ResumeRequest
 from microos._kernel.net.resumption import (
     KEEPALIVE_WAIT,
@@ -213,17 +212,17 @@ async def test_a_link_that_has_discarded_unacknowledged_output_is_closed_instead
 
 
 @pytest.mark.guarantee("calls", "Dropped connections")
-def test_an_untrusted_client_that_never_acknowledges_pins_no_more_than_an_outbox() -> None:
-    replay, data = ReplayBuffer(1, NodeId("a" * 15 + "-" + "b" * 16), 0, 0.0), bytes(limits.MIB)
+def test_a_peer_that_never_acknowledges_pins_a_bounded_amount_of_memory() -> None:
+    replay, data = ReplayBuffer(1, 0, 0.0), bytes(limits.MIB)
 
     for _ in range(40):
         replay.record(data)
-        assert replay.sent - replay.start <= limits.LINK_OUTBOX_BYTES
+        assert replay.sent - replay.start <= limits.REPLAY_BYTES
 
 
 @pytest.mark.parametrize("read_size", [1, 3, 100])
 def test_bytes_that_arrived_late_on_the_old_stream_are_not_delivered_again(read_size: int) -> None:
-    replay = ReplayBuffer(id=1, received=7, now=0.0, peer_id=NodeId("peer"))
+    replay = ReplayBuffer(id=1, received=7, now=0.0)
     stream = (2).to_bytes(OFFSET_SIZE) + b"23456789"
     replay.is_switching, delivered = True, b""
     for start in range(0, len(stream), read_size):

@@ -241,21 +241,6 @@ async def test_remote_control_connection_requires_the_secret(
     assert await read_all(connection.stream) == b"answer"
 
 
-async def test_a_malformed_admission_request_does_not_become_a_control_connection(
-    sim: Simulation, autojump_clock: MockClock
-) -> None:
-    node = await sim.node("a", 1)
-    node.links.serve_admissions(HandshakeConnection.message)
-    node.on_control = lambda stream: stream.send_all(b"answer")
-    preface = wire.pack_preface(LABEL, wire.FLAG_ADMISSION | wire.FLAG_CONTROL)
-
-    connection = await outsider(sim, node)
-    await connection.stream.send_all(preface + wire.pack_frame(Channel.RAFT, b"garbage"))
-
-    assert await read_all(connection.stream) == b""
-    assert node.controls == 0
-
-
 @pytest.mark.parametrize("data", [b"\x16\x03", b"\x16\x03\x01\x00\x10", b"\x16\x03\x01\x40\x00abc"])
 async def test_stalled_handshake_times_out(
     sim: Simulation, autojump_clock: MockClock, data: bytes

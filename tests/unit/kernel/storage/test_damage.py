@@ -37,7 +37,6 @@ from microos.service import Service
 from microos.settings import Settings
 from microos.settings._settings import tune
 from tests.support.quorum_recovery import recover_files
-from tests.support.scenarios.admission import form_cluster
 from tests.support.seeds import other_seed
 from tests.support.simulator.disk_faults import corrupt
 from tests.support.simulator.scenario import Cluster, run_cluster
@@ -57,7 +56,6 @@ FILES = {
     "The last `wal-*`": ("wal-*.wal", -1),
     "`snap-*`": ("snap-*.snap", 0),
     "`events-*`": ("events-*", 1),
-    "`member`, with join tokens": ("member", 0),
 }
 """For each row of the table, a pattern and which of its matches to damage."""
 
@@ -75,10 +73,8 @@ def small_files(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(event_state_machine, "CHUNK_BYTES", 1)
 
 
-def settings_for(*, tokens: bool = False, snapshot_after: int = 1000) -> Settings:
+def settings_for(*, snapshot_after: int = 1000) -> Settings:
     settings = Settings.local(cluster="shop", ring={"participate": False})
-    if tokens:
-        settings = settings.replace(bootstrap="tokens")
     return tune(settings, raft={"snapshot_after_entries": snapshot_after, "trailing_bytes": 0})
 
 
@@ -87,13 +83,11 @@ def matching(files: Files, pattern: str) -> list[str]:
 
 
 @cache
-def directories(voters: int, tokens: bool, seed: int) -> list[Files]:
+def directories(voters: int, seed: int) -> list[Files]:
     """Return the files of killed voters. Of three, the last has missed all of the orders."""
     found: list[Files] = []
 
     async def scenario(cluster: Cluster) -> None:
-        if tokens:
-            await form_cluster(cluster, *range(1, voters))
         await cluster.ready()
         await cluster.sleep(MEMBER_FILE_INTERVAL + 1)
         await cluster.wait_until(lambda: len(cluster[0].statistics().voters) == voters, 60.0)
@@ -113,28 +107,26 @@ def directories(voters: int, tokens: bool, seed: int) -> list[Files]:
             await cluster[0].config.set("filler", "x" * 400)
         found.extend(machine.memory_disk.seen() for machine in cluster.machines)
 
-    settings = settings_for(tokens=tokens, snapshot_after=100)
-    run_cluster(scenario, voters, first=0 if tokens else voters, settings=settings, seed=seed)
+    settings = settings_for(snapshot_after=100)
+    run_cluster(scenario, voters, settings=settings, seed=seed)
     return found
 
 
 def run_from_directories(
     scenario: Callable[[Cluster], Awaitable[None]],
     voters: int = 1,
-    *,
-    tokens: bool = False,
     **options: Any,
 ) -> None:
     """Run a scenario whose machines are all stopped, and of which the last is empty."""
     # With the same seed in both runs, a node that needs a new ID would draw its old one again.
-    saved = directories(voters, tokens, seed=other_seed())
+    saved = directories(voters, seed=other_seed())
 
     async def restored(cluster: Cluster) -> None:
         for machine, files in zip(cluster.machines, saved, strict=False):
             machine.memory_disk.restore(files)
         await scenario(cluster)
 
-    settings = settings_for(tokens=tokens)
+    settings = settings_for()
     run_cluster(restored, voters + 1, first=0, seeds=voters, settings=settings, **options)
 
 
@@ -290,7 +282,7 @@ def test_damage_gives_the_right_data_or_a_clear_error(
         outcome = outcome_alone if voters == 1 else outcome_among_three
         assert await outcome(cluster, damage(cluster, row, fault), fault) == expected
 
-    run_from_directories(scenario, voters, tokens="tokens" in row)
+    run_from_directories(scenario, voters)
 
 
 @pytest.mark.sampled("fault", FAULTS, 2)
@@ -467,8 +459,7 @@ def test_recovery_says_that_the_end_of_the_log_is_missing(fault: str) -> None:
 
 
 @pytest.mark.sim
-@pytest.mark.parametrize("tokens", [False, True])
-def test_recovery_keeps_every_write_before_the_damage(tokens: bool) -> None:
+def test_recovery_keeps_every_write_before_the_damage() -> None:
     async def scenario(cluster: Cluster) -> None:
         disk = cluster.machines[0].memory_disk
         disk.restore({n: data.replace(b"order20", b"order21") for n, data in disk.seen().items()})
@@ -476,7 +467,7 @@ def test_recovery_keeps_every_write_before_the_damage(tokens: bool) -> None:
         assert (await recover(cluster)).lost >= ORDERS - 20
         assert await orders(await start(cluster)) == 20
 
-    run_from_directories(scenario, tokens=tokens)
+    run_from_directories(scenario)
 
 
 @pytest.mark.sim

@@ -13,6 +13,8 @@ from typing import Any
 import pytest
 import trio
 from msgspec.structs import replace
+from tests.support.scenarios.admission import SETTINGS, form_cluster
+from tests.support.scenarios.untrusted_clients import join_client
 
 from microos._base import limits
 from microos._base.callbacks import do_nothing
@@ -50,8 +52,6 @@ from microos.ring.messages import (
 )
 from microos.ring.ring import seed_of, slot_of
 from microos.settings import AuthSettings
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.simulator.checkers.linearizability import Step, first_impossible
 from tests.support.simulator.fuzzer import MessageFuzzer, mutate
 from tests.support.simulator.scenario import Cluster, run_cluster

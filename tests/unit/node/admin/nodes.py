@@ -520,7 +520,7 @@ async def serving(
         on_batch=lambda channel, node, boot, bodies: None,
         on_diagnostic=lambda diagnostic: None,
         on_error=lambda source, error: errors.append(error),
-        admit=lambda hello, key: "",
+        admit=lambda hello: "",
         tls_factory=tls_factory,
         user_credential=UserCredential.of_this_process() if is_real and key is None else None,
     )

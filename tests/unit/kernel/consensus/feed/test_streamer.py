@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 import trio
+from tests.support.scenarios.admission import SETTINGS, form_cluster
+from tests.support.scenarios.untrusted_clients import join_client
 
 from microos._base.security.access import current_client
 from microos._kernel.consensus.feed.streamer import BATCH_INTERVAL
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]
