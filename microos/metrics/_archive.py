@@ -19,7 +19,6 @@ import msgspec
 import trio
 
 from microos._base.codec import encode_in_order
-from microos._base.security.access import on_behalf_of
 from microos._base.telemetry.metric import OVERFLOW
 from microos._base.telemetry.span_recorder import INTERNAL
 from microos._kernel.calls.incoming import IncomingCall
@@ -90,7 +89,7 @@ class HistoryArchive:
         ages = range(2 if is_live else POINTS + 1)
         starts = {f"{length}/{last - age * length}": last - age * length for age in ages}
         try:
-            with self._kernel.telemetry.recorder.span(INTERNAL, BUCKET), on_behalf_of(None):
+            with self._kernel.telemetry.recorder.span(INTERNAL, BUCKET):
                 # One replica suffices, because callers also report their latest batches directly.
                 points = await self._bucket.get_many(starts, consistency="one", timeout=timeout)
         except MicroosError:

@@ -18,7 +18,6 @@ from msgspec.structs import replace
 
 from microos._base.clock import SystemClock
 from microos._base.codec import encode_in_order
-from microos._base.security.access import on_behalf_of
 from microos._base.telemetry.metric_registry import registry
 from microos._base.telemetry.span_recorder import INTERNAL
 from microos._kernel.calls.broadcast import (
@@ -250,7 +249,7 @@ class MetricReporter:
 
     async def _record(self, report: MetricReport, deadline: float) -> None:
         span = self._kernel.telemetry.recorder.span(INTERNAL, "metrics")
-        with on_behalf_of(None), span, self._clock.timeout_at(deadline):
+        with span, self._clock.timeout_at(deadline):
             return await self._ledger.record(report, CHECKPOINT_TIMEOUT)
         raise UnavailableError("the metrics were not stored in time; try another member")
 

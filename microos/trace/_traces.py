@@ -21,7 +21,7 @@ from microos._base import limits
 from microos._base.callbacks import do_nothing
 from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
-from microos._base.security.access import ADMIN, on_behalf_of
+from microos._base.security.access import ADMIN
 from microos._base.telemetry.background_sender import BackgroundSender
 from microos._base.telemetry.span import Span, TraceDigest, TraceId, TraceQuery, TraceSummary
 from microos._base.telemetry.span_recorder import INTERNAL
@@ -258,8 +258,7 @@ class Traces(Handle):
         self._spans_query.authorize()
         with self._recorder.span(INTERNAL, "read"):
             spans, missing = await self._collect([id], timeout)
-            with on_behalf_of(None):  # The caller needs no access to the bucket itself.
-                stored = await self._bucket.get(id, timeout=timeout) or []
+            stored = await self._bucket.get(id, timeout=timeout) or []
         return Trace(id, _merge_spans(stored, _spans_of(id, spans)), missing)
 
     async def search(
@@ -371,7 +370,7 @@ class Traces(Handle):
         _check_id(id)
         self._kernel.access.require_scope("trace.delete", ADMIN)
         await call_all(self._kernel, FORGET, encode(id), None, timeout)
-        with self._recorder.span(INTERNAL, "delete"), on_behalf_of(None):
+        with self._recorder.span(INTERNAL, "delete"):
             await self._bucket.delete(id, timeout=timeout)
 
     async def _handle_forget(self, call: IncomingCall) -> bytes:

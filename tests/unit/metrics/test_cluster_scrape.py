@@ -5,17 +5,13 @@ from __future__ import annotations
 from functools import partial
 from itertools import pairwise
 from random import Random
-from typing import Any
 
 import pytest
 import trio
 from prometheus_client.parser import text_string_to_metric_families
-from tests.support.scenarios.admission import SETTINGS, form_cluster, is_ready
-from tests.support.scenarios.untrusted_clients import join_client
 
 from microos import Node
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
-from microos._kernel.storage.memory import MemoryDisk
 from microos.errors import NoQuorumError
 from microos.metrics import Counter, Gauge, Histogram, _ledger
 from microos.metrics._metrics import CHECKPOINT_INTERVAL
@@ -23,6 +19,7 @@ from microos.metrics._prometheus import render_cluster
 from microos.metrics._reports import MetricPurpose, MetricRequest
 from microos.service import Service
 from tests.support.scenarios.clients import start_client
+from tests.support.scenarios.joining import is_ready
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -60,16 +57,13 @@ def is_gone(cluster: Cluster, node_id: str) -> bool:
 
 @pytest.mark.guarantee("monitoring", "Counters")
 @pytest.mark.seeds(1)
-@pytest.mark.sampled("role", ["member", "client", "untrusted"], 2)
+@pytest.mark.parametrize("role", ["member", "client"])
 def test_increase_counts_every_order_once_while_workers_are_recycled(role: str, seed: int) -> None:
     random = Random(seed)
     history: dict[Series, list[float]] = {}
 
     async def start(cluster: Cluster, number: int) -> None:
-        if role == "untrusted":
-            cluster.machines[number].memory_disk = MemoryDisk()
-            await join_client(cluster, number, "shop")
-        elif role == "client":
+        if role == "client":
             await start_client(cluster, number)
         else:
             cluster.start(
@@ -84,8 +78,6 @@ def test_increase_counts_every_order_once_while_workers_are_recycled(role: str, 
                 history.setdefault(series, []).append(value)
 
     async def scenario(cluster: Cluster) -> None:
-        if role == "untrusted":
-            await form_cluster(cluster, 1, 2)
         await cluster.ready()
         await store_samples(cluster[0])
         placed = 0
@@ -130,8 +122,7 @@ def test_increase_counts_every_order_once_while_workers_are_recycled(role: str, 
         assert took.value == placed
         assert took.quantile(0.5) == pytest.approx(0.1, rel=0.03)
 
-    options: Any = {"settings": SETTINGS, "first": 0} if role == "untrusted" else {"first": 3}
-    run_cluster(scenario, 5, seed=seed, services=services, **options)
+    run_cluster(scenario, 5, seed=seed, services=services, first=3)
 
 
 def test_a_worker_that_returns_after_it_was_replaced_is_not_counted_twice() -> None:

@@ -13,10 +13,7 @@ from typing import Any, cast
 import pytest
 import trio
 from msgspec.structs import replace
-from tests.support.scenarios.admission import SETTINGS, form_cluster, is_ready
-from tests.support.scenarios.untrusted_clients import join_client
 
-from microos._base.codec import encode_in_order
 from microos._base.limits import SERIES_MAX
 from microos._base.telemetry.distribution import Distribution
 from microos._base.telemetry.durations import FACTOR, SpanDurations
@@ -31,7 +28,6 @@ from microos.metrics._traffic import (
     LENGTHS,
     PERIODS,
     POINTS,
-    STORE,
     CallerBatches,
     CallStatistics,
     ClusterTraffic,
@@ -42,6 +38,7 @@ from microos.metrics._traffic import (
     decode_archived,
     service_of,
 )
+from tests.support.scenarios.joining import is_ready
 from tests.support.scenarios.work import AGAIN, ONCE, Work, fail_unavailable, hang
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -435,33 +432,6 @@ def test_calls_outlive_their_callers_and_count_once(seed: int, *, is_client: boo
     work = Work(1)
     work.behavior[1] = crash
     run_cluster(scenario, 4, seed=seed, services=work)
-
-
-@pytest.mark.slow
-@pytest.mark.sim
-def test_an_untrusted_client_archives_calls_only_under_its_own_name() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster)
-        await join_client(cluster, 1, "web")
-        member, kernel = cluster[0], cluster[1]._kernel
-        await cluster[1].call(ONCE, 0)
-        await member.call(ONCE, 1)
-        await member.auth.accounts.create("root", scopes=["microos:admin"])
-        await member.auth.policy.set_mode("enforce")
-        await cluster.sleep(11.0)
-        sent = cluster[1].history._batches_after(0)
-        batches = [replace(sent.batches[0], number=1000)]
-        forged = CallerBatches(member.name, member._kernel.local.boot, "work", batches)
-        deadline = kernel.runtime.clock.now() + 5.0
-        await kernel.calls.attempt(member._kernel.node_id, STORE, encode_in_order(forged), deadline)
-        await cluster.stop(1)
-        await cluster.sleep(20.0)
-
-        edges = TrafficSummary(await member.history.read(), 300).edges
-        rates = {edge.source: edge.rate or 0.0 for edge in edges}
-        assert rates == {sent.caller: pytest.approx(2 * rates["work"]), "work": rates["work"]}
-
-    run_cluster(scenario, 2, settings=SETTINGS, services=Work(0), first=0)
 
 
 @pytest.mark.slow

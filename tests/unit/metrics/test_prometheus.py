@@ -10,7 +10,7 @@ import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as read_openmetrics
 from prometheus_client.parser import text_string_to_metric_families as read_plain
 
-from microos.metrics import Counter, Distribution, Gauge, Histogram, Registry
+from microos.metrics import Counter, Gauge, Histogram, Registry
 from microos.metrics._prometheus import (
     OPENMETRICS,
     PLAIN,
@@ -23,7 +23,6 @@ from microos.metrics._reports import (
     InstanceMetrics,
     SeriesSet,
     from_families,
-    without_invalid,
 )
 from tests.support.servers.programs import program
 
@@ -105,8 +104,8 @@ def disagreeing_processes() -> str:
         metrics = from_families(registry.collect())
         instances.append(InstanceMetrics(f"shop/{number}", "shop", metrics, "n", is_up=True))
     series: Any = {(" x", (("1 a", ODD), ("1 a", ""), ("__name__", "up"))): 1.0}
-    hostile = SeriesSet('0"\n', "gauge", "Hostile.", series, is_cumulative=False)
-    instances.append(InstanceMetrics("client/0", "", {hostile.key: hostile}))
+    faulty = SeriesSet('0"\n', "gauge", "Faulty.", series, is_cumulative=False)
+    instances.append(InstanceMetrics("client/0", "", {faulty.key: faulty}))
     return render_cluster(ClusterReport(instances, (), has_ledger=True))
 
 
@@ -131,19 +130,9 @@ def test_processes_that_disagree_do_not_break_the_exposition() -> None:
     assert labels["_0___x"].keys() == {"_1_a", "exported__1_a", "exported___name__", "instance"}
 
 
-@pytest.mark.parametrize(
-    ("name", "kind", "key", "value"),
-    [
-        ("took", "histogram", ("_bucket", (("le", "1"),)), Distribution()),  # Two `le` labels.
-        ("microos_instance", "gauge", ("_up", ()), 0.0),
-        ("microos.instance.up", "gauge", ("", ()), 0.0),
-    ],
-)
-def test_an_untrusted_client_can_neither_break_nor_forge_samples(
-    name: str, kind: Any, key: Any, value: Any
-) -> None:
-    hostile = SeriesSet(name, kind, "Hostile.", {key: value}, is_cumulative=False)
-    instance = InstanceMetrics("client/0", "", without_invalid({hostile.key: hostile}))
+def test_an_instance_cannot_shadow_a_metric_of_the_cluster() -> None:
+    metric = SeriesSet("microos.instance.up", "gauge", "Up.", {("", ()): 0.0}, is_cumulative=False)
+    instance = InstanceMetrics("client/0", "", {metric.key: metric})
 
     text = render_cluster(ClusterReport([instance], (), has_ledger=True))
 

@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 import microos
-from microos._base.codec import encode
 from microos._base.types import Address
 from microos._kernel.membership.ring_membership import RingAdvert
 from microos._kernel.net.reachability import TcpResult
@@ -172,10 +171,6 @@ def test_the_placement_of_voters_is_checked() -> None:
         own(leader="", reason="no answer"), *(changed(n, advert=observer) for n in "abcd")
     )
 
-    with_tokens = only_finding(
-        own(voters=("a",), voters_may_fail=0), lambda seen: replace(seen, has_tokens=True)
-    )
-
     with_secret = only_finding(
         own(voters=("a",), voters_may_fail=0),
         lambda seen: replace(seen, has_secret=True, cluster_label="shop"),
@@ -187,7 +182,6 @@ def test_the_placement_of_voters_is_checked() -> None:
     assert " --cluster shop " in with_secret.advice
     assert "MICROOS_SECRET" in with_secret.advice
     assert "microos-node --join " in alone.advice
-    assert "microos cluster token" in with_tokens.advice
     assert "no data directory: b;" in in_memory.problem
     assert together.problem.startswith("zone x has 2 of 3 voters")
     assert abroad.problem.startswith("region eu has 2 of 3 voters")
@@ -462,11 +456,8 @@ def test_what_could_not_be_read_is_reported() -> None:
     assert found.problem == "the state of the consumer groups is unknown: timed out"
 
 
-def test_an_untrusted_client_cannot_accuse_other_hosts() -> None:
-    report = encode(Symptoms(rejected=(("10.0.0.7", "plain", 1.0),)))
-
-    assert read_symptoms(report, is_trusted=False) == Symptoms()
-    assert read_symptoms(b"\xc1", is_trusted=True) is None
+def test_a_malformed_report_of_symptoms_is_ignored() -> None:
+    assert read_symptoms(b"\xc1") is None
 
 
 def test_lag_is_reported_for_a_hanging_retry_but_not_for_a_new_group() -> None:

@@ -6,13 +6,11 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 
 from microos._base import limits
 from microos._node.admin.operations import operations
 from microos._node.admin.registry import AdminCaller
-from microos.errors import RejectedError, UnauthorizedError
+from microos.errors import RejectedError
 from microos.monitor._inventory import (
     RESTART_GRACE,
     ExpectedService,
@@ -23,6 +21,7 @@ from microos.monitor._inventory import (
 from microos.service import Service
 from microos.settings import Settings
 from tests.support.quorum_recovery import recover
+from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]
@@ -185,27 +184,23 @@ def test_a_replaced_voter_stays_down_only_if_it_had_a_data_directory(is_durable:
 
 
 @pytest.mark.slow
-def test_an_untrusted_client_cannot_fill_or_edit_the_inventory() -> None:
+def test_registered_services_cannot_fill_the_inventory() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster)
-        await join_client(cluster, PAYMENTS, "payments")
+        await join_client(cluster, PAYMENTS)
         await join_client(cluster, 1)
         await cluster.stop(PAYMENTS)
-        client = cluster[1]
+        url = "http://10.9.0.1:8000"
         for batch in range(2):
-            names = [f"{batch}-{n}" for n in range(limits.INVENTORY_MACHINE_SERVICES_MAX)]
+            names = [f"{batch}-{n}" for n in range(limits.INVENTORY_REGISTERED_MAX)]
             for name in names:
-                client.discovery.announce(name)
+                await cluster.ask(0, "register", service=name, id="a", url=url, ttl=60)
             await cluster.sleep(1.0)
             for name in names:
-                client.discovery.withdraw(name)
+                await cluster.ask(0, "deregister", service=name, id="a")
             await cluster.sleep(SETTLE)
 
         assert [name for name, _ in outages(cluster, 0, 1)] == [*sorted(names), "payments"]
-        with pytest.raises(UnauthorizedError):
-            await client.monitor.forget_service("payments")
-        with pytest.raises(UnauthorizedError):
-            await client._kernel.log.execute(InventoryStateMachine, UpdateInventory(), timeout=5.0)
 
     run_cluster(scenario, 4, settings=SETTINGS, services=services, first=0)
 
@@ -225,15 +220,15 @@ def test_throwaway_names_displace_each_other() -> None:
     assert "payments" in state_machine.services
 
 
-def test_an_untrusted_machine_displaces_only_its_own_entries() -> None:
+def test_registered_services_displace_only_each_other() -> None:
     services = {"payments": ExpectedService("payments", "", first_seen=1.0, down_since=2.0)}
 
-    for number in range(limits.INVENTORY_MACHINE_SERVICES_MAX + 1):
-        entry = ExpectedService(f"test-{number}", "laptop", first_seen=1.0, down_since=60.0)
+    for number in range(limits.INVENTORY_REGISTERED_MAX + 1):
+        entry = ExpectedService(f"test-{number}", "registered", first_seen=1.0, down_since=60.0)
         assert admit_service(services, entry)
 
     assert "payments" in services
-    assert len(services) == limits.INVENTORY_MACHINE_SERVICES_MAX + 1
+    assert len(services) == limits.INVENTORY_REGISTERED_MAX + 1
 
 
 async def run_operation(cluster: Cluster, name: str, **arguments: str) -> None:

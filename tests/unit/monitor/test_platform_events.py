@@ -6,15 +6,14 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 
 import microos
 from microos._base.codec import encode
 from microos._kernel.consensus.ask_member.failover import ask_member
 from microos.errors import MicroosError, UnavailableError
-from microos.monitor._own_events import BATCH_SIZE, QUEUE_MAX, REPORT, SCRIPT_DURATION_MAX, OwnEvent
+from microos.monitor._own_events import REPORT, SCRIPT_DURATION_MAX, OwnEvent
 from microos.service import Service
+from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]
@@ -23,9 +22,8 @@ STOPPED, KILLED, LEAF, SCRIPT = range(3, 7)
 CHARGE = microos.remote("payments.charge", returns=type(None))
 
 
-@pytest.mark.parametrize("is_untrusted", [False, True])
 @pytest.mark.slow
-def test_clients_produce_each_event_once(is_untrusted: bool) -> None:
+def test_clients_produce_each_event_once() -> None:
     is_sick: list[bool] = []
     names: dict[int, str] = {}
 
@@ -50,23 +48,18 @@ def test_clients_produce_each_event_once(is_untrusted: bool) -> None:
     async def start(cluster: Cluster, number: int) -> None:
         if number in (LEAF, SCRIPT):
             cluster.deny_inbound(number)
-        if is_untrusted:
-            await join_client(cluster, number, "payments")
-        else:
-            ring = replace(cluster.settings.ring, participate=False)
-            cluster.start(number, client=True, data_dir=None, ring=ring)
-            await cluster.ready()
+        ring = replace(cluster.settings.ring, participate=False)
+        cluster.start(number, client=True, data_dir=None, ring=ring)
+        await cluster.ready()
         names[number] = cluster[number].name
 
     async def scenario(cluster: Cluster) -> None:
-        await (form_cluster(cluster, 1, 2) if is_untrusted else cluster.ready())
+        await cluster.ready()
         await cluster.wait_until(lambda: len(cluster[0].statistics().voters) == 3, 30.0)
         for number in (STOPPED, KILLED, LEAF, SCRIPT):
             await start(cluster, number)
         await cluster.stop(SCRIPT)
         await cluster.sleep(SCRIPT_DURATION_MAX + 1.0)
-        forged = [OwnEvent("service.appeared", 99, "orders")] * is_untrusted
-        await ask_member(cluster[LEAF]._kernel, REPORT, encode(forged), 1.0)
         is_sick.append(True)
         for _ in range(10):
             with pytest.raises(MicroosError):
@@ -100,34 +93,17 @@ def test_clients_produce_each_event_once(is_untrusted: bool) -> None:
     run_cluster(
         scenario,
         7,
-        settings=SETTINGS if is_untrusted else None,
         services=services,
         middleware=[microos.middleware("handler")(decline)],
         platform_events=True,
-        first=0 if is_untrusted else 3,
+        first=3,
     )
-
-
-@pytest.mark.slow
-def test_an_untrusted_client_cannot_flood_the_log() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster)
-        await join_client(cluster, 1, "payments")
-        await cluster.sleep(1.0)
-        body = encode([OwnEvent("breaker.opened", 99, CHARGE.name)] * BATCH_SIZE)
-        with pytest.raises(UnavailableError, match="too many platform events"):
-            for _ in range(QUEUE_MAX // BATCH_SIZE + 1):
-                await ask_member(cluster[1]._kernel, REPORT, body, 1.0)
-        await cluster.sleep(30.0)
-        await ask_member(cluster[1]._kernel, REPORT, body, 1.0)
-
-    run_cluster(scenario, 2, settings=SETTINGS, platform_events=True, first=0)
 
 
 def test_a_batch_that_a_client_sends_twice_is_stored_once_under_its_name() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster)
-        await join_client(cluster, 1, "payments")
+        await join_client(cluster, 1)
         body = encode([OwnEvent("breaker.opened", 99, CHARGE.name)])
         for _ in range(2):
             await cluster.sleep(1.0)

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 import trio
-from tests.support.scenarios.admission import SETTINGS
 
 from tests.support.scenarios.incidents import CALLER, Shop
 from tests.support.simulator.scenario import Cluster
@@ -31,7 +30,7 @@ def test_server_errors_of_a_web_application_are_found_and_client_errors_are_not(
         assert found.subject == "web" and "GET /orders" in found.problem
         await shop.expect(within=62.0)
 
-    shop.run(scenario, SETTINGS)
+    shop.run(scenario)
 
 
 @pytest.mark.guarantee("monitoring", "Missing data")

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import pytest
 from msgspec.structs import replace
-from tests.support.scenarios.admission import SETTINGS
 
 from microos._base.codec import encode
-from microos._base.types import untrusted_node_id
-from microos._kernel.net.handshake import PathRequest
-from microos._kernel.net.reachability import TcpResult, check_tcp
+from microos._kernel.net.reachability import TcpResult
 from microos.discovery import Address, BootId, GossipMember, Incarnation, MemberState, NodeId
 from microos.monitor._network_rules import diagnose_paths
 from microos.monitor._reachability import TARGETS_MAX, PathResult, ReachabilityReport, read_reports
 from microos.monitor._snapshot import STARTUP_GRACE
-from tests.support.scenarios.reachability import CALLER, run, start_client, start_members
+from tests.support.scenarios.reachability import CALLER, run, start_members
 from tests.support.simulator.scenario import Cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
@@ -47,27 +44,6 @@ def test_a_client_is_reported_only_if_it_takes_long_to_start() -> None:
     run(scenario)
 
 
-def test_an_untrusted_client_cannot_scan_ports_with_dial_backs() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await start_members(cluster)
-        await start_client(cluster, CALLER)
-        links, member = cluster[CALLER]._kernel.transport.links, cluster[0]._kernel.local.address
-        hello = links.me()
-
-        async def claim(address: Address) -> tuple[str, int]:
-            links.me, started = lambda: replace(hello, address=address), cluster.now
-            result = await check_tcp(links, member, None, PathRequest(dial_back=True), 5.0)
-            return result.dial_back, int(cluster.now - started)
-
-        await cluster.hub.host("neighbor", ip=hello.address.host).listen(Address("", 22))
-        assert await claim(hello.address) == ("ok", 0)
-        assert await claim(Address("10.0.0.2", 7946)) == ("", 0)
-        for port in (22, 23):
-            assert await claim(Address(hello.address.host, port)) == ("failed", 1)
-
-    run(scenario, SETTINGS)
-
-
 def test_one_cause_gives_one_short_finding_however_large_the_cluster() -> None:
     paths = [
         PathResult(f"n{n}", Address(f"10.0.0.{n}", 7946), TcpResult("ok"), "mtu")
@@ -97,14 +73,3 @@ def test_a_node_that_leaves_while_it_is_tested_is_not_reported() -> None:
     for state in (MemberState.ALIVE, MemberState.DEAD):
         successor = replace(left, node_id=NodeId("b" * 32), state=state, since=1.0)
         assert read_reports(encoded, [successor, left]) == {"web": report}
-
-
-def test_an_untrusted_client_can_only_report_its_own_paths_to_known_nodes() -> None:
-    daemon = member(NodeId("a" * 32), "daemon", "10.0.0.1")
-    client = member(untrusted_node_id("b" * 32, "c" * 16), "client", "10.0.0.2")
-    path = PathResult(daemon.name, daemon.address, TcpResult("dropped"))
-    invented = replace(path, address=Address("10.0.0.9", 22))
-    report = ReachabilityReport((replace(path, seen_from="10.0.0.8"), invented))
-
-    reports = read_reports(dict.fromkeys(("daemon", "client"), encode(report)), [daemon, client])
-    assert reports == {"daemon": report, "client": ReachabilityReport((path,))}

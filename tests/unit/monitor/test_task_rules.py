@@ -6,14 +6,13 @@ from contextlib import suppress
 
 import pytest
 import trio
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 
 import microos
 import microos.testing
 from microos import LimitError, Service, Settings
 from microos._node.node import Node
 from tests.support.log_events import is_logged
+from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
 from tests.support.scenarios.tasks import mailer, on_machine, send
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -178,7 +177,7 @@ def test_a_policy_hides_no_backlog_and_a_schedule_that_it_denies_is_reported() -
         await node.auth.policy.allow("lock.write/unrelated")
         await node.auth.policy.allow("task.read/unrelated")
         await node.auth.policy.set_mode("enforce")
-        await join_client(cluster, 1, "reports")
+        await join_client(cluster, 1)
         await cluster.sleep(25.0)
 
         problems = {

@@ -6,15 +6,13 @@ import logging
 
 import pytest
 import trio
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 
 from microos import Node, Service, Settings, UnauthorizedError
 from microos._node.internals import features_of
-from microos._node.mailboxes import EVERYONE, Mailboxes, MailboxOptions
+from microos._node.mailboxes import Mailboxes, MailboxOptions
 from microos.auth import generate_secret
-from microos.discovery._record import Subscription
-from microos.errors import UnavailableError, UncertainError
+from microos.errors import UnauthorizedError, UnavailableError, UncertainError
+from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
 from tests.support.scenarios.subscriptions import ready_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -211,7 +209,7 @@ def test_a_process_that_may_not_reply_cannot_listen() -> None:
 
 
 @pytest.mark.parametrize("right", ["event.read/news", "event.read/channels.**"])
-def test_an_untrusted_client_stalls_nothing_by_forging_subscriptions(right: str) -> None:
+def test_a_client_that_may_not_reply_stalls_nothing(right: str) -> None:
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster)
         auth = cluster[0].auth
@@ -223,9 +221,8 @@ def test_an_untrusted_client_stalls_nothing_by_forging_subscriptions(right: str)
         await join_client(cluster, 1)
         owner, sender = mailboxes(cluster[0]), mailboxes(cluster[0])
         name = await owner.create("a")
-        directory = features_of(cluster[1]).messages._directory
-        for address in (EVERYONE, owner.address, "departed"):
-            directory.add(Subscription(address, (owner._topic("process", address),), ""))
+        with pytest.raises(UnauthorizedError):
+            await mailboxes(cluster[1]).create("b")
         await cluster.sleep(0.5)
 
         with trio.fail_after(1):

@@ -7,15 +7,11 @@ from unittest.mock import Mock
 
 import pytest
 import trio
-from msgspec import Raw
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 
 from microos._base import limits
 from microos._base.callbacks import do_nothing
-from microos._base.codec import encode
 from microos.discovery import Subscription
-from microos.errors import LimitError, MicroosError
+from microos.errors import LimitError
 from microos.event._messages.interest import (
     ENTRY_MAX,
     REFRESH_INTERVAL,
@@ -25,9 +21,9 @@ from microos.event._messages.interest import (
     SubscriptionDirectory,
     _SubscriptionBacklog,
 )
-from microos.event._messages.sender import FORWARD_ENDPOINT, RECIPIENTS_MAX, MessageEnvelope
 from microos.testing._sim.simulation import MILLISECOND
 from tests.support.log_events import is_logged
+from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
 from tests.support.scenarios.messages import Order, Subscribers, wait_until_subscribed
 from tests.support.scenarios.subscriptions import WAIT_MAX, check_delivery, unconfirmed
 from tests.support.scenarios.work import running_handlers
@@ -75,26 +71,6 @@ def test_ten_thousand_subscriptions_churn_while_a_publisher_is_frozen() -> None:
                 assert (await anext(sockets[number])).value == number
 
     run_cluster(scenario, 3)
-
-
-def test_an_untrusted_client_cannot_multiply_a_message() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster)
-        await join_client(cluster, 1)
-        member, client = cluster.nodes
-        value = Raw(encode(7))
-        repeated = MessageEnvelope("a", "x", value, more_subscriptions=("y", "x"))
-        names = tuple(map(str, range(RECIPIENTS_MAX - 1)))
-        largest = MessageEnvelope("a", "x", value, more_subscriptions=names)
-        for envelopes in ([repeated], [largest, largest]):
-            body = encode((member.id, envelopes))
-            deadline = client._kernel.runtime.clock.now() + 5.0
-            with pytest.raises(MicroosError, match="names too many subscriptions, or one twice"):
-                await client._kernel.calls.attempt(
-                    member._kernel.node_id, FORWARD_ENDPOINT, body, deadline
-                )
-
-    run_cluster(scenario, 2, first=0, settings=SETTINGS)
 
 
 @pytest.mark.parametrize("delay", ["long backlog", "stalled subscriber"])
