@@ -11,8 +11,8 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 
-VERSION = "0.4.0"
-COMMIT = "6fd6f96b176ed90adb9c2b9672f334668eeefde4"
+VERSION = "0.5.0"
+COMMIT = "f0cd43bf55adf42cae71158fd6fc1264ad7d61bf"
 
 
 def unpack(path: str, directory: Path) -> Path:

@@ -1,4 +1,4 @@
-"""This version reads the data directories, backups and messages of every released version.
+"""This version reads the data directories, backups and messages of the previous minor release.
 
 A failure here means that a change breaks docs/reference/compatibility.md, so fix the code and leave
 the saved bytes alone. Only the names in `messages.json` may be edited, after renaming a class or a
@@ -9,18 +9,22 @@ from __future__ import annotations
 
 import json
 import tarfile
+from collections.abc import Callable
 from enum import Enum
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
+import trio
 
 import microos
 from microos._base.codec import encode_in_order
 from microos._base.types import BootId
 from microos._kernel.net import wire
 from microos._kernel.storage import files
+from microos._node.startup.recover import recover
 from microos.blocking import Node
 from microos.errors import RejectedError, RemoteProtocolError, StorageError
 from tests.project.compatibility import shop
@@ -28,10 +32,10 @@ from tests.project.compatibility.messages import describe, message_types
 
 SAVED = sorted(path for path in Path(__file__).parent.glob("[0-9]*") if path.is_dir())
 
-CANDIDATE = Path(__file__).with_name("0.3.0")
-"""The release candidate, which the policy doesn't cover, and whose files must be rejected."""
+UNSUPPORTED = Path(__file__).with_name("0.4.0")
+"""The last release whose files must be rejected."""
 
-RELEASES = [path for path in SAVED if path != CANDIDATE]
+RELEASES = [path for path in SAVED if path != UNSUPPORTED]
 
 RETIRED = {"SplitOutcomes", "SavedReplicas", "SavedSlot"}
 """Messages whose endpoint is gone, and the saved in-memory keys, which an upgrade may discard."""
@@ -50,6 +54,15 @@ def load(path: Path) -> Any:
 def unpack(release: Path, directory: Path) -> None:
     with tarfile.open(release / "data.tar.xz") as archive:
         archive.extractall(directory, filter="data")
+
+
+def start_node(directory: Path) -> None:
+    with shop.open_node(directory):
+        pass
+
+
+def recover_cluster(directory: Path) -> None:
+    trio.run(partial(recover, directory, confirmed=True))
 
 
 def assert_has_the_saved_data(node: Node, fencing_token: int) -> None:
@@ -111,30 +124,31 @@ def test_a_new_cluster_restores_a_saved_backup(release: Path, tmp_path: Path) ->
 
 
 @pytest.mark.slow
-def test_the_release_candidates_data_directory_is_rejected_and_left_untouched(
-    tmp_path: Path,
+@pytest.mark.parametrize("use", [start_node, recover_cluster])
+def test_an_unsupported_data_directory_is_rejected_and_left_untouched(
+    use: Callable[[Path], None], tmp_path: Path
 ) -> None:
     def contents() -> dict[str, bytes]:
         # The lock file only says who has last tried to use the directory.
         paths = [path for path in tmp_path.rglob("*") if path.is_file() and path.name != "lock"]
         return {path.name: path.read_bytes() for path in paths}
 
-    unpack(CANDIDATE, tmp_path)
+    unpack(UNSUPPORTED, tmp_path)
     before = contents()
 
-    with pytest.raises(StorageError, match="format version 2"), shop.open_node(tmp_path):
-        pass
+    with pytest.raises(StorageError, match=r"0\.4 or earlier.*one minor version at a time"):
+        use(tmp_path)
 
     assert contents() == before
 
 
 @pytest.mark.slow
-def test_the_release_candidates_backup_is_rejected_and_changes_nothing(tmp_path: Path) -> None:
+def test_an_unsupported_backup_is_rejected_and_changes_nothing(tmp_path: Path) -> None:
     with shop.open_node(tmp_path) as node:
         node.config.set("log", "ours")
 
-        with pytest.raises(RejectedError, match="format version 2"):
-            node.restore((CANDIDATE / "backup").read_bytes(), timeout=shop.TIMEOUT)
+        with pytest.raises(RejectedError, match=r"0\.4 or earlier.*one minor version at a time"):
+            node.restore((UNSUPPORTED / "backup").read_bytes(), timeout=shop.TIMEOUT)
 
         assert node.config.read_latest("log").value == "ours"
 
@@ -179,7 +193,6 @@ def test_saved_messages_keep_their_meaning_and_their_encoding(release: Path) -> 
     assert problems == []
 
 
-@pytest.mark.parametrize("release", SAVED, ids=lambda path: path.name)
 def test_saved_packets_are_accepted_unless_the_protocol_version_has_changed(release: Path) -> None:
     saved = {name: bytes.fromhex(data) for name, data in load(release / "packets.json").items()}
     datagram = wire.Datagram(BootId(8), 9, shop.DATAGRAM_PAYLOAD)

@@ -1,7 +1,7 @@
 """The previous release is upgraded to this one with the commands in docs/runbooks/upgrade.md.
 
 Two programs are imitated: `systemctl` starts and stops the processes, and `pip` changes the link
-through which they import microos.
+through which they import microos. The application has no secret, and the daemons have one.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import shutil
 import subprocess
+import tarfile
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -16,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from microos._base.security.keyring import format_key
+from tests.project.compatibility import shop as saved
 from tests.support import previous_release
 from tests.support.guides import ROOT, blocks, runbook_steps
 from tests.support.processes import TIMEOUT, eventually, free_port
@@ -51,9 +53,9 @@ class Host(Machine):
         assert process.returncode == status, f"{command}: {output}"
         return output.strip()
 
-    def run_client(self, function: str) -> Path:
+    def run_client(self, call: str) -> Path:
         """Call a function of `upgraded_app`, and return the package that it has used."""
-        return Path(self.run(f"python -c 'import upgraded_app; upgraded_app.{function}()'"))
+        return Path(self.run(f"python -c 'import upgraded_app; upgraded_app.{call}'"))
 
     def follow(self, *commands: str) -> None:
         for command in commands:
@@ -67,6 +69,11 @@ class Host(Machine):
                 (self.path / "upgraded").touch()
             else:
                 self.run(re.sub(r"/var/lib/\w+", "./data", command))
+
+    def stored_files(self) -> dict[str, bytes]:
+        """Return the data directory's files, except for the one that names its last user."""
+        paths = filter(Path.is_file, (self.path / "data").iterdir())
+        return {path.name: path.read_bytes() for path in paths if path.name != "lock"}
 
     def wait_for(self, text: str, count: int = 1) -> None:
         eventually(lambda: self.log.count(text) >= count, f"the log has {text}", timeout=PATIENCE)
@@ -103,7 +110,7 @@ def test_the_readme_application_keeps_its_data_and_can_go_back(web: Host, old: P
 
     web.follow("systemctl start")
     web.wait_for("startup complete", 2)
-    assert web.run_client("store") == old
+    assert web.run_client("store()") == old
     assert web.request("POST", "/orders", {"item": "book", "count": 2}) == {"left": 98}
 
     # This is what a worker meets that is recycled after `pip install`.
@@ -113,7 +120,7 @@ def test_the_readme_application_keeps_its_data_and_can_go_back(web: Host, old: P
     web.follow(*stop, *start)
     web.wait_for("startup complete", 4)
     web.follow(*wait)
-    assert web.run_client("check") == ROOT.resolve() / "microos"
+    assert web.run_client("check(keeps_memory=True)") == ROOT.resolve() / "microos"
     assert web.request("POST", "/orders", {"item": "book"}) == {"left": 97}
 
     web.follow("systemctl stop")
@@ -140,7 +147,7 @@ def test_three_daemons_keep_their_data(daemons: list[Host], web: Host, old: Path
     web.settings |= {**cluster, "client": "true", "bind": "127.0.0.1:0"}
     web.unit = "microos run upgraded_app:office"
     web.follow("systemctl start")
-    assert web.run_client("store") == old
+    assert web.run_client("store()") == old
     stop, start, wait = runbook_steps("upgrade.md", "Daemons")
 
     web.follow("systemctl stop")
@@ -163,4 +170,50 @@ def test_three_daemons_keep_their_data(daemons: list[Host], web: Host, old: Path
     web.unit += " upgraded_app:mailer"
     web.follow("pip install", "systemctl start")
     forgotten.follow(*wait)
-    assert web.run_client("check") == ROOT.resolve() / "microos"
+    assert web.run_client("check(keeps_memory=False)") == ROOT.resolve() / "microos"
+
+
+def assert_is_rejected(host: Host, problem: str) -> None:
+    """Check that a daemon, a recovery and a worker's agent all leave the directory as it is."""
+    before = host.stored_files()
+    with_agent = "env -u MICROOS_NODE MICROOS_AGENT=true MICROOS_DATA_DIR=data"
+    for command in (
+        host.unit,
+        "microos-node recover --data-dir data --yes",
+        f"{with_agent} microos run upgraded_app:office",
+    ):
+        assert problem in host.run(f"{command} 2>&1", status=1)
+    assert host.stored_files() == before
+
+
+def test_a_cluster_that_began_with_0_4_is_rejected_until_its_data_is_moved(
+    web: Host, old: Path
+) -> None:
+    with tarfile.open(ROOT / "tests/project/compatibility/0.4.0/data.tar.xz") as archive:
+        archive.extractall(web.path / "data", filter="data")
+    web.settings |= {"cluster": saved.CLUSTER, "secret": format_key(saved.KEY), "node": "./data"}
+    web.unit = f"microos-node --name a --data-dir data --bind 127.0.0.1:{web.port}"
+    back_up, move, restore = runbook_steps("upgrade.md", "If the cluster has ever run 0.4")
+
+    web.follow("pip install")
+    assert_is_rejected(web, "from microos 0.4 or earlier")
+
+    web.install(old)
+    web.follow("systemctl start")
+    web.wait_for("node.ready")
+    web.follow("systemctl stop", "pip install")
+    assert_is_rejected(web, "log entries of microos 0.4")
+
+    web.install(old)
+    web.follow("systemctl start")
+    web.wait_for("node.ready", 2)
+    web.follow(*back_up, *move)
+    web.wait_for("node.ready", 3)
+    web.follow(*restore, "systemctl stop")
+
+    with saved.open_node(web.path / "data", saved.mailer) as node:
+        for stage in saved.STAGES:
+            assert node.config.get(f"{stage}.password") == saved.PASSWORD
+            assert node.tasks.get(f"done-{stage}").status().state == "succeeded"
+        assert node.tasks.get("pending").result(timeout=TIMEOUT) == "receipt for pending"
+        assert saved.handled.get(timeout=TIMEOUT) == saved.order("pending")

@@ -79,7 +79,7 @@ def store() -> None:
     print(RELEASE)
 
 
-def check() -> None:
+def check(*, keeps_memory: bool) -> None:
     """Find what `store` has left, and wait for the new release to finish its work."""
     with microos.blocking.open(client=True) as node:
         node.wait_ready(TIMEOUT)
@@ -87,8 +87,9 @@ def check() -> None:
         assert node.config.get("limits") == {"per_minute": 600}
         assert set(node.auth.accounts.authenticate("ann", PASSWORD).scopes) == {"orders:read"}
         carts = node.kv.bucket("carts", int)
-        eventually(lambda: carts.get("ann") is None, "the bucket is empty", timeout=TIMEOUT)
-        for number in range(10):  # No slot may still be waiting for an old worker.
+        expected = 1 if keeps_memory else None
+        eventually(lambda: carts.get("ann") == expected, "the bucket has settled", timeout=TIMEOUT)
+        for number in range(10):  # No slot may still be waiting for an old process.
             carts.put(str(number), number)
 
         # Events with one key are handled in order, so a lost offset would repeat the first.

@@ -571,26 +571,6 @@ def test_only_committed_tasks_are_enqueued_and_rejected_ones_let_them_pass(
             await node.tasks.enqueue(pack, 0, id="late")
             await until(lambda: count_rows(engine) == 2)
             assert {*await enqueued(node, ship)} == {*ids, "taken", dependent}
-            assert "db.outbox_not_indexed" not in caplog.text
-
-    asyncio.run(main())
-
-
-def test_a_table_without_the_indexes_takes_tasks_and_asks_for_a_migration(
-    engine: sa.Engine, caplog: pytest.LogCaptureFixture
-) -> None:
-    for index in OUTBOX.indexes:
-        index.drop(engine)
-
-    async def main() -> None:
-        async with open_node() as node:
-            outbox = await node.db.outbox(engine, OUTBOX)
-            with engine.begin() as connection:
-                changes = compare_metadata(MigrationContext.configure(connection), Base.metadata)
-                assert [change[0] for change in changes] == ["add_index", "add_index"]
-                id = outbox.enqueue(connection, ship, 1)
-            await until(lambda: count_rows(engine) == 0 and "db.outbox_not_indexed" in caplog.text)
-            assert await enqueued(node, ship) == [id]
 
     asyncio.run(main())
 

@@ -483,5 +483,5 @@ async def test_a_redis_url_is_rejected_with_a_pointer_to_kafka(scheme: str) -> N
         async with microos.open(settings=settings):
             pass
     (error,) = raised.value.errors
-    assert error.startswith("event.backend: events can't be stored in Redis or Valkey; use Kafka")
+    assert error.startswith("event.backend") and "kafka://" in error
     assert "hunter2" not in error

@@ -32,7 +32,6 @@ class Driver:
     def __init__(self, quota: int = limits.MIB) -> None:
         self.state_machine = TaskStateMachine()
         self.time = 0.0
-        self.machine: str | None = ""
         self.limits = TaskLimits(quota, TTL)
         self.advance()
 
@@ -51,7 +50,7 @@ class Driver:
         return " ".join(verdicts)
 
     def apply(self, *operations: TaskOperation, session: int = 1) -> str:
-        return self.execute(TaskBatch(operations, self.time, self.machine), session)
+        return self.execute(TaskBatch(operations, self.time), session)
 
     def enqueue(self, id: str, *after: str, name: str = NAME, size: int = 0, **options: Any) -> str:
         references = tuple(map(TaskReference, after))
@@ -64,7 +63,7 @@ class Driver:
     def register(
         self, session: int, *functions: FunctionSpec, generation: int = 1, **options: Any
     ) -> None:
-        request = RegisterWorker(generation, f"n{session}", f"n{session}", functions, **options)
+        request = RegisterWorker(generation, "", f"n{session}", functions, **options)
         self.apply(request, session=session)
 
     def lose(self, session: int) -> None:

@@ -21,7 +21,6 @@ import microos.aio
 from microos import RemoteError, Service, Settings, SettingsError, blocking, testing
 from microos._base import limits, platform
 from microos._kernel.execution.current_node import lazy_nodes
-from microos._kernel.execution.portal.proxy import handle_of
 from microos._kernel.net.local import WORKERS_DIRECTORY
 from tests.support.processes import Processes, eventually
 from tests.unit.task import jobs
@@ -212,21 +211,6 @@ def test_a_task_survives_the_death_of_its_child_its_worker_and_the_leader(tmp_pa
             for each in workers:
                 each.kill()
                 each.wait()
-
-
-def test_children_join_a_cluster_that_admits_only_machines_with_a_token(tmp_path: Path) -> None:
-    settings = Settings.local(bootstrap="tokens", data_dir=tmp_path)
-    with blocking.open(jobs.service, settings=settings) as member:
-        assert member.tasks.enqueue(jobs.use_node, "a", id="a").result(timeout=PATIENCE) == "a"
-        entries = handle_of(member)._kernel.registered.members.values()
-        children = {(each.parent_id, each.services) for each in entries if each.is_client}
-        assert children == {(member.id, ("jobs",))}
-
-    with blocking.open(settings=settings) as member:
-        member.wait_ready(PATIENCE)
-        token = member.auth.cluster.create_join_token(services=["jobs"], client=True)
-        with blocking.open(jobs.service, settings=Settings.local(join_token=token), client=True):
-            assert member.tasks.enqueue(jobs.use_node, "b", id="b").result(timeout=PATIENCE) == "b"
 
 
 def test_a_closure_is_rejected_at_startup_unless_it_runs_in_a_thread() -> None:

@@ -10,8 +10,6 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 
 from microos import Service, Settings
 from microos.task._cron_ticker import _Ticker
@@ -102,18 +100,22 @@ def test_each_tick_is_enqueued_once_despite_failover_and_clock_skew(
 
 
 @pytest.mark.slow
-def test_an_untrusted_client_with_a_wrong_clock_follows_the_leader_through_deployments() -> None:
+def test_a_client_with_a_wrong_clock_follows_the_leader_through_deployments() -> None:
     shop = Shop(3)
 
     async def scenario(cluster: Cluster) -> None:
+        async def start_client() -> None:
+            cluster.start(3, client=True)
+            await cluster.ready()
+
         async def deploy(expression: str) -> None:
             await cluster.stop(3)
             shop.expression = expression
-            await join_client(cluster, 3, "shop")
+            await start_client()
 
-        await form_cluster(cluster, 1, 2)
+        await cluster.ready()
         cluster.shift_wall_clock(3, 25.0)
-        await join_client(cluster, 3, "shop")
+        await start_client()
         await cluster.sleep(21.0)
         assert shop.gaps()[0] == 10
         assert shop.ticks[-1] <= cluster[0]._kernel.runtime.clock.wall()
@@ -129,7 +131,7 @@ def test_an_untrusted_client_with_a_wrong_clock_follows_the_leader_through_deplo
         schedule = await status(cluster, 3)
         assert (schedule.state, schedule.last_run) == ("removed", last_run)
 
-    run_cluster(scenario, 4, settings=SETTINGS, services=shop.services, first=0, within=900.0)
+    run_cluster(scenario, 4, services=shop.services, first=3, within=900.0)
 
 
 @pytest.mark.slow

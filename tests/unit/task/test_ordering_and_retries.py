@@ -310,9 +310,9 @@ def test_ten_thousand_waiters_need_few_polls_and_delay_no_other_result() -> None
             await cluster.sleep(2.0)
 
             assert await (await tasks.enqueue(send, 1)).result(timeout=0.1) == 2
-            assert len(tasks._results._groups[""].polls) < 100
+            assert len(tasks._results._polls) < 100
             assert await tasks.cancel_all(send) == 10_000
-        assert len(cancelled) == 10_000 and not tasks._results._groups
+        assert len(cancelled) == 10_000 and not tasks._results._waiters
 
     run_cluster(scenario, 2, first=1, seeds=1, services=on_machine(0, [mailer([])]))
 

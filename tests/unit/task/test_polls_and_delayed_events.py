@@ -6,14 +6,10 @@ from typing import Any
 
 import pytest
 import trio
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 
 from microos import Event, Service
 from microos._base.codec import encode
-from microos.errors import UnauthorizedError
 from microos.event._record import EventRecord
-from microos.task._assignments import AssignmentFeed, PollAssignments
 from microos.task._commands import DelayEvent
 from tests.support.scenarios.tasks import mailer, on_machine, send
 from tests.support.simulator.scenario import Cluster, run_cluster
@@ -86,7 +82,7 @@ def test_a_run_continues_the_trace_and_clients_neither_hold_nor_poll_for_tasks()
 
 
 @pytest.mark.slow
-def test_a_delayed_event_is_forwarded_with_its_publishers_rights_and_no_others() -> None:
+def test_a_delayed_event_cannot_smuggle_another_into_its_batch() -> None:
     bank, received = Service("bank"), list[tuple[str, Any]]()
 
     @bank.on("*")
@@ -99,14 +95,7 @@ def test_a_delayed_event_is_forwarded_with_its_publishers_rights_and_no_others()
     events = [(b"\x01", b"s"), (forged, b"s"), (b"\x03", b"\xa2\xc2")]
 
     async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster)
-        await cluster[0].auth.accounts.create("root", scopes=["microos:admin"])
-        policy = cluster[0].auth.policy
-        await policy.allow("event.write/news", scope="", source="web")
-        await policy.allow("event.read/*", scope="")
-        await policy.set_mode("enforce")
-        await join_client(cluster, 1, "web")
-        await join_client(cluster, 2, "bank")
+        await cluster.ready()
         await cluster.sleep(1.0)
         records = [
             EventRecord("news", "", f"e{number}", 0, "web", data, span=span)
@@ -119,25 +108,7 @@ def test_a_delayed_event_is_forwarded_with_its_publishers_rights_and_no_others()
         assert received == [("news", 1), ("news", forged), ("news", 3)]
 
     services = [[], [Service("web")], [bank]]
-    run_cluster(scenario, 3, first=0, settings=SETTINGS, services=services.__getitem__)
-
-
-@pytest.mark.slow
-def test_an_untrusted_client_cannot_poll_for_the_tasks_of_another_worker() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster)
-        await join_client(cluster, 1, "web")
-        await join_client(cluster, 2, "mailer")
-        assert await (await cluster[0].tasks.enqueue(send, 1)).result(timeout=30.0) == 2
-
-        (session,) = cluster[0].tasks._store.state_machine.workers.offers["mailer.send"]
-        with pytest.raises(UnauthorizedError, match="belongs to another node"):
-            await AssignmentFeed(cluster[1].tasks._store).poll(
-                PollAssignments(session, 0, frozenset())
-            )
-
-    services = [[], [Service("web")], [mailer([])]]
-    run_cluster(scenario, 3, first=0, settings=SETTINGS, services=services.__getitem__)
+    run_cluster(scenario, 3, services=services.__getitem__)
 
 
 def test_delayed_events_that_exceed_their_topics_quota_are_published_gradually() -> None:

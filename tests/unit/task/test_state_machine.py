@@ -369,13 +369,13 @@ def random_operation(rng: random.Random, driver: Driver) -> TaskOperation:
                 2,
                 rng.choice([None, 2]),
                 5.0,
-                rng.choice(["", "old", "new"]),
+                rng.choice(["other", "old", "new"]),
                 rng.choice([Standing(1), Standing(0, "", 0.7), Standing(0, "2", 0.3)]),
             )
-            register = RegisterWorker(rng.randrange(9), "n", "n", (function,))
+            register = RegisterWorker(rng.randrange(9), "", "n", (function,))
             return register if rng.random() < 0.8 else PauseWorker(rng.randrange(9), 0)
     task = driver.state_machine.tasks.get(task_key(name, id))
-    kinds: Any = "succeeded failed rejected mismatched crashed interrupted unstarted expired"
+    kinds: Any = "succeeded failed rejected crashed interrupted unstarted expired"
     kinds += " unfit undeclared"
     outcome = AttemptOutcome(rng.choice(kinds.split()), "error", bytes(500), "", time)
     return FinishAttempt(id, name, task.fence if task else 0, outcome)

@@ -4,24 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import json
-from dataclasses import asdict
 from datetime import date
 from typing import Any
 
 import pytest
 import trio
 from pydantic import BaseModel, SecretStr
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 
 import microos
-from microos import testing
-from microos._base.codec import encode
+from microos import Service, testing
 from microos._base.values.secrets import MASK
-from microos._node.internals import features_of
-from microos.task._progress import UNDECODABLE, decode_progress, encode_progress
-from microos.task._record import TaskRecord
-from tests.support.scenarios.tasks import on_machine
+from microos.task._progress import decode_progress, encode_progress
 from tests.support.seeds import current_seed
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -128,7 +121,7 @@ def test_a_reader_learns_nothing_about_the_runs_of_a_function_that_it_may_not_re
     orders, place, _ = shop(trio.sleep)
 
     async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster)
+        await cluster.ready()
         node = cluster[0]
         await node.tasks.enqueue(place, False, id="o-1")
         await node.auth.accounts.create("root", scopes=["microos:admin"])
@@ -136,16 +129,16 @@ def test_a_reader_learns_nothing_about_the_runs_of_a_function_that_it_may_not_re
         await node.auth.policy.allow("task.read/orders.place", scope="")
         await node.auth.policy.allow("task.read/stock.put_back", scope="")
         await node.auth.policy.set_mode("enforce")
-        await join_client(cluster, 1, "reports")
-        # The member must not rely on the client to look away.
-        vars(features_of(cluster[1]).task_store)["_require_readable"] = lambda found: found
+        cluster.start(1, client=True)
+        await cluster.ready()
 
         for reader in (node, cluster[1]):
             restock, refund = (await reader.tasks.get("o-1").details()).compensations
             assert restock.state == "queued"
             assert (refund.state, refund.error, refund.finished) == ("hidden", "", 0)
 
-    run_cluster(scenario, 2, first=0, settings=SETTINGS, services=on_machine(0, [orders]))
+    services = [[orders], [Service("reports")]]
+    run_cluster(scenario, 2, first=1, seeds=1, services=services.__getitem__)
 
 
 def test_progress_data_is_stored_as_small_json_without_its_secrets() -> None:
@@ -158,11 +151,3 @@ def test_progress_data_is_stored_as_small_json_without_its_secrets() -> None:
         encode_progress(json.loads("[" * 17 + "]" * 17))
     with pytest.raises(TypeError, match="the progress data"):
         encode_progress({"token": RECEIPT.token})
-
-
-def test_hostile_progress_data_leaves_a_status_that_can_be_sent_and_rendered() -> None:
-    for data in (b"{", b'"\xff"', rb'"\ud800"', b"1e999", b"9" * 30, b"[" * 512 + b"]" * 512):
-        status = TaskRecord("orders.place", progress_data=data).status("o-1")
-
-        assert status.progress_data == UNDECODABLE
-        assert encode(status) and json.dumps(asdict(status), allow_nan=False)

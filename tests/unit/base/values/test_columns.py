@@ -110,7 +110,7 @@ def test_columns_give_the_same_bytes_and_values(
     assert by_column == one_by_one
 
 
-def test_the_encoding_is_that_of_version_0_4_0() -> None:
+def test_the_encoding_matches_the_values_that_are_already_stored() -> None:
     stored_account = (
         b'\x85\xaathe "name"\xa0\xa8password\xa7hunter2\xa5count\xa13\xa5lines\x81\xa1a\x86\xa2id'
         b"\xd9$00000000-0000-0000-0000-000000000001\xa5price\xa49.90\xa2at"

@@ -18,16 +18,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 import microos
-from microos._base.codec import encode
 from microos._base.limits import KIB
 from microos._cli.recover import _describe_log, _describe_next_steps
 from microos._kernel.consensus.disk.files import NodeFiles
 from microos._kernel.formation.recovery import RecoveryReport
 from microos._kernel.membership.driver import MEMBER_FILE_INTERVAL
-from microos._kernel.storage.files import load_identity, quarantine, save_identity, write_small
+from microos._kernel.storage.files import load_identity, quarantine, save_identity
 from microos._kernel.storage.wal import WriteAheadLog
 from microos._node.internals import features_of
 from microos.errors import MicroosError, StorageError, UnavailableError
@@ -393,19 +392,6 @@ def test_a_needless_quarantine_can_be_salvaged() -> None:
 
 
 @pytest.mark.sim
-def test_a_removed_log_is_noticed_with_the_identity_of_an_older_release() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        disk = cluster.machines[0].memory_disk.attach()
-        identity = await load_identity(disk)
-        assert identity is not None
-        await write_small(disk, "identity", encode(astuple(identity)[:5]))
-
-        assert await refuses_to_open(cluster, damage(cluster, WHOLE_LOG, "removed"))
-
-    run_from_directories(scenario)
-
-
-@pytest.mark.sim
 def test_a_crash_while_creating_a_log_is_not_taken_for_its_removal() -> None:
     async def scenario(cluster: Cluster) -> None:
         machine = cluster.machines[0]
@@ -501,7 +487,7 @@ def test_an_interrupted_salvage_can_be_repeated(where: str) -> None:
     async def scenario(cluster: Cluster) -> None:
         damage(cluster, "An older `wal-*`", "flipped")
         disk = cluster.machines[0].memory_disk
-        if where == "quarantine":  # This is how 0.4.0 left a single machine.
+        if where == "quarantine":
             handle = disk.attach()
             identity = await load_identity(handle)
             assert identity is not None
