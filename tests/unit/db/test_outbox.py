@@ -30,8 +30,6 @@ from sqlalchemy.ext.asyncio import (
     create_async_engine,
 )
 from sqlmodel.ext.asyncio.session import AsyncSession as AsyncSQLModelSession
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 
 import microos.aio
 from microos._base import limits
@@ -50,6 +48,7 @@ from microos.errors import (
 from microos.service import Service
 from microos.task._store import TaskStore
 from tests.support.processes import free_port
+from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
 from tests.support.servers.databases import Server, running
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -462,7 +461,7 @@ def in_virtual_time(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.mark.usefixtures("in_virtual_time")
 @pytest.mark.sim
 @pytest.mark.slow
-def test_untrusted_instances_relay_in_order_despite_skew_a_full_topic_and_a_crash(
+def test_clients_relay_in_order_despite_skew_a_full_topic_and_a_crash(
     engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "DB_PAGE_MAX", 3)
@@ -478,7 +477,7 @@ def test_untrusted_instances_relay_in_order_despite_skew_a_full_topic_and_a_cras
         await admin.auth.policy.allow("event.write/full", scope="")
         await admin.auth.policy.set_mode("enforce")
         for number in (3, 4):
-            await join_client(cluster, number, "billing")
+            await join_client(cluster, number)
         outboxes = [await cluster[number].db.outbox(engine, OUTBOX) for number in (3, 4)]
         cluster.shift_wall_clock(3, 20.0)
 
@@ -616,7 +615,7 @@ def test_a_backlog_waits_for_room_and_is_enqueued_once_although_relays_crash(
         await admin.auth.policy.allow("lock.write/billing.outbox-*", scope="", source="billing")
         await admin.auth.policy.set_mode("enforce")
         for number in (3, 4, 5):
-            await join_client(cluster, number, "billing")
+            await join_client(cluster, number)
             outbox = await cluster[number].db.outbox(engine, OUTBOX)
         numbers = {cluster[number].name: number for number in (3, 4, 5)}
         (name,) = cluster[3].db._outboxes
@@ -665,7 +664,7 @@ def test_a_backlog_waits_for_room_and_is_enqueued_once_although_relays_crash(
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(crash_before_deleting)
-            await join_client(cluster, 6, "depot")
+            await join_client(cluster, 6)
         cluster.crash(1)
         while 200 not in runs or count_rows(engine) > 15 - 6:
             await cluster.sleep(0.5)

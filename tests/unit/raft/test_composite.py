@@ -28,7 +28,7 @@ from microos.raft.sessions import (
     SessionOpened,
     decode_system_result,
 )
-from microos.raft.state_machine import AdmissionChange, CommandOutcome, CommandRejected
+from microos.raft.state_machine import CommandOutcome, CommandRejected
 
 _decode: Decoder[list[tuple[int, bytes]]] = Decoder(list[tuple[int, bytes]])
 NODE = NodeId("n1")
@@ -52,9 +52,6 @@ class Notebook:
         self, sessions: tuple[SessionId, ...], stamp: CommandStamp
     ) -> tuple[object, ...]:
         return tuple(("ended", session) for session in sessions)
-
-    def on_admission_changed(self, change: object) -> tuple[object, ...]:
-        return ()
 
     def snapshot_parts(self) -> list[bytes]:
         return [encode(self.lines)]
@@ -154,24 +151,6 @@ def test_the_end_of_a_session_reaches_every_state_machine_in_order_at_one_index(
     assert [number for number, _ in done.events] == [0, 3, 9]
     assert log.state_machines.sessions() == {}
     assert rejection(log.command(session, 1, b"x")) == "session_expired"
-
-
-def test_the_sessions_of_a_revoked_node_end_with_the_command_that_revokes_it() -> None:
-    class Members(Notebook):
-        def apply(self, session: SessionId, command: bytes, stamp: CommandStamp) -> CommandOutcome:
-            outcome = super().apply(session, command, stamp)
-            change = AdmissionChange(frozenset(), revoked=frozenset({NodeId(command.decode())}))
-            return CommandOutcome(outcome.result, outcome.events, change)
-
-    log = Log(Members())
-    first, second = log.open(), log.open(boot=2)
-
-    log.command(first, 1, b"another")
-    assert [*log.state_machines.sessions()] == [first, second]
-    assert log.command(first, 2, NODE.encode()).result == encode(2)
-
-    assert log.state_machines.sessions() == {}
-    assert rejection(log.command(second, 1, b"late")) == "session_expired"
 
 
 def test_a_session_can_close_itself() -> None:

@@ -20,7 +20,6 @@ from microos.ring.messages import (
     CompareDigestsRequest,
     CoordinateRequest,
     CoordinateResponse,
-    DelegatedResult,
     FetchKeysRequest,
     Increment,
     KeyReadRequest,
@@ -130,8 +129,6 @@ def strategy_for(kind: type[msgspec.Struct]) -> st.SearchStrategy[msgspec.Struct
 
 FIELDS["coordinator"] = st.text(max_size=32)
 FIELDS["id"] = st.none() | st.tuples(FIELDS["coordinator"], u64, u64)
-FIELDS["declined"] = st.lists(names, max_size=4).map(tuple)
-FIELDS["results"] = st.tuples(st.builds(DelegatedResult, versions, st.none() | entries))
 FIELDS["request"] = strategy_for(CoordinateRequest)
 
 

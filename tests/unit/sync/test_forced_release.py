@@ -1,4 +1,4 @@
-"""Forced releases that a node forges or misses, and the metrics of stuck locks."""
+"""Forced releases that are denied or that a node misses, and the metrics of stuck locks."""
 
 from __future__ import annotations
 
@@ -9,47 +9,62 @@ from typing import Any
 import pytest
 
 from microos import Node
-from microos._base.security.access import AuditContext
+from microos._base.security.access import Actor, Identity, on_behalf_of
+from microos._base.types import Index
 from microos.errors import LeaseLostError, UnauthorizedError
+from microos.raft.composite import StateMachineRestored
 from microos.settings import Settings
-from microos.sync._messages import ForceRelease
 from microos.sync._state_machine import LockStateMachine
-from tests.support.hostile_client import run
-from tests.support.scenarios.stuck_locks import Holder, evict_a_hung_holder, held
+from tests.support.scenarios.clients import start_client
+from tests.support.scenarios.stuck_locks import Holder, held
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]
 
 
-@pytest.mark.slow
-def test_an_untrusted_client_can_be_evicted_but_cannot_evict() -> None:
-    async def scenario(cluster: Cluster, orders: Node, intruder: Node) -> None:
-        await evict_a_hung_holder(cluster, orders, orders, cluster[0])
-        owner = cluster[0].sync.owner("stock")
-        assert owner is not None
-        for client in (orders, intruder):
-            context = AuditContext(1, "orders", client.name)
-            command = ForceRelease("default", "stock", owner.token, context)
-            with pytest.raises(UnauthorizedError):
-                await client._kernel.log.execute(LockStateMachine, command, timeout=5.0)
-            assert not [*client.sync._state_machine.audit]
+def test_an_account_needs_the_scope_to_force_a_release() -> None:
+    def account(scope: str) -> Actor:
+        return Actor(Identity("ann", frozenset({scope})), kind="http")
 
-        # The next projection shows neither the grant nor the release, but the client must not hang.
-        first = await held(cluster, cluster[0], "queue")
-        waiter = Holder(cluster, orders, "queue", wait=math.inf)
-        await cluster.wait_until(lambda: bool(cluster[0].sync.waiters("queue")), 5.0)
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        holder = await held(cluster, node, "stock")
+
+        with on_behalf_of(account("microos:lock:read")), pytest.raises(UnauthorizedError):
+            await node.sync.force_release("stock", holder.token)
+        assert node.sync.owner("stock") is not None
+
+        with on_behalf_of(account("microos:lock:write")):
+            await node.sync.force_release("stock", holder.token)
+        assert node.sync.owner("stock") is None
+
+    run_cluster(scenario, 1)
+
+
+def test_a_waiter_tries_again_if_a_snapshot_skips_its_grant_and_its_eviction() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        member = cluster[0]
+        client = await start_client(cluster, 1)
+        first = await held(cluster, member, "queue")
+        waiter = Holder(cluster, client, "queue", wait=math.inf)
+        await cluster.wait_until(lambda: bool(member.sync.waiters("queue")), 5.0)
         await cluster.sleep(0.5)
-        handlers, number = orders._kernel.state_machines.handlers, LockStateMachine.number
-        on_event, handlers[number] = handlers[number], lambda event: None
-        await cluster[0].sync.force_release("queue", first.token)
-        skipped = cluster[0].sync.owners()[2]
-        await cluster[0].sync.force_release(skipped.name, skipped.token)
+        handlers = client._kernel.state_machines.handlers
+        on_event = handlers.pop(LockStateMachine.number)
+        await member.sync.force_release("queue", first.token)
+        [skipped] = member.sync.owners()
+        await member.sync.force_release("queue", skipped.token)
         await cluster.sleep(2.0)
-        handlers[number] = on_event
-        await held(cluster, orders, "next projection")
+        handlers[LockStateMachine.number] = on_event
+
+        client.sync._state_machine.restore(member.sync._state_machine.snapshot())
+        on_event(StateMachineRestored(Index(0)))
+
         await cluster.wait_until(lambda: waiter.token > skipped.token, 5.0)
 
-    run(scenario, ["lock.write/*"])
+    run_cluster(scenario, 2, first=1)
 
 
 def test_a_holder_that_misses_the_forced_release_fails_when_it_leaves_the_block() -> None:

@@ -5,13 +5,11 @@ from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-import pytest
 import trio
 from trio.testing import MockClock
 
 from microos._base import limits
 from microos._base.clock import SystemClock
-from microos._base.security.access import Actor, Identity, actor, on_behalf_of
 from microos._kernel.consensus.batches import BatchWriter, CommitBatch
 from microos._kernel.execution.scheduler import TrioScheduler
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
@@ -19,30 +17,21 @@ from microos.errors import MicroosError, RejectedError, UnavailableError, Uncert
 
 class Request(NamedTuple):
     items: list[str]
-    token: str = ""
     session: Any = None
 
 
 class Command(NamedTuple):
     items: list[str]
-    token: str
     session: Any
-
-
-def current_token() -> str:
-    who = actor.get()
-    return "" if who is None or who.identity is None else who.identity.token
 
 
 @asynccontextmanager
 async def open_writer(
-    commit: CommitBatch[str, str], *, is_untrusted: bool = False, linger: float = 0.0
+    commit: CommitBatch[str, str], *, linger: float = 0.0
 ) -> AsyncIterator[BatchWriter[str, str]]:
     scheduler = TrioScheduler(SystemClock())
     kernel: Any = SimpleNamespace(
         runtime=SimpleNamespace(clock=SystemClock()),
-        local=SimpleNamespace(is_untrusted=is_untrusted),
-        access=SimpleNamespace(request_token=current_token),
         paths=SimpleNamespace(run=lambda submit, *arguments, needs_loop: submit(None, *arguments)),
         calls=SimpleNamespace(scheduler=scheduler),
         telemetry=SimpleNamespace(add_queues=lambda queues: None),
@@ -51,9 +40,7 @@ async def open_writer(
         yield BatchWriter(kernel, "test", commit, linger=linger)
 
 
-async def submit_all(
-    requests: list[Request], *, is_untrusted: bool = False
-) -> tuple[list[object], list[Command]]:
+async def submit_all(requests: list[Request]) -> tuple[list[object], list[Command]]:
     """Submit requests behind earlier ones, and return their outcomes and commands."""
     outcomes: list[object] = [None] * (len(requests) + 1)
     commands = []
@@ -61,7 +48,7 @@ async def submit_all(
     async def commit(parts: list[Sequence[str]], timeout: float, session: Any) -> list[str]:
         items = [item for part in parts for item in part]
         if items:
-            commands.append(Command(sorted(items), current_token(), session))
+            commands.append(Command(sorted(items), session))
         await trio.sleep(0.01)
         if "invalid" in items:
             raise RejectedError
@@ -71,16 +58,12 @@ async def submit_all(
 
     async def submit(number: int, request: Request) -> None:
         encoded = [item.encode() for item in request.items]
-        with on_behalf_of(Actor(Identity("ann", frozenset(), token=request.token))):
-            try:
-                outcomes[number] = await writer.submit(request.items, encoded, 5.0, request.session)
-            except MicroosError as error:
-                outcomes[number] = type(error)
+        try:
+            outcomes[number] = await writer.submit(request.items, encoded, 5.0, request.session)
+        except MicroosError as error:
+            outcomes[number] = type(error)
 
-    async with (
-        open_writer(commit, is_untrusted=is_untrusted) as writer,
-        trio.open_nursery() as nursery,
-    ):
+    async with open_writer(commit) as writer, trio.open_nursery() as nursery:
         for request in requests:  # A request that has no company would be sent immediately.
             nursery.start_soon(submit, len(requests), request._replace(items=[]))
         await trio.sleep(0.001)
@@ -92,7 +75,7 @@ async def submit_all(
 async def test_concurrent_requests_share_a_command_and_get_their_own_results(
     autojump_clock: MockClock,
 ) -> None:
-    outcomes, commands = await submit_all([Request(["a", "b"], "one"), Request(["c"], "two")])
+    outcomes, commands = await submit_all([Request(["a", "b"]), Request(["c"])])
 
     assert outcomes == ["ab", "c"]
     assert [command.items for command in commands] == [["a", "b", "c"]]
@@ -119,17 +102,12 @@ async def test_a_command_with_an_unknown_outcome_is_not_repeated(autojump_clock:
     assert len(commands) == 1
 
 
-@pytest.mark.parametrize(
-    "other", [{"token": "two", "session": None}, {"token": "one", "session": object()}]
-)
-async def test_each_request_is_sent_with_its_own_token_and_session(
-    autojump_clock: MockClock, other: dict[str, Any]
-) -> None:
-    requests = [Request(["a"], "one"), Request(["b"], **other), Request(["c"], "one")]
+async def test_each_request_is_sent_in_its_own_session(autojump_clock: MockClock) -> None:
+    session = object()
 
-    _, commands = await submit_all(requests, is_untrusted=True)
+    _, commands = await submit_all([Request(["a"]), Request(["b"], session), Request(["c"])])
 
-    assert sorted(commands) == [Command(["a", "c"], "one", None), Command(["b"], **other)]
+    assert sorted(commands) == [Command(["a", "c"], None), Command(["b"], session)]
 
 
 async def test_a_request_that_times_out_is_uncertain_only_if_it_was_sent(

@@ -6,10 +6,10 @@ from functools import partial
 from typing import Any
 
 import pytest
-from tests.support.scenarios.admission import is_ready
 
 from microos.raft.diagnostics import FollowerTooSlow, SnapshotStarted
 from tests.support.log_events import logged_fields
+from tests.support.scenarios.joining import is_ready
 from tests.support.scenarios.slow_links import (
     NO_REPLICAS,
     RATE,

@@ -38,7 +38,7 @@ async def test_either_check_keeps_a_wait_going(
     local: Any = SimpleNamespace(
         runtime=SimpleNamespace(clock=SystemClock()), settings=Settings.local()
     )
-    calls: Any = SimpleNamespace(attempt=ping, serve_inline=do_nothing, serve_untrusted=do_nothing)
+    calls: Any = SimpleNamespace(attempt=ping, serve_inline=do_nothing)
     log: Any = SimpleNamespace(barrier=barrier, configuration=Configuration((NodeId("a"),)))
     members: Any = None
     check = QuorumCheck(local, calls, members, log)

@@ -16,6 +16,7 @@ import trio
 
 import microos
 from microos import blocking
+from microos._base import limits
 from microos._node.admin.operations import operations
 from microos._node.admin.registry import AdminCaller
 from microos.errors import (
@@ -29,7 +30,7 @@ from microos.errors import (
 )
 from microos.kv._caching.cache import RELEASE_RETRY_DELAY
 from microos.kv._engines.backend import BackendWrite
-from microos.kv._engines.client import EngineRead, EngineScan, EngineWrite, open_bucket_backend
+from microos.kv._engines.client import open_bucket_backend
 from microos.kv._engines.move import BucketMove
 from microos.ring.entry import NO_VERSION, VERSION_SIZE
 from tests.support.app import PATIENCE, SETTINGS
@@ -66,9 +67,9 @@ def url(request: pytest.FixtureRequest) -> str:
     return private(request.getfixturevalue(f"{request.param}_url"))
 
 
-async def test_buckets_on_an_engine_conform(url: str) -> None:
+async def test_buckets_on_an_engine_conform(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "KV_ENGINE_PAGE", 128)
     async with opened({"backend": url}) as node:
-        engine_client_of(node).page_max = 128
         await conform(partial(node.kv.bucket, durable=url.startswith("redis")))
 
         assert await node.kv.buckets() == ["a:b", "others", "things"]
@@ -267,7 +268,6 @@ async def test_an_unusable_backend_fails_at_startup(
     assert "invalid URL" in await failure("redis://:#hunter2@host")
     assert "invalid URL" in await failure("redis://:?hunter2@host")
     assert "invalid URL" in await failure("memcached://ann:hunter2@host")
-    assert "only an untrusted client" in await failure("member")
     assert "to map a name pattern to" in await failure("mongodb://:hunter2@host")
     for scheme in ("valkey://:hunter2@", "memcached://"):
         assert "UnavailableError" in await failure(f"{scheme}127.0.0.1:{free_port()}")
@@ -334,52 +334,31 @@ async def test_a_server_that_evicts_only_stores_values_that_may_be_lost(name: st
             await admin(node, "kv.put", bucket="pages", key="k", value=2)
 
 
-async def test_the_member_enforces_the_policy_for_an_untrusted_client(redis_url: str) -> None:
-    kv = {"backend": private(redis_url), "backends": {"local": "cluster"}}
-    async with opened(kv, secret=None, bootstrap="tokens") as member:
+async def test_the_policy_applies_to_buckets_on_an_engine(redis_url: str) -> None:
+    async with opened({"backend": private(redis_url)}) as node:
+        secret, prices, inbox = (
+            node.kv.bucket(name, int) for name in ("secret", "prices", "inbox")
+        )
+        await secret.put("k", 1)
+        await prices.put("k", 1)
+        await node.auth.policy.allow("kv.read/prices", scope="")
+        await node.auth.policy.allow("kv.write/inbox", scope="")
+        await node.auth.accounts.create("root", scopes=["microos:admin"])
+        await node.auth.policy.set_mode("enforce")
 
-        async def joining() -> dict[str, Any]:
-            token = await member.auth.cluster.create_join_token(client=True)
-            return {"secret": None, "join_token": token, "client": True}
-
-        await member.kv.bucket("secret").put("k", 1)
-        await member.kv.bucket("prices").put("k", 1)
-        await member.kv._buckets.ends_of_move("was-durable", False, True)[1].put("k", 1)
-
-        async with opened({}, **await joining()) as unaware:
-            for name, durable in (("prices", False), ("prices", True), ("was-durable", True)):
-                bucket = unaware.kv.bucket(name, durable=durable)
-                for attempt in (partial(bucket.get, "k"), partial(bucket.put, "k", 2)):
-                    with pytest.raises(RejectedError, match="on an external engine"):
-                        await attempt()
-
-        async with opened({"backend": "member"}, **await joining()) as client:
-            await conform(client.kv.bucket)
-            with pytest.raises(RejectedError, match="in the cluster"):
-                await client.kv.bucket("local").get("k")
-
-            await member.auth.policy.allow("kv.read/prices", scope="")
-            await member.auth.policy.allow("kv.write/inbox", scope="")
-            await member.auth.accounts.create("root", scopes=["microos:admin"])
-            await member.auth.policy.set_mode("enforce")
-            await until(lambda: client.auth.policy.mode == "enforce")
-            assert await client.kv.bucket("prices").get("k") == 1
-            assert await client.kv.buckets() == ["prices"]
+        await inbox.put("k", 1)
+        assert await prices.get("k") == 1
+        assert await node.kv.buckets() == ["prices"]
+        for attempt in (
+            partial(secret.get, "k"),
+            partial(secret.list_keys),
+            partial(prices.delete, "k"),
+            partial(inbox.get, "k"),
+            partial(inbox.incr, "k"),
+            partial(node.kv.bucket("microos.traces").get, "k"),
+        ):
             with pytest.raises(UnauthorizedError):
-                await member.kv.bucket("secret").get("k")
-            # These bypass the client's own checks.
-            for request in (
-                EngineRead("secret", False, [b"k"]),
-                EngineRead("inbox", False, [b"k"]),
-                EngineRead("microos.traces", False, [b"k"]),
-                EngineScan("secret", False, b"", b"", 10),
-                EngineWrite("prices", False, [(b"k", None)], 0, None, False),
-                EngineWrite("inbox", False, [(b"k", None)], 0, None, False, amount=0),
-            ):
-                with pytest.raises(UnauthorizedError):
-                    await engine_client_of(client).run(None, request, PATIENCE)
-            listing = EngineScan("", False, b"secret", b"", 10)
-            assert await engine_client_of(client).run(None, listing, PATIENCE) == [b"prices"]
+                await attempt()
 
 
 async def test_a_hung_server_leaves_a_write_uncertain_and_a_read_unavailable() -> None:
@@ -508,8 +487,8 @@ async def test_keys_move_in_both_directions_with_their_ttls(
     redis_url: str, durable: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("microos.kv._engines.move.BATCH_SIZE", 40)
+    monkeypatch.setattr(limits, "KV_ENGINE_PAGE", 45)
     async with opened({"backend": private(redis_url)}) as node:
-        engine_client_of(node).page_max = 45
         external, embedded = node.kv._buckets.ends_of_move("carts", False, durable)
         values: dict[Any, int] = {b"\xff%d" % n: n for n in range(50)}
         await embedded.put_many(values)

@@ -76,17 +76,6 @@ async def test_the_followed_member_is_asked_unless_it_has_failed_recently(
     assert await asker.ask(members.attempt, inf, prefer=MEMBERS) == MEMBERS[0]
 
 
-async def test_a_request_that_is_not_idempotent_is_repeated_only_if_nothing_happened(
-    autojump_clock: MockClock,
-) -> None:
-    members = Members(UnavailableError(), UncertainError())
-
-    with pytest.raises(UncertainError):
-        await members.ask(idempotent=False)
-
-    assert len(members.asked) == 2
-
-
 @pytest.mark.parametrize(("writes", "raised"), [(False, NoQuorumError), (True, UncertainError)])
 async def test_later_failures_do_not_hide_that_a_write_may_have_happened(
     autojump_clock: MockClock, writes: bool, raised: type[MicroosError]

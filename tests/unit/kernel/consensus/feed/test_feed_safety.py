@@ -6,13 +6,14 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import Index, SessionId, Term
 from microos._kernel.consensus.feed.protocol import IS_REPLACED, FeedRequest
 from microos._kernel.consensus.feed.streamer import StateStreamer
 from microos.config._messages import PutDocument
 from microos.config._state_machine import ConfigStateMachine
-from microos.errors import NoQuorumError
+from microos.errors import NoQuorumError, OverloadedError
 from microos.raft.composite import CompositeStateMachine
 from microos.raft.entry import EntryKind, LogCommand, RaftEntry
 from tests.support.simulator.scenario import Cluster, run_cluster
@@ -49,3 +50,11 @@ def test_a_follower_receives_nothing_of_a_members_only_state_machine() -> None:
 
     assert b"confidential" not in b"".join(snapshot.chunks)
     assert b"confidential" not in streamer._for_client(entry).data
+
+
+async def test_a_member_limits_its_streams(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "STATE_STREAMS_MAX", 1)
+    streamer = StateStreamer(MagicMock(), MagicMock(), MagicMock())
+
+    with streamer._open_stream(), pytest.raises(OverloadedError, match="try another member"):
+        streamer._open_stream()

@@ -15,7 +15,6 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from microos._base import limits
 from microos._base.callbacks import do_nothing
 from microos._base.clock import SystemClock
-from microos._base.security.access import Actor, on_behalf_of
 from microos._base.types import SessionId
 from microos._kernel.consensus.sessions.batch import CommandBatch
 from microos._kernel.consensus.sessions.sender import IN_FLIGHT_MAX, CommandSender
@@ -27,14 +26,13 @@ from microos.errors import NoQuorumError
 class StalledLog:
     """A sender whose batches are recorded, but never committed."""
 
-    def __init__(self, nursery: trio.Nursery, is_untrusted: bool) -> None:
+    def __init__(self, nursery: trio.Nursery) -> None:
         scheduler = TrioScheduler(SystemClock())
         nursery.start_soon(scheduler.run)
         self._nursery = nursery
         self.batches: list[CommandBatch] = []
         self._session = NodeSession(SessionId(1), 10.0, inf, scheduler.now)
-        request_token = (lambda: "token") if is_untrusted else None
-        calls: Any = SimpleNamespace(scheduler=scheduler, request_token=request_token)
+        calls: Any = SimpleNamespace(scheduler=scheduler)
         registry: Any = SimpleNamespace(history=self._session.history)
         log: Any = self
         self._sender = CommandSender(calls, registry, lambda: log, self.post, is_on_path=False)
@@ -62,10 +60,10 @@ class StalledLog:
 
 
 @asynccontextmanager
-async def open_log(*, is_untrusted: bool = False) -> AsyncIterator[StalledLog]:
+async def open_log() -> AsyncIterator[StalledLog]:
     """Yield a log with one command in flight, so that the next ones can form batches."""
     async with trio.open_nursery() as nursery:
-        log = StalledLog(nursery, is_untrusted)
+        log = StalledLog(nursery)
         log.start()
         yield log
         nursery.cancel_scope.cancel()
@@ -91,19 +89,6 @@ async def test_a_batch_is_limited_in_commands_and_in_bytes(autojump_clock: MockC
             log.start(bytes(limits.COMMAND_BATCH_BYTES // 2))
 
         assert [*map(len, await log.later_batches())] == [limits.COMMAND_BATCH_SIZE, 2, 1]
-
-
-async def test_an_untrusted_client_sends_each_command_for_its_own_caller(
-    autojump_clock: MockClock,
-) -> None:
-    callers = [Actor(None, "ann"), Actor(None, "bob")]
-    async with open_log(is_untrusted=True) as log:
-        for caller in callers:
-            with on_behalf_of(caller):
-                log.start(caller.source.encode())
-
-        assert await log.later_batches() == [[b"ann"], [b"bob"]]
-        assert [batch.actor for batch in log.batches[1:]] == callers
 
 
 async def test_a_command_that_times_out_in_the_queue_is_never_sent(

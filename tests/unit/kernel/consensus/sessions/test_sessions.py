@@ -126,7 +126,7 @@ async def test_a_command_sent_before_a_change_of_role_is_never_reported_as_not_s
         batch.finish(UncertainError("sent"))
 
     roles: list[Any] = [SimpleNamespace(post=as_member)]
-    calls: Any = SimpleNamespace(scheduler=TrioScheduler(SystemClock()), request_token=None)
+    calls: Any = SimpleNamespace(scheduler=TrioScheduler(SystemClock()))
     registry: Any = SimpleNamespace(history=0)
     sender = CommandSender(calls, registry, lambda: roles[-1], roles[0].post, is_on_path=False)
 
@@ -177,7 +177,7 @@ async def test_a_change_of_role_resends_no_command_of_a_replaced_history(
         batch.finish(UncertainError("sent"))
 
     roles: list[Any] = [SimpleNamespace(post=as_observer)]
-    calls: Any = SimpleNamespace(scheduler=TrioScheduler(SystemClock()), request_token=None)
+    calls: Any = SimpleNamespace(scheduler=TrioScheduler(SystemClock()))
     registry: Any = SimpleNamespace(history=0)
     sender = CommandSender(calls, registry, lambda: roles[-1], roles[0].post, is_on_path=False)
 
