@@ -26,7 +26,7 @@ from microos._base.telemetry.span import CANCELLED
 from microos._base.version import microos_version
 from microos._kernel.calls.broadcast import ClusterQuery
 from microos._kernel.calls.incoming import IncomingCall
-from microos._kernel.consensus.ask_member.failover import ask_member, is_denial
+from microos._kernel.consensus.ask_member.failover import ask_member, never_final
 from microos._kernel.execution.handle import Handle
 from microos._kernel.kernel import Kernel
 from microos.discovery._catalog import ServiceCatalog
@@ -272,7 +272,7 @@ class History(Handle):
                 attempt_timeout=attempt_timeout,
                 # All nodes prefer the same member, so that it can combine their writes.
                 prefer=sorted(self._kernel.members.adverts.with_log()),
-                is_final=is_denial,
+                is_final=never_final,
             )
         except MicroosError:
             return  # The batches remain unacknowledged, so the next call sends them again.

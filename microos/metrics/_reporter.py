@@ -24,7 +24,7 @@ from microos._kernel.calls.broadcast import (
     ClusterQuery,
 )
 from microos._kernel.calls.incoming import IncomingCall
-from microos._kernel.consensus.ask_member.failover import ask_member, is_denial
+from microos._kernel.consensus.ask_member.failover import ask_member, never_final
 from microos._kernel.kernel import Kernel
 from microos.discovery._catalog import ServiceCatalog
 from microos.errors import MicroosError, UnavailableError
@@ -241,7 +241,7 @@ class MetricReporter:
                 encode_in_order(report),
                 timeout=inf,
                 attempt_timeout=CHECKPOINT_TIMEOUT,
-                is_final=is_denial,
+                is_final=never_final,
             )
         except MicroosError:
             return False
@@ -301,7 +301,7 @@ class MetricReporter:
             timeout=inf,
             # A gathering takes up to twice its timeout.
             attempt_timeout=2 * timeout + RESPONSE_MARGIN,
-            is_final=is_denial,
+            is_final=never_final,
         )
         return decode_cluster_report(response)
 

@@ -93,7 +93,7 @@ class TaskStore:
             Decoder[TaskLookup](TaskLookup),
             Decoder[FoundTask | None](FoundTask | None),
             self._look_up,
-            final=RejectedError,
+            is_final=lambda error: isinstance(error, RejectedError),
         )
         self._rooms = MemberQuery(
             kernel,

@@ -6,16 +6,13 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 import trio
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 
 from microos._base.security.access import Actor, on_behalf_of
 from microos._node.node import Node
-from microos.errors import (
-    UnauthorizedError,
-)
+from microos.errors import UnauthorizedError
 from microos.kv import Bucket
 from microos.kv._caching.cache import CacheLookup
+from microos.settings import AuthSettings
 from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 

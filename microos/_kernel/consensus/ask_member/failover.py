@@ -2,9 +2,8 @@
 
     preferred members ─▶ this node, if it has a log ─▶ the member that it follows ─▶ any member
 
-Each attempt goes to the first of these that hasn't failed recently. The error says what the caller
-can do next. `NoQuorumError` promises that the request had no effect, so a request that changes
-something raises `UncertainError` instead once any of its attempts has gone unanswered.
+Each attempt goes to the first of these that hasn't failed recently. An attempt that goes unanswered
+may still have been carried out, so a request must be safe to repeat.
 """
 
 from __future__ import annotations
@@ -14,14 +13,12 @@ from math import inf
 from typing import TypeVar
 
 from microos._base.backoff import Backoff
-from microos._base.exceptions import MultiStepChange
 from microos._base.types import NodeId
 from microos._kernel.consensus.ask_member.chooser import MemberChooser
 from microos._kernel.kernel import Kernel
 from microos.errors import (
     MicroosError,
     NoQuorumError,
-    UnauthorizedError,
     UnavailableError,
     UncertainError,
 )
@@ -43,13 +40,12 @@ BEST_EFFORT_MEMBERS = 3
 
 def is_verdict(error: MicroosError) -> bool:
     """Return whether an error is the member's response, rather than its failure to give one."""
-    # Failing over would multiply a rate limit by the number of members.
-    return error.reason == "rate_limit" or not isinstance(error, UnavailableError | UncertainError)
+    return not isinstance(error, UnavailableError | UncertainError)
 
 
-def is_denial(error: MicroosError) -> bool:
-    """Return whether an error comes from the policy, which is the same on every member."""
-    return isinstance(error, UnauthorizedError)
+def never_final(error: MicroosError) -> bool:
+    """Return False, so that a request is offered to the next member after any error."""
+    return False
 
 
 class MemberAsker:
@@ -58,7 +54,6 @@ class MemberAsker:
     Args:
         endpoint: Names the request in error messages.
         is_final: Selects the errors that are raised instead of being retried on another member.
-        writes: Whether the request changes anything.
         timeouts: Seconds to wait for a member's response. Each expiry advances to the next value.
         wait: Additional seconds for each attempt, if the request is a long poll.
         delays: Seconds between a failure and the next attempt.
@@ -73,7 +68,6 @@ class MemberAsker:
         endpoint: str,
         *,
         is_final: Callable[[MicroosError], bool] = is_verdict,
-        writes: bool = False,
         timeouts: Backoff = UNTIL_DEADLINE,
         wait: float = 0.0,
         delays: Backoff = RETRY_DELAYS,
@@ -84,7 +78,6 @@ class MemberAsker:
         self._clock = kernel.runtime.clock
         self._endpoint = endpoint
         self._is_final = is_final
-        self._writes = writes
         self._timeouts = timeouts
         self._long_poll_wait = wait
         self._delays = delays
@@ -110,47 +103,41 @@ class MemberAsker:
             prefer: The members to try first, in order.
 
         Raises:
-            NoQuorumError: If no member served the request, and nothing has changed.
-            UncertainError: If a member may have carried out a request that changes something.
+            NoQuorumError: If no member served the request.
         """
         excluded: set[NodeId] = set()  # With `members_max`, the members that have had their try.
         failure_count = 0  # Selects the delay before the next attempt.
         timeout_count = 0  # The attempts that ran out of time, which selects the next timeout.
 
-        with MultiStepChange() as change:
-            while True:
-                if self._waits_for_join:
-                    await self._kernel.log.wait_joined(deadline)
-                member = self._choose(prefer, excluded)
-                timeout = self._long_poll_wait + self._timeouts.delay(timeout_count)
-                attempt_deadline = min(deadline, self._clock.now() + timeout)
+        while True:
+            if self._waits_for_join:
+                await self._kernel.log.wait_joined(deadline)
+            member = self._choose(prefer, excluded)
+            timeout = self._long_poll_wait + self._timeouts.delay(timeout_count)
+            attempt_deadline = min(deadline, self._clock.now() + timeout)
 
-                try:
-                    if member is None:
-                        # Handle this like a failed attempt, because a member may yet appear.
-                        raise UnavailableError("no member is reachable")
-                    return await attempt(member, attempt_deadline)
-                except MicroosError as error:
-                    if self._is_final(error):
-                        raise
-                    if self._writes and isinstance(error, UncertainError):
-                        # From now on, our error must not claim that nothing has changed. This makes
-                        # the `with` block raise `UncertainError` instead.
-                        change.progress = f"a member may have carried out {self._endpoint}"
+            try:
+                if member is None:
+                    # Handle this like a failed attempt, because a member may yet appear.
+                    raise UnavailableError("no member is reachable")
+                return await attempt(member, attempt_deadline)
+            except MicroosError as error:
+                if self._is_final(error):
+                    raise
 
-                    if member is not None:
-                        self._chooser.report_failure(member)
-                        if self._members_max is not None:
-                            excluded.add(member)
+                if member is not None:
+                    self._chooser.report_failure(member)
+                    if self._members_max is not None:
+                        excluded.add(member)
 
-                    retry_at = self._clock.now() + self._delays.delay(failure_count)
-                    if retry_at >= deadline or self._has_tried_enough(prefer, excluded):
-                        raise self._no_member_error(error) from error
+                retry_at = self._clock.now() + self._delays.delay(failure_count)
+                if retry_at >= deadline or self._has_tried_enough(prefer, excluded):
+                    raise self._no_member_error(error) from error
 
-                failure_count += 1
-                if self._clock.now() >= attempt_deadline:
-                    timeout_count += 1
-                await self._clock.sleep_until(retry_at)
+            failure_count += 1
+            if self._clock.now() >= attempt_deadline:
+                timeout_count += 1
+            await self._clock.sleep_until(retry_at)
 
     def forget_failures(self) -> None:
         self._chooser.forget_failures()
@@ -188,7 +175,6 @@ async def ask_member(
     attempt_timeout: float = inf,
     prefer: Sequence[NodeId] = (),
     is_final: Callable[[MicroosError], bool] = is_verdict,
-    writes: bool = False,
 ) -> bytes:
     """Offer an idempotent request to a few members in turn, and return the first response.
 
@@ -208,7 +194,6 @@ async def ask_member(
         kernel,
         endpoint,
         is_final=is_final,
-        writes=writes,
         timeouts=Backoff(attempt_timeout, attempt_timeout),  # The timeout never grows.
         members_max=BEST_EFFORT_MEMBERS,
     )

@@ -24,12 +24,9 @@ from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.incoming import IncomingCall
-from microos._kernel.consensus.ask_member.failover import MemberAsker
+from microos._kernel.consensus.ask_member.failover import MemberAsker, never_final
 from microos._kernel.kernel import Kernel
-from microos.errors import (
-    RejectedError,
-    UnauthorizedError,
-)
+from microos.errors import MicroosError
 from microos.rpc.messages import LONG_POLL
 
 Q = TypeVar("Q")
@@ -55,7 +52,7 @@ class MemberQuery(Generic[Q, R]):
         prepare: Runs between the read barrier and `respond`, and may wait until the deadline that
             it is given.
         wait: The maximum number of seconds that `respond` waits, if it is a long poll.
-        final: The errors that are raised to the caller instead of being retried on another member.
+        is_final: Selects the errors that are raised instead of being retried on another member.
     """
 
     def __init__(
@@ -69,13 +66,13 @@ class MemberQuery(Generic[Q, R]):
         tolerates_lag: Callable[[Q], bool] = lambda request: False,
         prepare: Callable[[Q, float], Awaitable[None]] | None = None,
         wait: float = 0.0,
-        final: type[RejectedError] = UnauthorizedError,
+        is_final: Callable[[MicroosError], bool] = never_final,
     ) -> None:
         self._kernel = kernel
         self._asker = MemberAsker(
             kernel,
             endpoint,
-            is_final=lambda error: isinstance(error, final),
+            is_final=is_final,
             timeouts=MEMBER_TIMEOUTS,
             wait=wait,
             waits_for_join=True,

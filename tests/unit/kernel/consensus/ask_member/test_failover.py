@@ -21,7 +21,6 @@ from microos._kernel.consensus.ask_member.failover import (
 from microos.errors import (
     MicroosError,
     NoQuorumError,
-    OverloadedError,
     RejectedError,
     UnavailableError,
     UncertainError,
@@ -57,8 +56,8 @@ class Members:
         await self.attempt(member, until)
         return SimpleNamespace(body=body)
 
-    async def ask(self, **options: Any) -> NodeId:
-        asker = MemberAsker(self.kernel, "test", **options)
+    async def ask(self) -> NodeId:
+        asker = MemberAsker(self.kernel, "test")
         return await asker.ask(self.attempt, self.clock.now() + 1.0)
 
 
@@ -76,25 +75,19 @@ async def test_the_followed_member_is_asked_unless_it_has_failed_recently(
     assert await asker.ask(members.attempt, inf, prefer=MEMBERS) == MEMBERS[0]
 
 
-@pytest.mark.parametrize(("writes", "raised"), [(False, NoQuorumError), (True, UncertainError)])
-async def test_later_failures_do_not_hide_that_a_write_may_have_happened(
-    autojump_clock: MockClock, writes: bool, raised: type[MicroosError]
-) -> None:
+async def test_a_request_is_repeated_until_its_deadline(autojump_clock: MockClock) -> None:
     members = Members(UncertainError(), *[UnavailableError()] * 100)
     started = members.clock.now()
 
-    with pytest.raises(raised):
-        await members.ask(writes=writes)
+    with pytest.raises(NoQuorumError):
+        await members.ask()
 
     assert 0.9 <= members.clock.now() - started <= 1.0
 
 
-@pytest.mark.parametrize("error", [RejectedError(), OverloadedError(reason="rate_limit")])
-async def test_a_members_verdict_is_not_appealed_to_another(
-    autojump_clock: MockClock, error: MicroosError
-) -> None:
-    with pytest.raises(type(error)):
-        await Members(error).ask()
+async def test_a_members_verdict_is_not_appealed_to_another(autojump_clock: MockClock) -> None:
+    with pytest.raises(RejectedError):
+        await Members(RejectedError()).ask()
 
 
 async def test_a_slow_response_gets_more_time_with_each_attempt(autojump_clock: MockClock) -> None:
