@@ -55,6 +55,7 @@ def test_a_client_stays_discoverable_and_keeps_following_the_state() -> None:
         await form_cluster(cluster, 1, 2)
         await join_client(cluster, CLIENT)
         await cluster.wait_until(lambda: bool(cluster[0].discovery.instances("thumbnails")), 1.0)
+        await cluster.sleep(1.0)  # A connection can only be resumed after its handshake.
         lost_before = cluster.lost_links()
         for which in ("from client", "to client", "all"):
             drop(cluster, which)

@@ -31,3 +31,38 @@ def test_removing_a_secret_ends_the_signing_keys_that_it_protected() -> None:
         assert len(key_ids(cluster[0])) == 1
 
     run_cluster(scenario, 1, settings=Settings.local(secret=old))
+
+
+def test_changing_the_secret_excludes_a_machine_that_returns_with_its_disk() -> None:
+    old, new = A, B
+    remaining, excluded = (0, 1, 3), 2
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].config.set("password", "known", secret=True)
+        await cluster[excluded].config.read_latest("password")
+        http_token = cluster[excluded].http_token
+        cluster.crash(excluded, power=False)
+        cluster.start(3)
+        await cluster.wait_until(
+            lambda: set(cluster[0].statistics().voters) == {"n0", "n1", "n3"}, 60.0
+        )
+
+        for secrets in (f"{old},{new}", f"{new},{old}", new):
+            for number in remaining:
+                await cluster.stop(number)
+                await cluster.open(number, secret=secrets)
+                await cluster[number].wait_ready(30.0)
+                await cluster.sleep(2.0)
+        assert cluster[0].config.get("password") == "known"
+        await cluster[0].config.set("password", "changed", secret=True)
+        cluster.start(excluded)
+        await cluster.sleep(10.0)
+
+        assert cluster[excluded].statistics().members_alive == 1
+        assert cluster[excluded].config.get("password") != "changed"
+        assert cluster[0].statistics().members_alive == len(remaining)
+        assert cluster[0].http_token != http_token
+
+    settings = Settings.local(secret=old, raft={"dead_after": 5.0})
+    run_cluster(scenario, 4, first=3, settings=settings)
