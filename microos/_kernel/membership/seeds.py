@@ -22,7 +22,7 @@ from microos._kernel.local_node import LocalNode
 from microos._kernel.membership.directory import MemberDirectory
 from microos.gossip.members import MemberState
 from microos.gossip.reconnect import SEEDS_MAX, JoinOutcome, Seed
-from microos.settings._settings import join_errors, uses_tokens
+from microos.settings._settings import join_errors
 
 SLOW_LOOKUP = 1.5
 """Seconds after which a name's first lookup is reported like a failed one."""
@@ -204,7 +204,7 @@ class SeedResolver:
                 return ""  # A peer that is shutting down isn't a configuration problem.
             case "refused":
                 return "connection refused"
-            case "reset" if self._settings.secret or uses_tokens(self._settings):
+            case "reset" if self._settings.secret:
                 return (
                     "the peer is not configured with a cluster secret, runs an incompatible "
                     "release (see the upgrade runbook), or is not a microos node"
