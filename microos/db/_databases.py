@@ -260,7 +260,6 @@ class Databases(Handle):
             raise ValueError(
                 f"this node already serves the database {name!r}; use a different name"
             )
-        self._kernel.members.require_allowed(f"db.{name}")
 
         # Reserve the name before the first checkpoint, so that a concurrent call is rejected.
         self._reserved_names.add(name)

@@ -59,7 +59,7 @@ def validate_sync(sync: SyncSettings, election_timeout_max: float) -> Iterator[s
             f"node's command session outlasts an election, got {election_timeout_max}"
         )
     # A TTL below the minimum has already been reported, so check the minimum in its place.
-    ttls = (derived.ttl_min, derived.presence_ttl, sync.ttl, sync.command_ttl)
+    ttls = (derived.ttl_min, sync.ttl, sync.command_ttl)
     if not all(derived.survives_dropped_connection(max(ttl, derived.ttl_min)) for ttl in ttls):
         yield (
             "raft.election_timeout_max: expected at least 0.1 s, so that a lock with the shortest "

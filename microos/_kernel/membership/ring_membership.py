@@ -11,6 +11,7 @@ other nodes have replicated and taken over all of those slots.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from typing import Annotated, Literal
 
 import msgspec
@@ -278,7 +279,7 @@ class RingMembership:
         return NO_ADVERT
 
 
-def _find_replaced(members: list[GossipMember]) -> set[NodeId]:
+def _find_replaced(members: Sequence[GossipMember]) -> set[NodeId]:
     """Return the dead members whose name and address now belong to a newer, live member.
 
     Only one process can bind an address, so such a member must have exited and lost its replicas.
@@ -294,7 +295,7 @@ def _find_replaced(members: list[GossipMember]) -> set[NodeId]:
     return replaced
 
 
-def _count_crashes(members: list[GossipMember]) -> dict[NodeId, int]:
+def _count_crashes(members: Sequence[GossipMember]) -> dict[NodeId, int]:
     """Estimate how often each member's process has crashed.
 
     A process in a crash loop leaves dead members behind that share its name or address.
