@@ -11,6 +11,7 @@ from microos import Node, Service, Settings, UnauthorizedError
 from microos._node.internals import features_of
 from microos._node.mailboxes import Mailboxes, MailboxOptions
 from microos.auth import generate_secret
+from microos.errors import UnavailableError, UncertainError
 from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
 from tests.support.scenarios.subscriptions import ready_client
 from tests.support.simulator.scenario import Cluster, run_cluster
