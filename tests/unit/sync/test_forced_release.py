@@ -46,7 +46,7 @@ def test_a_waiter_tries_again_if_a_snapshot_skips_its_grant_and_its_eviction() -
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         member = cluster[0]
-        client = await start_client(cluster, 1)
+        client = await start_client(cluster, 3)
         first = await held(cluster, member, "queue")
         waiter = Holder(cluster, client, "queue", wait=math.inf)
         await cluster.wait_until(lambda: bool(member.sync.waiters("queue")), 5.0)
@@ -64,7 +64,7 @@ def test_a_waiter_tries_again_if_a_snapshot_skips_its_grant_and_its_eviction() -
 
         await cluster.wait_until(lambda: waiter.token > skipped.token, 5.0)
 
-    run_cluster(scenario, 2, first=1)
+    run_cluster(scenario, 4, first=3)
 
 
 def test_a_holder_that_misses_the_forced_release_fails_when_it_leaves_the_block() -> None:
