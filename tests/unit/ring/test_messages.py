@@ -155,7 +155,7 @@ def test_responses_round_trip_as_plain_messagepack(message: Any) -> None:
 def test_kinds_are_numbered_as_documented() -> None:
     tags = [kind.__struct_config__.tag for kind in REQUESTS]
     assert tags == [*range(1, 10), 11, *range(13, 19), 20]
-    assert [kind.__struct_config__.tag for kind in RESPONSES] == [1, 2, 3, 4, 6, 8, 9, 10, 11, 12]
+    assert [kind.__struct_config__.tag for kind in RESPONSES] == [1, 2, 3, 4, 6, 8, 9, 10, 11]
     assert all(kind.__struct_fields__[:3] == ("boot", "revision", "stamp") for kind in REQUESTS)
     assert all(kind.__struct_fields__[:3] == ("code", "revision", "stamp") for kind in RESPONSES)
 
