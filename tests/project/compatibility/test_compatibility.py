@@ -1,8 +1,8 @@
 """This version reads the data directories, backups and messages of the previous minor release.
 
 A failure here means that a change breaks docs/reference/compatibility.md, so fix the code and leave
-the saved bytes alone. Only the names in `messages.json` may be edited, after renaming a class or a
-field.
+the saved bytes alone. Deliberate changes to messages go into the release's `changes.toml`. Only
+the names of classes may be edited in `messages.json`.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import tarfile
 from collections.abc import Callable
 from enum import Enum
 from functools import partial
+from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
 
@@ -37,8 +38,36 @@ UNSUPPORTED = Path(__file__).with_name("0.4.0")
 
 RELEASES = [path for path in SAVED if path != UNSUPPORTED]
 
-RETIRED = {"SplitOutcomes", "SavedReplicas", "SavedSlot"}
-"""Messages whose endpoint is gone, and the saved in-memory keys, which an upgrade may discard."""
+
+class MessageChanges(msgspec.Struct, forbid_unknown_fields=True):
+    """The contents of a release's `changes.toml`, which explains these fields."""
+
+    removed: set[str] = set()
+    wire_only: set[str] = set()
+    dropped: dict[str, list[str]] = {}
+    renamed: dict[str, dict[str, str]] = {}
+
+    def apply(self, value: Any, saved: Any) -> Any:
+        """Drop and rename the fields in `saved`, which describes or encodes `value`."""
+        if isinstance(value, msgspec.Struct):
+            return self._apply_to_struct(value, saved)
+        if isinstance(value, dict) and isinstance(saved, dict):
+            items = self.apply(list(value.values()), list(saved.values()))
+            return dict(zip(saved, items, strict=True))
+        if isinstance(value, list | tuple) and isinstance(saved, list):
+            # Items that `value` lacks must stay, so that the comparison notices the loss.
+            return list(map(self.apply, chain(value, repeat(None)), saved))
+        return saved
+
+    def _apply_to_struct(self, value: msgspec.Struct, saved: Any) -> Any:
+        dropped = self.dropped.get(type(value).__name__, [])
+        renamed = self.renamed.get(type(value).__name__, {})
+        if isinstance(saved, dict):
+            kept = {renamed.get(name, name): saved[name] for name in saved if name not in dropped}
+            return {name: self.apply(getattr(value, name, None), kept[name]) for name in kept}
+        tag = value.__struct_config__.tag
+        items = ([] if tag is None else [tag]) + list(msgspec.structs.astuple(value))
+        return self.apply(items, saved[: len(saved) - len(dropped)])
 
 
 @pytest.fixture(params=RELEASES, ids=lambda path: path.name)
@@ -162,7 +191,7 @@ def extends(new: Any, old: Any) -> bool:
     return bool(new == old)
 
 
-def incompatibility(kind: Any, saved: dict[str, Any]) -> str | None:
+def incompatibility(kind: Any, saved: dict[str, Any], changes: MessageChanges) -> str | None:
     """Explain why a type no longer matches its saved example, or return None if it does."""
     if kind is None:
         return "no longer exists"
@@ -174,23 +203,33 @@ def incompatibility(kind: Any, saved: dict[str, Any]) -> str | None:
         message = msgspec.msgpack.decode(data, type=kind)
     except msgspec.DecodeError as error:
         return f"can't be decoded: {error}"
-    if not extends(describe(message), saved["fields"]):
+    fields = changes.apply(message, saved["fields"])
+    if kind.__name__ in changes.dropped and len(kind.__struct_fields__) > len(fields):
+        return "has a new field in the position of a dropped one"
+    if not extends(describe(message), fields):
         return f"is now decoded as {message}"
     # During a rolling upgrade, the old version must also understand what this one sends.
-    if not extends(msgspec.msgpack.decode(encode_in_order(message)), msgspec.msgpack.decode(data)):
+    encoded = changes.apply(message, msgspec.msgpack.decode(data))
+    if not extends(msgspec.msgpack.decode(encode_in_order(message)), encoded):
         return f"is now encoded as {encode_in_order(message).hex()}"
     return None
 
 
 @pytest.mark.slow
 def test_saved_messages_keep_their_meaning_and_their_encoding(release: Path) -> None:
+    file = release / "changes.toml"
+    text = file.read_text(encoding="utf-8") if file.exists() else ""
+    changes = msgspec.toml.decode(text, type=MessageChanges)
+
     problems = [
         f"{name} {problem}"
         for name, saved in load(release / "messages.json").items()
-        if name not in RETIRED and (problem := incompatibility(message_types().get(name), saved))
+        if name not in changes.removed | changes.wire_only
+        and (problem := incompatibility(message_types().get(name), saved, changes))
     ]
 
     assert problems == []
+    assert changes.removed.isdisjoint(message_types())
 
 
 def test_saved_packets_are_accepted_unless_the_protocol_version_has_changed(release: Path) -> None:

@@ -12,7 +12,8 @@ import trio
 from pydantic import BaseModel, SecretStr
 
 import microos
-from microos import Service, testing
+from microos import Service, Settings, testing
+from microos._base.security.keyring import format_key
 from microos._base.values.secrets import MASK
 from microos.task._progress import decode_progress, encode_progress
 from tests.support.seeds import current_seed
@@ -138,7 +139,8 @@ def test_a_reader_learns_nothing_about_the_runs_of_a_function_that_it_may_not_re
             assert (refund.state, refund.error, refund.finished) == ("hidden", "", 0)
 
     services = [[orders], [Service("reports")]]
-    run_cluster(scenario, 2, first=1, seeds=1, services=services.__getitem__)
+    settings = Settings.local(cluster="shop", secret=format_key(bytes(range(32))))
+    run_cluster(scenario, 2, first=1, seeds=1, settings=settings, services=services.__getitem__)
 
 
 def test_progress_data_is_stored_as_small_json_without_its_secrets() -> None:
