@@ -107,10 +107,16 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     """The group skips the events on platform topics up to this position."""
     service: str = ""
     """The service that created the group."""
-    is_forwarded: bool = False
-    """Whether its events go to registered instances instead of handlers."""
+    reserved: bool = False
+    """Unused. It keeps the later fields at their positions in stored data."""
     since: float = 0.0
     """See `JoinGroup`."""
+    reserved_2: tuple[str, ...] = ()
+    """Unused. It keeps the later fields at their positions in stored data."""
+    reserved_3: bool = False
+    """Unused. It keeps the later fields at their positions in stored data."""
+    is_forwarded: bool = False
+    """Whether its events go to registered instances instead of handlers."""
 
     def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
         """Return a filter for this group's events, restricted to the `partitions` bit mask."""

@@ -186,6 +186,8 @@ def extends(new: Any, old: Any) -> bool:
     """Return whether `new` equals `old` except for added keys and trailing items, at any depth."""
     if isinstance(new, dict) and isinstance(old, dict):
         return all(key in new and extends(new[key], old[key]) for key in old)
+    if isinstance(new, dict) and isinstance(old, list):  # A tuple has become a struct.
+        new = list(new.values())
     if isinstance(new, list) and isinstance(old, list):
         return len(new) >= len(old) and all(map(extends, new, old))
     return bool(new == old)
