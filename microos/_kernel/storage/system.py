@@ -44,8 +44,6 @@ BUFFERS_MAX = 512
 ZEROS = 64 * 1024
 
 
-BORROW_ATTEMPTS = 1200
-
 T = TypeVar("T")
 
 
