@@ -232,6 +232,8 @@ class Mailboxes:
         replies: list[MailboxReply] = []
         try:
             expected = await self._bus.publish(topic, encode(numbered_request), is_internal=True)
+            if address != EVERYONE:
+                expected = min(expected, 1)  # Any further subscriber is an eavesdropper.
             # A process that stops will never reply, so wake up regularly to recount the receivers.
             while len(replies) < min(expected, self._bus.count_receivers(topic)):
                 if self._clock.now() >= deadline:

@@ -477,11 +477,9 @@ def test_backend_settings_are_validated(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 @pytest.mark.parametrize("scheme", ["redis", "rediss", "valkey", "valkeys"])
-async def test_a_redis_url_is_rejected_with_a_pointer_to_kafka(scheme: str) -> None:
-    settings = Settings.local(event={"backend": f"{scheme}://me:hunter2@host:6379/0"})
+def test_a_redis_url_is_rejected_with_a_pointer_to_kafka(scheme: str) -> None:
     with pytest.raises(SettingsError) as raised:
-        async with microos.open(settings=settings):
-            pass
+        Settings.local(event={"backend": f"{scheme}://me:hunter2@host:6379/0"})
     (error,) = raised.value.errors
     assert error.startswith("event.backend") and "kafka://" in error
     assert "hunter2" not in error

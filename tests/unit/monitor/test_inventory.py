@@ -112,15 +112,15 @@ def test_recycling_is_silent_and_a_loss_without_a_quorum_is_not() -> None:
         await start_client(cluster, PAYMENTS)
         await cluster.sleep(SETTLE)
         survivor = cluster.leader()
-        state_machines = cluster[survivor]._kernel.log.group.state_machines  # type: ignore[union-attr]
-        written = state_machines.changed_at[InventoryStateMachine.number]
+        inventory = cluster[survivor]._features.inventory.state_machine
+        written = inventory.services  # Every command replaces this dictionary.
         for _ in range(3):
             await cluster.stop(PAYMENTS)
             await cluster.sleep(3.0)
             assert await findings(cluster, 0, "service_down") == []
             await start_client(cluster, PAYMENTS)
             await cluster.sleep(3.0)
-        assert state_machines.changed_at[InventoryStateMachine.number] == written
+        assert inventory.services is written
 
         others = [number for number in range(3) if number != survivor]
         for number in others:
