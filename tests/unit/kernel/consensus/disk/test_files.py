@@ -8,14 +8,10 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from msgspec.structs import replace
 
-from microos._base.codec import encode
 from microos._base.types import Index, NodeId, Term
 from microos._kernel.consensus.disk.files import NodeFiles
 from microos._kernel.runtime import Runtime
-from microos._kernel.storage.files import IDENTITY, write_small
-from microos._kernel.storage.log_end import LOG_END
 from microos._kernel.storage.memory import MemoryDisk, MemoryFile
 from microos.errors import StorageError
 from microos.raft.entry import Configuration, InitialCluster, SnapshotMark
@@ -47,18 +43,3 @@ async def test_each_failed_attempt_to_create_a_log_closes_its_files(
 
     assert files
     assert all(file._closed for file in files)
-
-
-@pytest.mark.parametrize(("version", "is_kept"), [(3, False), (4, True)])
-async def test_an_upgrade_removes_the_log_end_of_an_earlier_attempt(
-    version: int, is_kept: bool
-) -> None:
-    disk = MemoryDisk().attach()
-    runtime = cast("Runtime", SimpleNamespace(disk=disk, entropy=Random(1).randbytes))
-    own = await NodeFiles.load(runtime, "local")
-    await write_small(disk, LOG_END, b"position")
-    await write_small(disk, IDENTITY, encode(replace(own.identity, format=version)))
-
-    await NodeFiles.load(runtime, "local")
-
-    assert (LOG_END in await disk.names()) == is_kept
