@@ -191,7 +191,7 @@ def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
         f"raft ({file}): expected a section [raft], got 1",
         f"gossip.probe_interval ({file}): expected a number > 0, got 'often'",
         "raft.voters (MICROOS_RAFT__VOTERS): expected an integer, got 'x'",
-        "bootstrap (argument): expected one of seeds, solo, join, tokens, got 'maybe'",
+        "bootstrap (argument): expected one of seeds, solo, join, got 'maybe'",
         "preset (argument): expected one of local, lan, wan, got []",
         "bind: expected HOST:PORT, got 'x'; use the form :7946, :7950-7959 or 10.0.0.5:7946",
     )

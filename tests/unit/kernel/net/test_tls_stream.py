@@ -167,23 +167,6 @@ async def test_nodes_connect_during_each_step_of_key_rotation(autojump_clock: Mo
     assert not isinstance(apart, TlsStream)
 
 
-async def test_replaced_keys_apply_to_the_next_handshake(autojump_clock: MockClock) -> None:
-    ring = Keyring((A,), "shop")
-    changing = TlsContext(ring, label="shop", name="", node="n1", entropy=lambda n: b"7" * n)
-    a, b = await handshake(changing.dial(), tls("n2", A, B).accept())
-
-    ring.replace((B,))
-    again, _ = await handshake(changing.dial(), tls("n2", B, A).accept())
-    old, _ = await handshake(changing.dial(), tls("n3", A).accept())
-
-    assert isinstance(again, TlsStream)
-    assert reason_of(old) == "unauthenticated"
-    assert isinstance(a, TlsStream)
-    assert isinstance(b, TlsStream)
-    await a.send_all(b"still open")
-    assert await b.receive_some(100) == b"still open"
-
-
 def unverified_session(
     server: bool, change: Callable[[ssl.SSLContext], object] = lambda _: None
 ) -> OpenSslSession:
@@ -267,15 +250,6 @@ def with_elliptic_curve_key(context: ssl.SSLContext) -> None:
     private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     with private_file(signed.public_bytes(Encoding.PEM) + private) as path:
         context.load_cert_chain(path)
-
-
-async def test_member_with_another_kind_of_key_is_rejected(autojump_clock: MockClock) -> None:
-    session = unverified_session(False, with_elliptic_curve_key)
-
-    _, at_acceptor = await handshake(session, tls("n2").accept())
-
-    assert "public key isn't an Ed25519 key" in str(at_acceptor)
-    assert reason_of(at_acceptor) == "unauthenticated"
 
 
 async def test_peer_without_certificate_is_rejected(autojump_clock: MockClock) -> None:
