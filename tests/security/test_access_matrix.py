@@ -2,17 +2,16 @@
 
     resource    bucket, durable bucket, table, topic, dead letters, task, config, lock,
                 endpoint, trace, log, telemetry, account, built-in documents, backup
-    route       the library on a member, the library on an untrusted client without any checks of
-                its own, the control socket, and HTTP; each with its watches and streams
+    route       the library on a member, the library on a client, the control socket, and HTTP;
+                each with its watches and streams
     caller      anonymous, without the scope, denied by a rule, allowed
 
 A read is denied if its result doesn't reveal `SECRET`, and a write is denied if it raises
 `UnauthorizedError`. Admin operations enter at `AdminOperation.invoke`, with each transport's own
 `AdminCaller`.
 
-The matrix has to be complete. If you add an admin operation, an endpoint for untrusted clients or a
-state machine command, the test fails until you add an attempt that reaches it, or list it below
-with the reason why it needs none.
+The matrix has to be complete. If you add an admin operation, the test fails until you add an
+attempt that reaches it, or list it below with the reason why it needs none.
 """
 
 # ruff: noqa: RUF024  # The arguments that operations share are never modified.
@@ -23,90 +22,39 @@ import inspect
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
-from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import product
 from math import inf
-from typing import Any, get_args
+from typing import Any
 
 import pytest
 import trio
-from microos._kernel.gateway import TOKEN_MAX_AGE
-from msgspec.structs import replace
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 
 import microos
 from microos import Node
-from microos._base.callbacks import do_nothing
 from microos._base.codec import encode
 from microos._base.security.access import (
     ADMIN,
     ADMIN_READ,
     PLATFORM_SCOPES,
-    Actor,
-    AuditContext,
     Identity,
     on_behalf_of,
 )
 from microos._base.security.policy import Rule
 from microos._base.telemetry.span import Span
-from microos._base.types import registered_id
-from microos._kernel.membership.ring_ownership import OwnershipStateMachine
 from microos._node.admin.operations import operations
 from microos._node.admin.registry import AdminCaller, AdminOperation
 from microos._node.web.endpoint import HttpCaller
-from microos.auth._messages import (
-    DeleteAccount,
-    RemoveRule,
-    SetPolicyMode,
-    StoredAccount,
-    UpdateAccount,
-)
-from microos.auth._state_machine import AuthStateMachine
-from microos.discovery._registration import Registration
-from microos.discovery._state_machine import DropDeclarers, HealthVerdict, RegistryStateMachine
 from microos.errors import ConflictError, MicroosError, RejectedError, UnauthorizedError
-from microos.event._groups.commands import CommitOffsets, DeleteGroup, JoinGroup, ReportFailures
-from microos.event._groups.state_machine import GroupStateMachine
-from microos.event._log.state_machine import EventStateMachine, PublishEvents
-from microos.event._record import EventRecord
-from microos.kv._durable.state_machine import (
-    DeclareDurableBucket,
-    DurableIncrement,
-    DurableNames,
-    DurableStateMachine,
-)
-from microos.kv._durable.store import BeginUpdateTurn, DurableGet, PollDurableChanges
 from microos.log._recent import recent
-from microos.monitor._inventory import (
-    ForgetHistory,
-    ForgetOutage,
-    InventoryStateMachine,
-    UpdateInventory,
-)
-from microos.ring.entry import name_of
-from microos.ring.epochs import DecommissionOwners
 from microos.rpc.messages import APPLICATION
 from microos.service import Service
-from microos.task._audit import AuditTaskAction, TaskAuditStateMachine
-from microos.task._commands import (
-    AddCompensation,
-    AttemptOutcome,
-    DelayEvent,
-    FinishAttempt,
-    FunctionSpec,
-    RecordStep,
-    RegisterWorker,
-    TaskBatch,
-    UpdateAttempt,
-)
 from microos.task._schedules import AdvanceSchedule, ScheduleSpec
 from microos.task._state_machine import TaskStateMachine
 from microos.trace._traces import ids_with_prefix
-from tests.support import attacker
-from tests.support.hostile_client import is_for_members
+from tests.support.scenarios.joining import form_cluster, join_client
+from tests.support.scenarios.policies import SETTINGS
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -160,13 +108,12 @@ async def send(node: Node) -> Any:
     return DELIVERED
 
 
-def submit(node: Node, state_machine: Any, command: object) -> Any:
-    return attacker.submit(node, state_machine, command, timeout=2.0)
-
-
-def request(node: Node, endpoint: str, body: object) -> Any:
-    member = node._kernel.members.with_log()[0]
-    return attacker.request(node, member, endpoint, encode(body), timeout=2.0)
+async def use_account(node: Node, identity: Identity | None) -> None:
+    """Make a node present this identity's token as that of its own service account."""
+    access = node._kernel.access
+    if identity is not None:
+        access.call_token = await node._features.auth_driver.issuer.bind(identity.token)
+    access.own = identity
 
 
 async def create_account(node: Node) -> None:
@@ -479,56 +426,14 @@ MEMBER_METHODS: list[Attempt] = [
     lambda node: node.backup(),
     lambda node: node.backup(stale=True),
     lambda node: node.restore(b""),
-    lambda node: node.auth.cluster.create_join_token(),
-    lambda node: node.auth.cluster.revoke_member("n0"),
-    lambda node: node.auth.cluster.rotate_keys(),
-    lambda node: node.auth.cluster.secret(),
     lambda node: node.kv.force_remove("n0"),
     lambda node: node.db.deregister("lost"),
 ]
 """Library methods that only a member supports, and that would disturb the cluster if allowed."""
 
-DURABLE_KEY = name_of(f"{SECRET}-durable", SECRET.encode())
-AUDIT = AuditContext(1, "web", "n3")
-RAW_REQUESTS: list[Attempt] = [
-    lambda node: node.tasks._store.room_for(TASK.name, node.tasks._clock.now() + 2.0),
-    lambda node: submit(node, AuthStateMachine, DeleteAccount(AUDIT, SECRET)),
-    lambda node: submit(node, AuthStateMachine, UpdateAccount(AUDIT, StoredAccount(SECRET))),
-    lambda node: submit(node, AuthStateMachine, RemoveRule(AUDIT, 1)),
-    lambda node: submit(node, AuthStateMachine, SetPolicyMode(AUDIT, "off")),
-    lambda node: submit(node, OwnershipStateMachine, DecommissionOwners(())),
-    lambda node: submit(node, InventoryStateMachine, UpdateInventory()),
-    lambda node: submit(node, InventoryStateMachine, ForgetOutage("service", "shop")),
-    lambda node: submit(node, InventoryStateMachine, ForgetHistory()),
-    lambda node: submit(node, RegistryStateMachine, HealthVerdict(("shop", "a"), 1, "", "", 1.0)),
-    lambda node: submit(node, RegistryStateMachine, DropDeclarers(("shop", "a"), (), AUDIT)),
-    lambda node: request(node, "microos.registry.register", Registration("shop", "a", "http://a")),
-    lambda node: request(node, "microos.registry.deregister", ["shop", "a"]),
-    lambda node: submit(node, DurableNames, DeclareDurableBucket("other")),
-    lambda node: submit(node, DurableStateMachine, DurableIncrement(DURABLE_KEY, 1, 0, True)),
-    lambda node: submit(
-        node, GroupStateMachine, JoinGroup("own", 1, 0, node.name, (SECRET,), 0, "web", node.id)
-    ),
-    lambda node: submit(
-        node,
-        GroupStateMachine,
-        JoinGroup("own", 1, 0, node.name, ("**",), 0, "web", node.id, limits_wildcards=True),
-    ),
-    lambda node: submit(node, GroupStateMachine, CommitOffsets("readers", 1, 0, ())),
-    lambda node: submit(node, GroupStateMachine, DeleteGroup("readers")),
-    lambda node: request(node, "microos.event.dead_letter", ["readers", SECRET, 1, 0, 1, ""]),
-    lambda node: request(node, "microos.kv.durable", DurableGet([DURABLE_KEY])),
-    lambda node: request(node, "microos.kv.turn", BeginUpdateTurn(DURABLE_KEY, False)),
-    lambda node: request(node, "microos.kv.changes", PollDurableChanges(0, [f"{SECRET}-durable"])),
-    lambda node: request(node, "microos.metrics", [encode(["query", "microos_ready"]), None]),
-    lambda node: request(node, "microos.spans", [encode([TRACE]), None]),
-    lambda node: request(node, "microos.traces.describe", [encode(None), None]),
-]
-"""Requests that the library wouldn't send for a client with neither scope nor data access."""
-
 SCOPE_ONLY = """
     account.create account.update account.disable account.delete token.rotate restore backup leave
-    cluster.list cluster.token cluster.revoke cluster.rotate cluster.secret console ring
+    console ring
     ring.force_remove members status doctor policy.list policy.allow policy.deny policy.remove
     policy.mode policy.explain policy.denials services instances changes schema routes explain
     metrics metrics.cluster history db db.traffic db.deregister event.delete_group event.retention
@@ -542,63 +447,10 @@ SCOPE_ONLY = """
 SELF_AUTHENTICATED = ["account.recover", "token.issue", "token.show", "token.revoke"]
 """Admin operations whose arguments are a credential."""
 
-OPEN_ENDPOINTS = {
-    "it filters by the rules instead of denying": """
-        db.shop.tables microos.event.groups microos.feed microos.kv.watch
-    """,
-    "the request carries a credential": " ".join(
-        f"microos.auth.{name}"
-        for name in (
-            *("authenticate", "authorize", "bind", "client", "confirm"),
-            *("exchange", "issue", "refresh", "revoke"),
-        )
-    ),
-    "the client reports about itself": """
-        microos.auth.report microos.history.store microos.metrics.checkpoint microos.traces.keep
-        microos.events.report
-    """,
-    "it serves only the worker that owns the session; see test_tasks.py": (
-        "microos.task.assignments"
-    ),
-    "it shares its handler with microos.kv.coordinate": "microos.kv.forward",
-    "every node needs it": """
-        microos.barrier microos.freshness microos.health microos.members microos.ping
-        microos.vacancy
-    """,
-}
-"""The endpoints that never deny an untrusted client in the matrix, by the reason for that."""
 
-OWN_SESSION_COMMANDS = "AnnounceClient ReleaseLock CancelAcquire LeaveGroup".split()  # noqa: SIM905
-"""Commands that only affect what belongs to the client's own session, so no rule applies."""
-
-
-def operate(node: Node, operation: Any) -> Any:
-    return submit(node, TaskStateMachine, TaskBatch((operation,), 0.0, registered_id(node.id)))
-
-
-FORGED_EVENT = encode(EventRecord("microos.node.joined", SECRET, "", 0, "web", b""))
 SCHEDULE = AdvanceSchedule(
     f"shop.{SECRET}_job", None, ScheduleSpec("0 3 * * *", "UTC", "skip", 10.0), 0.0, 1e11
 )
-WORKER_REQUESTS: list[Attempt] = [
-    lambda node: submit(node, TaskStateMachine, replace(SCHEDULE, machine=registered_id(node.id))),
-    lambda node: node._features.task_inspector.read_schedule(SCHEDULE.name, 2.0),
-    lambda node: operate(node, RegisterWorker(1, node.id, node.name, (FunctionSpec(TASK.name),))),
-    lambda node: operate(node, RegisterWorker(1, "another", node.name, ())),
-    lambda node: operate(node, FinishAttempt(SECRET, TASK.name, 1, AttemptOutcome("succeeded"))),
-    lambda node: operate(node, UpdateAttempt(SECRET, TASK.name, 1, 0.5, "", False)),
-    lambda node: operate(node, RecordStep(SECRET, TASK.name, 1, "step", 0.0, b"")),
-    lambda node: operate(node, AddCompensation(SECRET, TASK.name, 1, "undo", TASK.name, "c", b"")),
-    lambda node: operate(node, DelayEvent(FORGED_EVENT, 1.0, False)),
-    lambda node: submit(node, EventStateMachine, PublishEvents((FORGED_EVENT,))),
-    lambda node: submit(
-        node,
-        TaskAuditStateMachine,
-        AuditTaskAction(0.0, "root", node.name, "cancel", TASK.name, "t"),
-    ),
-    lambda node: submit(node, GroupStateMachine, ReportFailures("readers", (), (1,))),
-]
-"""Attempts to pose as a worker, the scheduler or another operator, which no rule can allow."""
 
 
 def services(number: int) -> list[Service]:
@@ -645,14 +497,12 @@ class Matrix:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.failures: list[str] = []
-        self.denied: set[str] = set()
-        """The gateway endpoints and the commands at which the client has been denied."""
         self._secrets: dict[str, str] = {}
 
     async def populate(self) -> None:
         cluster = self.cluster
         await form_cluster(cluster, HOLDER, MEMBER)
-        await join_client(cluster, CLIENT, "web")
+        await join_client(cluster, CLIENT)
         node, holder = cluster[OPERATOR], cluster[HOLDER]
         await holder.db.serve("shop", "sqlite://")
         await table(node).put("id", SECRET)
@@ -665,7 +515,7 @@ class Matrix:
             microos.remote(SCHEDULE.name, returns=str), id=f"{SECRET}-2", delay=1e6
         )
         await node.tasks.enqueue(TASK, SECRET, id=f"{SECRET}-3")
-        await submit(node, TaskStateMachine, SCHEDULE)
+        await node._kernel.log.execute(TaskStateMachine, SCHEDULE, timeout=2.0)
         for value in ("", SECRET):
             await node.config.set(SECRET, value)
         await node.config.set("password", SECRET, secret=True)
@@ -685,14 +535,8 @@ class Matrix:
         await policy.deny("microos.*", scope="no-admin", priority=1)
         for each in (node, holder):
             own = await self.identity("ann", [*PLATFORM_SCOPES, "data"])
-            await attacker.use_account(each, own)
+            await use_account(each, own)
         await policy.set_mode("enforce")
-
-        for each in (node, holder, cluster[MEMBER]):
-            self._record_denials(each)
-        access: Any = cluster[CLIENT]._kernel.access
-        access.require = access.require_scope = access.reject = do_nothing
-        access.may_see = access.has_scope = lambda *_: True
 
         recent.add(
             logging.makeLogRecord({"msg": SECRET, "levelno": logging.ERROR, "levelname": "ERROR"})
@@ -710,35 +554,6 @@ class Matrix:
             while True:
                 await node.publish("news.today", SECRET)
                 await self.cluster.sleep(0.5)
-
-    def _record_denials(self, node: Node) -> None:
-        entrance: ContextVar[str] = ContextVar("entrance", default="")
-
-        def observe(original: Any, denial: object) -> None:
-            self.denied.add(entrance.get())
-            original(denial)
-
-        async def handle(endpoint: str, handler: Any, call: Any) -> Any:
-            before = entrance.set(endpoint)
-            try:
-                return await handler(call)
-            finally:
-                entrance.reset(before)
-
-        def authorize(original: Any, command: object, access: object) -> None:
-            try:
-                original(command, access)
-            except UnauthorizedError:
-                self.denied.add(type(command).__name__)
-                raise
-
-        access = node._kernel.access
-        access._observe = partial(observe, access._observe)
-        handlers = node._kernel.calls.untrusted_handlers
-        handlers |= {name: partial(handle, name, each) for name, each in handlers.items()}
-        state_machine: Any
-        for state_machine in node._kernel.state_machines.all:
-            state_machine.authorize = partial(authorize, state_machine.authorize)
 
     async def identity(self, name: str, scopes: Iterable[str], **options: Any) -> Identity:
         auth = self.cluster[HOLDER].auth
@@ -759,8 +574,8 @@ class Matrix:
     async def become(self, number: int, identity: Identity | None) -> Node:
         """Give a node a service account, and return the node."""
         node = self.cluster[number]
-        await attacker.use_account(node, identity)
-        await self.cluster.sleep(TOKEN_MAX_AGE)
+        await use_account(node, identity)
+        await self.cluster.sleep(1.0)
         await node._kernel.log.barrier(timeout=5.0)
         return node
 
@@ -800,10 +615,6 @@ class Matrix:
                     attempts.append(("policy", add_rule, False))
                 if not for_data and kind != "allowed" and number == MEMBER:
                     attempts += [("cluster", each, False) for each in MEMBER_METHODS]
-                if kind == "anonymous" and number == CLIENT:
-                    attempts += [("requests", each, False) for each in RAW_REQUESTS]
-                for each in WORKER_REQUESTS if (kind, number) == ("allowed", CLIENT) else ():
-                    await self.expect("worker", partial(each, node), allowed=False, reveals=False)
                 for name, each, reveals in attempts:
                     await self.expect(
                         f"{route}, {kind}, {name} (line {each.__code__.co_firstlineno})",
@@ -868,7 +679,7 @@ class Matrix:
         allowed = (await self.callers(for_data=True))["allowed"]
         holder = self.cluster[HOLDER]._kernel
         calls = holder.calls
-        served = {*calls._handlers, *calls._inline, *calls.untrusted_handlers}
+        served = {*calls._handlers, *calls._inline}
         ordinary = {
             "shop.price",
             "shop.prices",
@@ -879,7 +690,7 @@ class Matrix:
         }
         for number in (MEMBER, CLIENT):
             node = await self.become(number, allowed)
-            send = partial(attacker.request, node, holder.node_id)
+            send = partial(node._kernel.calls.attempt, holder.node_id, deadline=inf)
             for endpoint in sorted(served - ordinary):
                 with pytest.raises(UnauthorizedError, match="is internal"):
                     await send(endpoint, b"", flags=APPLICATION)
@@ -896,30 +707,6 @@ class Matrix:
                             self.admin(transport, allowed),
                             {"endpoint": endpoint},
                         )
-
-    async def unlisted(self) -> set[str]:
-        """Return whatever a caller can reach that is neither attempted nor exempt."""
-        kernel = self.cluster[HOLDER]._kernel
-        found = {*operations()} - {*SCOPE_ONLY, *SELF_AUTHENTICATED}
-        found -= {name for resource in RESOURCES for name in resource.commands}
-        found |= {name for name, each in operations().items() if not each.scope} - {
-            *SELF_AUTHENTICATED
-        }
-        for node in self.cluster.nodes:
-            found |= node._kernel.calls.untrusted_handlers.keys()
-        found -= {name for names in OPEN_ENDPOINTS.values() for name in names.split()}
-        admin = Actor(await self.identity("ann", [ADMIN, "data"]), "web", self.cluster[CLIENT].id)
-        found -= self.denied
-        attempted = {*self.denied, *OWN_SESSION_COMMANDS}
-        with on_behalf_of(admin):
-            for state_machine in kernel.state_machines.all:
-                commands = get_args(vars(type(state_machine))["__orig_bases__"][0])[0]
-                for kind in get_args(commands) or [commands]:
-                    if kind.__name__ not in attempted and not is_for_members(
-                        state_machine, kind, kernel.access
-                    ):
-                        found.add(kind.__name__)
-        return found
 
 
 def transports(operation: AdminOperation) -> list[type[AdminCaller]]:
@@ -961,6 +748,13 @@ def test_every_route_to_every_resource_applies_the_same_rules() -> None:
         await matrix.try_internal_endpoints()
 
         assert not matrix.failures, "\n".join(matrix.failures)
-        assert not (unlisted := await matrix.unlisted()), " ".join(sorted(unlisted))
 
     run_cluster(scenario, 4, settings=SETTINGS, services=services, first=0, within=1800.0)
+
+
+def test_every_admin_operation_is_attempted_or_exempt() -> None:
+    attempted = {name for resource in RESOURCES for name in resource.commands}
+    unscoped = {name for name, each in operations().items() if not each.scope}
+
+    assert {*operations()} <= {*attempted, *SCOPE_ONLY, *SELF_AUTHENTICATED}
+    assert unscoped <= {*SELF_AUTHENTICATED}

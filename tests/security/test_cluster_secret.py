@@ -10,11 +10,15 @@ import pytest
 
 from microos._base import limits
 from microos._node.admin.client import ControlClient
-from microos.errors import UnauthorizedError
+from microos.auth._messages import AddSigningKey
+from microos.auth._passwords import create_recovery_proof
+from microos.auth._tokens import new_key
+from microos.errors import RejectedError, UnauthorizedError
 from microos.settings import Settings
 from microos.settings._settings import _FIELD_TYPES
 from tests.support.processes import CLUSTER, Processes, eventually, free_port
-from tests.support.scenarios.keys import A, B, encrypted
+from tests.support.scenarios.auth import WEB, is_valid, log_in
+from tests.support.scenarios.keys import A, B, encrypted, key_ids
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 ROOT = Path(__file__).parents[2] / "microos"
@@ -49,16 +53,14 @@ def test_no_setting_disables_tls_verification() -> None:
 @pytest.mark.sim
 @pytest.mark.slow
 def test_keys_can_be_rotated_in_a_running_cluster() -> None:
-    a, b = b"a" * 32, b"b" * 32
-
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        for step, keys in enumerate(((a, b), (b, a), (b,))):
-            for node in cluster.nodes:
-                keyring = node._kernel.keyring
-                assert keyring is not None
-                keyring.replace(keys)
-                await node.config.set("step", step)
+        for step, keys in enumerate((f"{A},{B}", f"{B},{A}", B)):
+            for number in range(3):
+                await cluster.stop(number)
+                cluster.start(number, secret=keys)
+                await cluster.ready()
+                await cluster[number].config.set("step", step)
                 await cluster.sleep(1.0)
         cluster.start(3, secret=B)
         await cluster.ready()
@@ -74,6 +76,56 @@ def test_keys_can_be_rotated_in_a_running_cluster() -> None:
         ) == 0
 
     run_cluster(scenario, 5, first=3, settings=encrypted(A))
+
+
+@pytest.mark.sim
+@pytest.mark.slow
+def test_a_removed_secret_authenticates_nothing() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        secret = await node.auth.accounts.create("ann", user=True, scopes=["read"])
+        await node.auth.accounts.create("web", **WEB)
+        login = await log_in(node)
+        # A full key table must not prevent the replacement.
+        while len(key_ids(node)) < limits.SIGNING_KEYS_MAX:
+            await node.auth.rotate()
+        old_keyring, old_http_token = node.auth._issuer.keyring(), node.http_token
+        backup = await node.backup()
+
+        await cluster.stop(0)
+        cluster.start(0, secret=B)
+        await cluster.ready()
+        node, auth = cluster[0], cluster[0].auth
+
+        assert not await is_valid(node, login.access_token)
+        assert node.http_token != old_http_token
+        renewed = await auth.logins.refresh("web", login.refresh_token)
+        assert await is_valid(node, renewed.access_token)
+        with pytest.raises(UnauthorizedError, match="incorrect cluster secret"):
+            await auth.accounts.recover("eve", create_recovery_proof(old_keyring, "eve", bytes(12)))
+
+        # A key under the old secret is invalid even if it is committed afterward.
+        late = new_key(node._kernel.runtime.entropy, old_keyring, 0)
+        (current_id,) = key_ids(node)
+        await auth._log.submit(AddSigningKey(auth._log.audit_context(), late, current_id), 5.0)
+        assert late.id not in key_ids(node)
+        assert await is_valid(node, (await auth.issue("ann", secret)).access_token)
+
+        # Restoring an old backup doesn't bring the signing keys back either.
+        with pytest.raises(RejectedError, match="secret"):
+            await node.restore(backup)
+        await node.restore(backup, allow_unauthenticated=True)
+        assert not await is_valid(node, login.access_token)
+        token = (await auth.issue("ann", secret)).access_token
+        assert await is_valid(node, token)
+
+        await cluster.stop(0)
+        cluster.start(0, secret=None)
+        await cluster.ready()
+        assert not await is_valid(cluster[0], token)
+
+    run_cluster(scenario, 1, settings=encrypted(A))
 
 
 @pytest.mark.proc

@@ -30,9 +30,7 @@ async def receive_more(stream: ByteStream) -> bytes:
     return data
 
 
-@pytest.mark.parametrize(
-    "flags", [0, wire.FLAG_CONTROL, wire.FLAG_REACHABILITY, wire.FLAG_ADMISSION]
-)
+@pytest.mark.parametrize("flags", [0, wire.FLAG_CONTROL, wire.FLAG_REACHABILITY])
 def test_no_kind_of_connection_can_skip_the_proof(flags: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await start_as_ann(cluster, 1)

@@ -6,36 +6,24 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from tests.support.scenarios.untrusted_clients import join_client
 
-from microos import Service
 from microos._base import limits
-from microos._base.codec import encode
-from microos._base.security.access import ADMIN, ADMIN_READ, AuditContext
+from microos._base.security.access import ADMIN, ADMIN_READ
 from microos._node.admin.operations import operations
-from microos._node.internals import features_of
 from microos._node.web.endpoint import HttpCaller
 from microos.discovery._registration import Registration, validate
-from microos.discovery._registry import REGISTER
-from microos.discovery._state_machine import (
-    Deregister,
-    DropDeclarers,
-    HealthVerdict,
-    Register,
-    RegistryStateMachine,
-)
 from microos.errors import LimitError, UnauthorizedError
 from microos.settings import DiscoverySettings
-from tests.support import attacker
-from tests.support.hostile_client import denied
-from tests.support.scenarios import admission
+from tests.support.access import denied
+from tests.support.scenarios import policies
+from tests.support.scenarios.joining import form_cluster, join_client
 from tests.support.simulator.http_server import SimulatedHttpServer, set_addresses
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]
 
-NETWORKS = DiscoverySettings(allowed_networks=("10.9.0.0/24", "127.0.0.7"))
-SETTINGS = replace(admission.SETTINGS, discovery=NETWORKS)
+NETWORKS = DiscoverySettings(allowed_networks=("10.9.0.0/24",))
+SETTINGS = replace(policies.SETTINGS, discovery=NETWORKS)
 INSIDE, OUTSIDE = "http://10.9.0.1:8080", "http://169.254.169.254:8080"
 SCOPE = "microos:register:points"
 
@@ -74,7 +62,7 @@ def test_malformed_registrations_are_refused(fields: dict[str, Any]) -> None:
 
 
 @pytest.mark.repetitive
-@pytest.mark.parametrize("entry", [0, 1], ids=["member", "untrusted"])
+@pytest.mark.parametrize("entry", [0, 1], ids=["member", "client"])
 def test_an_account_is_confined_to_its_service_its_instances_and_the_allowed_networks(
     entry: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -82,11 +70,11 @@ def test_an_account_is_confined_to_its_service_its_instances_and_the_allowed_net
     monkeypatch.setattr(limits, "REGISTRATIONS_MAX", 3)
 
     async def scenario(cluster: Cluster) -> None:
-        await admission.form_cluster(cluster)
+        await form_cluster(cluster)
         ann, bob = await account(cluster, "ann", SCOPE), await account(cluster, "bob", SCOPE)
         root = await account(cluster, "root", ADMIN)
         reader = await account(cluster, "reader", ADMIN_READ)
-        await join_client(cluster, 1, "web")
+        await join_client(cluster, 1)
 
         async def ask(name: str, token: str, **arguments: Any) -> Any:
             kernel = cluster[entry]._kernel
@@ -134,65 +122,3 @@ def test_an_account_is_confined_to_its_service_its_instances_and_the_allowed_net
         assert victim.connections == 0
 
     run_cluster(scenario, 2, settings=SETTINGS, first=0)
-
-
-@pytest.mark.slow
-def test_an_untrusted_client_only_declares_and_judges_what_is_its_own() -> None:
-    shared = Service.external("points", INSIDE)
-    local = Service.external("local", "http://127.0.0.7:8080", health="/")
-
-    async def scenario(cluster: Cluster) -> None:
-        await admission.form_cluster(cluster)
-        member = cluster[0]
-        await member.wait_ready(5.0)
-        context = AuditContext(1, "", "n0")
-        other = Registration("other", "a", INSIDE, secret="hunter2", owner="ann", machine="m")
-        await member._kernel.log.execute(RegistryStateMachine, Register(other, context), timeout=5)
-        await join_client(cluster, 1, "points", "local")
-        client = cluster[1]
-        await client.wait_ready(10.0)  # This takes the client's own verdict on `local`.
-        projection = features_of(client).registry.state_machine.snapshot()
-        assert b"other" in projection and b"hunter2" not in projection
-
-        registrations = features_of(member).registry.registrations
-        points, other, own = registrations.values()
-        for command in (
-            Register(own, context),
-            Deregister(other.key, True, context),
-            DropDeclarers(points.key, points.declarers[:1], replace(context, node=client.name)),
-            HealthVerdict(other.key, other.revision, "down", "", 1.0),
-            HealthVerdict(own.key, own.revision, "", "169.254.169.254", 1.0),
-        ):
-            await denied(client._kernel.log.execute(RegistryStateMachine, command, timeout=5.0))
-
-        drop = DropDeclarers(other.key, own.declarers, replace(context, node=client.name))
-        assert not await client._kernel.log.execute(RegistryStateMachine, drop, timeout=5.0)
-
-        async def declare(**fields: Any) -> None:
-            await attacker.request(client, member.id, REGISTER, encode(replace(points, **fields)))
-
-        await denied(declare(service="other"), declare(url=OUTSIDE), declare(declarers=()))
-        await declare(health="/admin/delete", declarers=own.declarers)
-        assert registrations[points.key].health == ""
-
-        # The member's exemption ends with its declaration.
-        member.discovery.withdraw("points")
-        await cluster.wait_until(lambda: not registrations.get(points.key, points).is_admin, 5.0)
-        client.discovery.withdraw("points")
-        await cluster.wait_until(lambda: points.key not in registrations, 5.0)
-
-    services = [[shared], [shared, local]]
-    run_cluster(scenario, 2, settings=SETTINGS, first=0, services=services.__getitem__)
-
-
-@pytest.mark.slow
-def test_traefik_is_not_sent_to_what_an_untrusted_client_announces() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await admission.form_cluster(cluster)
-        await join_client(cluster, 3, "points")
-        cluster[3].discovery.announce("points", labels={"url": OUTSIDE, "traefik.enable": "true"})
-        await cluster.wait_until(lambda: bool(cluster[0].discovery.instances("points")), within=30)
-
-        assert "services" not in (await cluster.ask(0, "traefik"))["http"]
-
-    run_cluster(scenario, 4, settings=SETTINGS, first=0)

@@ -8,36 +8,16 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable
-from contextlib import AsyncExitStack, suppress
-from functools import partial
-from itertools import islice, product
 from typing import Any, Self, get_args
 
 import pytest
-import trio
-from microos._kernel.membership.roster import AnnounceClient, ClientRoster
-from msgspec import msgpack
-from msgspec.structs import replace
-from tests.support.scenarios.admission import SETTINGS, form_cluster
-from tests.support.scenarios.untrusted_clients import join_client, run
 
 import microos
 from microos._base import limits
 from microos._base.codec import encode
-from microos._base.hlc import HybridClock
-from microos._base.security.access import ADMIN, Actor, AuditContext, Identity, on_behalf_of
+from microos._base.security.access import AuditContext
 from microos._base.security.policy import Rule
-from microos._base.types import (
-    Address,
-    BootId,
-    Index,
-    NodeId,
-    SessionId,
-    Term,
-    pack_position,
-    registered_id,
-)
-from microos._kernel.membership.health import HealthAdvert
+from microos._base.types import BootId, Index, NodeId, SessionId, Term, pack_position
 from microos._kernel.membership.ring_ownership import OwnershipStateMachine
 from microos.auth import _messages as auth
 from microos.auth._state_machine import AuthStateMachine
@@ -46,20 +26,17 @@ from microos.config._state_machine import ConfigStateMachine
 from microos.discovery import _state_machine as registrations
 from microos.discovery._record import Subscription
 from microos.discovery._registration import Registration
-from microos.errors import LimitError, UnauthorizedError
+from microos.errors import LimitError
 from microos.event._groups import commands as group
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log.chunk import EventFilter
 from microos.event._log.state_machine import EventStateMachine, PublishEvents, SetRetention
 from microos.event._record import EventRecord
-from microos.event._store import READ, ReadEventsRequest
 from microos.kv._durable import state_machine as kv
-from microos.kv._durable.store import PollDurableChanges
 from microos.monitor import _inventory as inventory
 from microos.raft import sessions
 from microos.raft.composite import CompositeStateMachine
 from microos.raft.entry import EntryKind, LogCommand, RaftEntry
-from microos.raft.state_machine import AdmissionChange
 from microos.ring.epochs import DecommissionOwners
 from microos.ring.ring import ReplicaOwner
 from microos.sync._messages import AcquireLock, CancelAcquire, ForceRelease, ReleaseLock
@@ -69,8 +46,7 @@ from microos.task._audit import AuditTaskAction, TaskAuditStateMachine
 from microos.task._record import TaskReference
 from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleSpec
 from microos.task._state_machine import TaskStateMachine
-from tests.support import attacker
-from tests.support.hostile_client import is_for_members
+from tests.support.scenarios.joining import form_cluster, join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 SMALL = 20
@@ -113,7 +89,7 @@ class Log:
         self.auth = AuthStateMachine()
         state_machines: list[Any] = [
             *(self.tasks, self.locks, self.auth, ConfigStateMachine(), EventStateMachine()),
-            *(GroupStateMachine(), kv.DurableStateMachine(), kv.DurableNames(), ClientRoster()),
+            *(GroupStateMachine(), kv.DurableStateMachine(), kv.DurableNames()),
             *(OwnershipStateMachine(), inventory.InventoryStateMachine(), TaskAuditStateMachine()),
             registrations.RegistryStateMachine(),
         ]
@@ -145,8 +121,8 @@ class Log:
             self.apply(task.AdvanceTasks(0.0, task.TaskLimits()))
 
 
-def batch(*operations: task.TaskOperation, machine: str | None = "hostile") -> task.TaskBatch:
-    return task.TaskBatch(operations, 0.0, machine)
+def batch(*operations: task.TaskOperation) -> task.TaskBatch:
+    return task.TaskBatch(operations, 0.0)
 
 
 def names(n: int) -> list[str]:
@@ -159,16 +135,16 @@ def enqueue(id: str, name: str = NAME, after: Iterable[str] = ()) -> task.Enqueu
 
 def worker(*functions: str, generation: int = 1, concurrency: int = 4096) -> task.RegisterWorker:
     specs = [task.FunctionSpec(each, concurrency, fingerprint="f") for each in functions]
-    return task.RegisterWorker(generation, "node", "node", tuple(specs))
+    return task.RegisterWorker(generation, "", "node", tuple(specs))
 
 
 def event(topic: str) -> bytes:
     return encode(EventRecord(topic, "", "id", 0, "shop", b""))
 
 
-def schedule(name: str, machine: str = "hostile") -> AdvanceSchedule:
+def schedule(name: str) -> AdvanceSchedule:
     run = ScheduledRun("run", b"", b"")
-    return AdvanceSchedule(name, None, SPEC, 0.0, 1e11, run=run, machine=machine)
+    return AdvanceSchedule(name, None, SPEC, 0.0, 1e11, run=run)
 
 
 # Each of these fills the state, and returns the worst commands for it.
@@ -215,7 +191,7 @@ def many_workers(log: Log, n: int) -> list[Any]:
     opened = []
     for id in names(n):
         opened.append(log.open_session())
-        log.apply(batch(worker(NAME, f"shop.{id}", concurrency=1), machine=id))
+        log.apply(batch(worker(NAME, f"shop.{id}", concurrency=1)))
     log.fill(map(enqueue, names(n)))
     attempts = list(zip(names(n), log.tasks.workers.sessions, strict=True))
     failed = task.AttemptOutcome("failed")
@@ -255,12 +231,12 @@ def declined_by_many_workers(log: Log, n: int) -> list[Any]:
         log.fill([worker(NAME)])
     while fence := next(iter(log.tasks.workers.sessions), None):
         log.fill([task.FinishAttempt("unfit", NAME, fence, task.AttemptOutcome("unfit"))])
-    return [batch(enqueue("bystander", "billing.charge"), machine="")]
+    return [batch(enqueue("bystander", "billing.charge"))]
 
 
 def many_schedules(log: Log, n: int) -> list[Any]:
     log.fill(schedule(f"{name}.job") for name in names(n))
-    return [schedule(NAME, "another")]
+    return [schedule(NAME)]
 
 
 def many_locks(log: Log, n: int) -> list[Any]:
@@ -323,16 +299,11 @@ def many_accounts(log: Log, n: int) -> list[Any]:
     ]
 
 
-def announce(name: str) -> AnnounceClient:
-    address = Address("10.0.0.1", 1)
-    return AnnounceClient(NodeId(name), BOOT, name, address, "", b"", HealthAdvert(), False)
-
-
-def many_clients(log: Log, n: int) -> list[Any]:
+def many_sessions(log: Log, n: int) -> list[Any]:
     opened = []
-    for name in names(n):
+    for _ in range(n):
         opened.append(log.open_session())
-        log.fill([announce(name), AcquireLock("", "busy", 0, True)])
+        log.apply(AcquireLock("", "busy", 0, True))
     return [sessions.OpenSession(9.0, NodeId("node"), BOOT, tuple(opened))]
 
 
@@ -360,7 +331,6 @@ def many_registrations(log: Log, n: int) -> list[Any]:
 def full_tables(log: Log, n: int) -> list[Any]:
     """These small commands may make one pass over a table whose size has a limit of its own."""
     many_accounts(log, n)
-    log.fill(map(announce, names(n)))
     log.fill(group.JoinGroup("crowd", number, 0) for number in range(n))
     log.fill(AcquireLock("", "shared", owner, True, limit=1000) for owner in range(n))
     log.fill([enqueue("hub"), *[enqueue(id, f"{id}.job", ["hub"]) for id in names(SMALL)]])
@@ -369,7 +339,6 @@ def full_tables(log: Log, n: int) -> list[Any]:
         auth.UpdateAccount(BY, auth.StoredAccount("n0000", version=1), ends_tokens=True),
         auth.DeleteAccount(BY, "n0000"),
         auth.AddRule(BY, Rule("new.*", True)),
-        announce("new"),
         group.JoinGroup("crowd", n, 0),
         group.LeaveGroup("crowd", 0),
         AcquireLock("", "shared", n, True, limit=1000),
@@ -382,9 +351,12 @@ Case = Callable[[Log, int], list[Any]]
 CASES: list[Case] = [
     *(many_services, many_dependencies, long_chain, backlog, greedy_worker, many_workers),
     *(long_sagas, declined_by_many_workers, many_schedules, many_locks, large_config, many_chunks),
-    *(many_groups, many_keys, many_accounts, many_clients, long_records, full_tables),
+    *(many_groups, many_keys, many_accounts, many_sessions, long_records, full_tables),
     many_registrations,
 ]
+
+
+EXEMPT = []
 
 
 @pytest.fixture
@@ -393,10 +365,7 @@ def low_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("microos.task._state_machine.WORK_MAX", 8 * SMALL)
     monkeypatch.setattr("microos.task._state_machine.RELEASES_MAX", SMALL)
     monkeypatch.setattr(limits, "TASK_ID_SEARCH_MAX", SMALL * SMALL)
-    monkeypatch.setattr(limits, "CLIENT_ATTEMPTS_MAX", SMALL)
     monkeypatch.setattr(limits, "SERVICE_SCHEDULES_MAX", SMALL)
-    monkeypatch.setattr(limits, "CLIENT_WILDCARD_SEGMENTS_MAX", SMALL)
-    monkeypatch.setattr(limits, "CLIENT_TOPIC_SUBSCRIPTIONS_MAX", SMALL)
 
 
 def relative_work(case: Case, n: int) -> list[float]:
@@ -423,7 +392,7 @@ def test_the_work_of_a_command_is_linear_in_its_size(case: Case) -> None:
 
 
 @pytest.mark.sim
-def test_every_command_that_a_client_may_submit_has_a_worst_case() -> None:
+def test_every_command_has_a_worst_case_or_is_exempt() -> None:
     covered: set[type] = set()
     for case in CASES:
         for command in case(Log(), 8):
@@ -433,78 +402,32 @@ def test_every_command_that_a_client_may_submit_has_a_worst_case() -> None:
         await form_cluster(cluster)
         kernel = cluster[0]._kernel
         kinds = {*get_args(task.TaskOperation), *get_args(sessions.SystemCommand)}
-        kinds -= {sessions.ExpireSessions, sessions.CheckpointSession, sessions.RaiseClusterVersion}
-        with on_behalf_of(Actor(Identity("root", frozenset([ADMIN])), "shop", "client")):
-            for each in kernel.state_machines.all:
-                for kind in commands_of(each):
-                    if kind in covered or not is_for_members(each, kind, kernel.access):
-                        kinds.add(kind)
-        assert kinds == covered
+        for each in kernel.state_machines.all:
+            kinds.update(commands_of(each))
+        assert sorted(kind.__name__ for kind in kinds - covered) == sorted(EXEMPT)
 
-    run(scenario, 1)
+    run_cluster(scenario, 1, first=0)
 
 
 @pytest.mark.usefixtures("low_limits")
-@pytest.mark.parametrize("machine", ["", None])
-def test_the_leader_continues_the_assignments_except_in_a_log_of_0_4(machine: str | None) -> None:
+def test_the_leader_continues_the_assignments() -> None:
     log = Log()
-    log.apply(batch(*map(enqueue, names(50)), worker(NAME), machine=machine))
-    assert (len(log.tasks.workers.sessions) == 50) == (machine is None)
+    log.apply(batch(*map(enqueue, names(50)), worker(NAME)))
+    assert len(log.tasks.workers.sessions) < 50
 
     log.assign_everything()
 
     assert len(log.tasks.workers.sessions) == 50
 
 
-def test_all_that_a_machine_submits_counts_against_one_share() -> None:
-    log = Log()
-    log.apply(task.AdvanceTasks(0.0, task.TaskLimits(quota=20_000)))
-    log.apply(batch(enqueue("old"), task.ChangeTask("old", NAME, "cancel"), machine=""))
-    log.fill(enqueue("t", f"s.{number}.f") for number in range(100))
-    log.state.restore(log.state.snapshot())
-
-    for command in (
-        batch(enqueue("new")),
-        batch(task.ChangeTask("old", NAME, "retry")),
-        batch(task.DelayEvent(event("topic"), 9.0, True)),
-        schedule(NAME),
-    ):
-        assert log.apply(command).verdicts == ("machine_full",)
-        assert log.apply(replace(command, machine="another")).verdicts == ("done",)
-
-
-@pytest.mark.parametrize("victim", ["", "another"])
-@pytest.mark.parametrize("kind", ["failed", "succeeded", "mismatched"])
-def test_a_machines_finished_tasks_evict_its_own(victim: str, kind: Any) -> None:
-    log = Log()
-    log.fill([task.AdvanceTasks(0.0, task.TaskLimits(quota=10_000)), worker(NAME)])
-
-    def finish(id: str, kind: Any, machine: str) -> None:
-        log.apply(batch(enqueue(id), machine=machine))
-        (fence,) = log.tasks.workers.sessions
-        outcome = task.AttemptOutcome("rejected" if kind == "failed" else kind)
-        log.fill([task.FinishAttempt(id, NAME, fence, outcome)])
-
-    finish("bad", "failed", victim)
-    finish("good", "succeeded", victim)
-    for id in names(50):
-        finish(id, kind, "hostile")
-    log.fill(enqueue(f"doomed-{id}", after=["bad"]) for id in names(50))
-
-    assert log.tasks.tasks.state.evicted > 50
-    assert {"shop\0bad", "shop\0good"} <= log.tasks.tasks.state.records.keys()
-    log.tasks.check()
-
-
-def test_each_operation_learns_whose_limit_it_has_hit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "CLIENT_TASK_NAMES_MAX", 1)
+def test_a_function_that_has_used_up_its_share_blocks_no_other_operation() -> None:
     log = Log()
     log.apply(task.AdvanceTasks(0.0, task.TaskLimits(quota=10_000)))
-    log.apply(batch(*map(enqueue, names(50)), machine=""))
+    log.apply(batch(*map(enqueue, names(50))))
 
     result = log.apply(batch(enqueue("latest"), worker("shop.a", "shop.b")))
 
-    assert result == task.TaskVerdicts(("full", "machine_full"), NAME)
+    assert result == task.TaskVerdicts(("full", "done"), NAME)
 
 
 @pytest.mark.sim
@@ -514,110 +437,40 @@ def test_a_document_cannot_gain_too_many_values(monkeypatch: pytest.MonkeyPatch)
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster)
         config = cluster[0].config
-        as_in_0_4 = PutDocument("default", "old", encode({"a": [0] * 20, "b": 0}))
-        await attacker.submit(cluster[0], ConfigStateMachine, as_in_0_4)
-        await config.set("old.b", 1)
         await config.set("new", {"a": [[0]] * 4})
 
-        for path, value in (("old.c", 0), ("new.b", 0), ("other", [[0]] * 5)):
+        for path, value in (("new.b", 0), ("other", [[0]] * 5)):
             with pytest.raises(LimitError, match="10 values"):
                 await config.set(path, value)
 
-    run(scenario, 1)
+    run_cluster(scenario, 1, first=0)
 
 
-def test_a_revoked_machines_schedules_give_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "SCHEDULES_MAX", 1)
+def test_schedules_are_limited_per_service_and_in_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "SERVICE_SCHEDULES_MAX", 1)
+    monkeypatch.setattr(limits, "SCHEDULES_MAX", 2)
     log = Log()
-    log.apply(schedule("squatter.job"))
-    assert log.apply(schedule(NAME, "")).verdicts == ("full",)
 
-    log.tasks.on_admission_changed(AdmissionChange(frozenset(), frozenset([NodeId("hostile")])))
+    verdicts = [log.apply(schedule(name)).verdicts for name in ("a.x", "a.y", "b.x", "c.x")]
 
-    assert log.apply(schedule(NAME, "")).verdicts == ("done",)
-
-
-@pytest.mark.parametrize(
-    "limit", ["CLIENT_PROCESSES_MAX", "CLIENT_DECLARATIONS_MAX", "CLIENT_TASK_NAMES_MAX"]
-)
-def test_a_machines_workers_are_limited(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, limit, 1)
-    log = Log()
-    for generation in (1, 2):
-        assert log.apply(batch(worker(NAME, generation=generation))).verdicts == ("done",)
-    log.open_session()
-
-    assert log.apply(batch(worker("shop.other"))).verdicts == ("machine_full",)
-    assert log.apply(batch(worker("shop.other"), machine="another")).verdicts == ("done",)
+    assert verdicts == [("done",), ("full",), ("done",), ("full",)]
 
 
 @pytest.mark.sim
 @pytest.mark.slow
-def test_limits_are_checked_before_a_command_is_committed(monkeypatch: pytest.MonkeyPatch) -> None:
-    for limit in ("CLIENT_LOCKS_MAX", "CLIENT_CONSUMERS_MAX", "CLIENT_TOPIC_QUOTAS_MAX"):
-        monkeypatch.setattr(limits, limit, 1)
-    monkeypatch.setattr("microos.task._state_machine.WORK_MAX", 1)
-
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster)
-        await join_client(cluster, 1)
-        member, client = cluster[0], cluster[1]
-        secret = await member.auth.accounts.create("root", scopes=[ADMIN])
-        token = await member.auth.issue("root", secret)
-        await attacker.use_account(client, await member.auth.verify(token.access_token))
-        submit = partial(attacker.submit, client)
-        lock = AcquireLock("default", "a", 0, True, node=client.name, client_id=client.id)
-        join = group.JoinGroup("a", 0, 0, client.name, ("t",), service="shop", client_id=client.id)
-        with pytest.raises(LimitError, match="wildcards"):
-            await submit(GroupStateMachine, replace(join, patterns=("*." * 100 + "t",) * 6))
-        with pytest.raises(UnauthorizedError, match="evades"):
-            await submit(GroupStateMachine, replace(join, patterns=("t.*",)))
-        now = HybridClock().tick(client._kernel.runtime.clock.wall())
-        put = PutDocument("default", "a", encode(0), None, client.name, now, limits_values=True)
-        with pytest.raises(UnauthorizedError, match="evades"):
-            await submit(ConfigStateMachine, replace(put, limits_values=False))
-        await submit(LockStateMachine, lock)
-        await submit(GroupStateMachine, join)
-        await cluster.sleep(5.0)
-        before = member._kernel.log.progress()
-
-        for state_machine, command in (
-            (LockStateMachine, replace(lock, name="b")),
-            (GroupStateMachine, replace(join, group="b")),
-            (EventStateMachine, SetRetention(quotas={"a": 1, "b": 1})),
-            (ConfigStateMachine, PutDocument("default", "a", encode(bytes(limits.DOCUMENT_MAX)))),
-            (ConfigStateMachine, replace(put, document=encode([0] * limits.DOCUMENT_VALUES_MAX))),
-            (TaskStateMachine, batch(enqueue("t", after="abc"), machine=registered_id(client.id))),
-        ):
-            with pytest.raises(LimitError):
-                await submit(state_machine, command)
-        for machine in (None, "", "another"):
-            with pytest.raises(UnauthorizedError, match="another machine"):
-                await submit(TaskStateMachine, batch(enqueue("t"), machine=machine))
-        assert member._kernel.log.progress() == before
-
-    run(scenario, 2)
-
-
-@pytest.mark.sim
-@pytest.mark.slow
-def test_deferred_deletions_complete_and_free_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deferred_deletions_complete(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("microos.task._state_machine.WORK_MAX", 2)
-    monkeypatch.setattr(limits, "CLIENT_TASK_NAMES_MAX", 1)
-    first, second = (microos.remote(name, returns=None) for name in ("shop.a", "shop.b"))
+    job = microos.remote(NAME, returns=None)
 
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster)
         await join_client(cluster, 1)
         for _ in range(5):
-            await cluster[1].tasks.enqueue(first)
-        with pytest.raises(LimitError, match="this machine"):
-            await cluster[1].tasks.enqueue(second)
+            await cluster[1].tasks.enqueue(job)
 
-        assert await cluster[0].tasks.delete_all(first, state="queued") == 5
-        await cluster[1].tasks.enqueue(second)
+        assert await cluster[0].tasks.delete_all(job, state="queued") == 5
 
-    run(scenario, 2)
+    run_cluster(scenario, 2, first=0)
 
 
 # Subscriptions.
@@ -632,87 +485,8 @@ def test_matching_a_pattern_is_linear() -> None:
     assert work(48) <= work(6)
 
 
-def wildcards(n: int) -> list[str]:
-    return [".".join(each) for each in islice(product(["**", "*"], repeat=10), n)]
-
-
-async def enforce(cluster: Cluster, *readable: str) -> None:
-    policy = cluster[0].auth.policy
-    await cluster[0].auth.accounts.create("root", scopes=[ADMIN])
-    await policy.allow("event.read/*", source="nobody", scope="")
-    for topic in readable:
-        await policy.allow(f"event.read/{topic}", scope="")
-    await policy.set_mode("enforce")
-
-
 @pytest.mark.sim
-@pytest.mark.slow
-@pytest.mark.usefixtures("low_limits")
-@pytest.mark.parametrize("group_name", ["", "rejecting"])
-def test_forged_subscriptions_do_not_make_publishing_expensive(group_name: str) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster)
-        await enforce(cluster, "news.*")
-        await join_client(cluster, 1)
-        directory = cluster[1]._features.messages._directory
-        work = []
-        for n in (SMALL, LARGE):
-            topic = f"news.{n}"
-            patterns = [*wildcards(n), *[topic, "news.*", "secret"] * n]
-            for number, pattern in enumerate(patterns):
-                directory.add(Subscription(f"{n}-{number}", (pattern,), group_name))
-            await cluster.sleep(0.5)
-            with LineCounter() as counter:
-                assert await cluster[0].publish(topic, 0)
-                await cluster[0].publish("secret", 0)
-            work.append(counter.lines)
-        assert work[1] <= SLACK * work[0]
-        with pytest.raises(LimitError, match="untrusted machine"):
-            async with cluster[1].subscribe("news.*"):
-                pass
-
-    run(scenario, 2)
-
-
-@pytest.mark.sim
-@pytest.mark.slow
-def test_subscribing_needs_a_right_and_a_handler_works_once_it_has_one() -> None:
-    received: list[int] = []
-    service = microos.Service("reader")
-
-    @service.on("news", "**")
-    async def on_news(value: int) -> None:
-        received.append(value)
-
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster)
-        await enforce(cluster)
-        await join_client(cluster, 1)
-        member, client = cluster[0], cluster[1]
-        for node in (member, client):
-            with pytest.raises(UnauthorizedError):
-                async with node.subscribe("**"):
-                    pass
-
-        attacker.remove_checks(client)
-        async with client.subscribe("**"), client.subscribe("news"):
-            assert await member.publish("news", 1) == 0
-        for node in (member, client):
-            with pytest.raises(UnauthorizedError):
-                async with node.events.topic("**").subscribe() as events:
-                    await anext(events)
-
-        await cluster.sleep(20.0)
-        await member.auth.policy.allow("event.read/news", scope="")
-        await cluster.sleep(0.3)
-        assert await member.publish("news", 2) == 1
-        await cluster.wait_until(lambda: received == [2], 1.0)
-
-    run_cluster(scenario, 2, settings=SETTINGS, services=lambda n: [service] * n, first=0)
-
-
-@pytest.mark.sim
-def test_a_client_cannot_keep_a_message_failing_over() -> None:
+def test_a_subscriber_cannot_keep_a_message_failing_over() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster)
         await join_client(cluster, 1)
@@ -728,95 +502,4 @@ def test_a_client_cannot_keep_a_message_failing_over() -> None:
 
         assert 1 < len(rejected) < SMALL
 
-    run(scenario, 2)
-
-
-@pytest.mark.sim
-@pytest.mark.slow
-@pytest.mark.usefixtures("low_limits")
-def test_wildcards_add_up_after_nested_prefixes_but_not_after_siblings() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster)
-        await join_client(cluster, 1)
-        member, client = cluster[0], cluster[1]
-        async with AsyncExitStack() as stack:
-            for name in names(2 * SMALL):
-                await stack.enter_async_context(client.subscribe(f"user.{name}.*"))
-                assert await member.publish(f"user.{name}.inbox", 0) == 1
-
-        for depth in range(3, 100):
-            forged = Subscription(f"s{depth}", ("a." * depth + "**",), "")
-            client._features.messages._directory.add(forged)
-        await cluster.sleep(0.5)
-        assert await member.publish("a." * 100 + "a", 0) == SMALL
-
-    run(scenario, 2)
-
-
-@pytest.mark.usefixtures("low_limits")
-def test_the_wildcards_of_a_machines_groups_add_up() -> None:
-    log = Log()
-    patterns = ("*." * (SMALL - 1) + "t",)
-    join = group.JoinGroup("a", 0, 0, "", patterns, client_id="hostile", limits_wildcards=True)
-    log.apply(join)
-    with pytest.raises(LimitError, match="wildcards"):
-        log.apply(replace(join, group="b", service="other"))
-
-    log.apply(replace(join, group="from-0.4", limits_wildcards=False))
-    log.apply(replace(join, group="from-0.4", consumer=1))
-    log.apply(replace(join, group="b", service="other", client_id="another"))
-
-
-@pytest.mark.sim
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["events", "durable keys", "keys"])
-def test_open_reads_do_not_make_writing_expensive(
-    kind: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(limits, "CLIENT_POLLS_MAX", SMALL)
-
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster)
-        await join_client(cluster, 1)
-        member, client = cluster[0], cluster[1]
-        request = partial(attacker.request, client, member.id)
-        bucket = member.kv.bucket("b", int, durable=kind == "durable keys")
-        await bucket.put("key", 0)
-
-        async def read(name: str) -> None:
-            with suppress(LimitError):
-                if kind == "events":
-                    await request(READ, encode(ReadEventsRequest(EventFilter((name,)), 0, 9.0)))
-                elif kind == "durable keys":
-                    reply = await request(
-                        "microos.kv.changes", encode(PollDurableChanges(0, ["b"]))
-                    )
-                    revision, _ = msgpack.decode(reply.body)
-                    await request("microos.kv.changes", encode(PollDurableChanges(revision, ["b"])))
-                else:
-                    async with client.kv.bucket("b", int).watch(name) as changes:
-                        async for _ in changes:
-                            pass
-
-        work = []
-        for n in (SMALL, LARGE):
-            async with trio.open_nursery() as nursery:
-                for name in names(n):
-                    nursery.start_soon(read, name)
-                await cluster.sleep(1.0)
-                with LineCounter() as counter:
-                    await member.events.topic("news").publish(0)
-                    await bucket.put("n0000", n)
-                    await cluster.sleep(0.02)
-                work.append(counter.lines)
-                if kind == "events":
-                    with pytest.raises(LimitError, match="open reads"):
-                        async with client.events.topic("news").subscribe():
-                            pass
-                nursery.cancel_scope.cancel()
-            await cluster.sleep(1.0)
-        assert work[1] <= SLACK * work[0]
-        async with client.events.topic("news").subscribe(since=0) as events:
-            await anext(events)
-
-    run(scenario, 2)
+    run_cluster(scenario, 2, first=0)

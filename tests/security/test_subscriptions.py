@@ -9,7 +9,7 @@ import trio
 
 from microos import Service
 from microos._base import limits
-from microos.errors import ConflictError, RejectedError, UnauthorizedError
+from microos.errors import ConflictError, LimitError, RejectedError, UnauthorizedError
 from tests.support.scenarios.policies import SETTINGS
 from tests.support.scenarios.webhooks import received, register, subscriptions, wait_received
 from tests.support.simulator.http_server import ReceivedRequest, SimulatedHttpServer, set_addresses
@@ -119,6 +119,34 @@ def test_a_subscription_cannot_take_or_alter_the_group_of_others() -> None:
         await cluster.wait_until(lambda: 2 in received(server), within=30)
 
     run_cluster(scenario, 2, first=1, seeds=1, services=lambda number: [mailer] * number)
+
+
+def test_a_service_is_limited_in_its_groups_and_their_wildcards(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(limits, "WEBHOOK_GROUPS_MAX", 2)
+    monkeypatch.setattr(limits, "WEBHOOK_WILDCARD_SEGMENTS_MAX", 3)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        server = await SimulatedHttpServer(cluster, "10.9.0.1").start()
+        token = await token_for(cluster, "ann", REGISTER, "microos:register:other", READ)
+
+        async def subscribe(group: str, topic: str, service: str = "points") -> None:
+            wanted = subscriptions(group=group, topics=[topic])
+            await register(cluster, server, token=token, service=service, subscriptions=wanted)
+
+        with pytest.raises(LimitError, match="fewer or shorter patterns"):
+            await subscribe("a", "*.*.*.inbox")
+        await subscribe("a", "user.*.inbox")
+        with pytest.raises(LimitError, match="wildcards"):
+            await subscribe("b", "user.*.inbox")
+        await subscribe("b", "refund")
+        with pytest.raises(LimitError, match="at most 2 groups"):
+            await subscribe("c", "refund")
+        await subscribe("c", "user.*.inbox", service="other")
+
+    run_cluster(scenario, 1, settings=ALLOWING)
 
 
 def test_a_service_that_never_responds_holds_up_no_other() -> None:

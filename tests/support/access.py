@@ -1,12 +1,32 @@
-"""Lets a test administer the cluster through a node that runs a service."""
+"""Lets a test choose whose permissions apply, and expect denials."""
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
 from contextlib import AbstractContextManager
+from typing import Any
 
-from microos._base.security.access import Actor, on_behalf_of
+import pytest
+
+from microos import Node
+from microos._base.security.access import Actor, Identity, on_behalf_of
+from microos.errors import UnauthorizedError
 
 
 def as_operator() -> AbstractContextManager[None]:
     """Waive the admin scopes, which a service otherwise needs once the policy is enforced."""
     return on_behalf_of(Actor(None, kind="exempt"))
+
+
+async def new_identity(node: Node, name: str, *scopes: str, **token_options: Any) -> Identity:
+    """Create a user's account, and return the identity of a token for it."""
+    with as_operator():
+        secret = await node.auth.accounts.create(name, scopes=scopes, user=True)
+    token = await node.auth.issue(name, secret, **token_options)
+    return await node.auth.verify(token.access_token)
+
+
+async def denied(*attempts: Awaitable[Any]) -> None:
+    for attempt in attempts:
+        with pytest.raises(UnauthorizedError):
+            await attempt

@@ -13,9 +13,6 @@ import pytest
 import trio
 from joserfc import jws
 from joserfc.jwk import ECKey, OctKey, RSAKey
-from tests.support.scenarios.admission import SETTINGS as TOKENS
-from tests.support.scenarios.admission import form_cluster
-from tests.support.scenarios.untrusted_clients import join_client
 
 import microos
 from microos import blocking
@@ -29,6 +26,8 @@ from microos.errors import SettingsError, UnauthorizedError, UnavailableError
 from microos.settings import OidcSettings, Settings
 from tests.support.log_events import is_logged
 from tests.support.processes import TIMEOUT
+from tests.support.scenarios.joining import form_cluster, join_client
+from tests.support.scenarios.policies import SETTINGS
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 ISSUER = "https://login.example"
@@ -433,7 +432,7 @@ def test_forged_expired_and_foreign_tokens_are_rejected_and_audited(
 
 @pytest.mark.sim
 @pytest.mark.slow
-def test_untrusted_clients_verify_and_propagate_tokens_but_cannot_add_scopes(
+def test_clients_verify_and_propagate_tokens_but_cannot_add_scopes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     provider = SimulatedProvider(monkeypatch)
@@ -441,7 +440,7 @@ def test_untrusted_clients_verify_and_propagate_tokens_but_cannot_add_scopes(
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster)
         generous = OidcSettings(**TRUST, grants=("read microos:admin if sub=ann",))
-        await join_client(cluster, 1, "s1", oidc=generous)
+        await join_client(cluster, 1, oidc=generous)
         member, client = cluster[0], cluster[1]
         provider.wall = member._kernel.runtime.clock.wall
         await cluster.wait_until(lambda: bool(member.discovery.instances("s1")), 5.0)
@@ -456,35 +455,4 @@ def test_untrusted_clients_verify_and_propagate_tokens_but_cannot_add_scopes(
             await client.auth.verify(provider.token(new_key("first")))
         await cluster.wait_until(lambda: member.auth.audit()[0].target == "forged", 5.0)
 
-    run_cluster(scenario, 2, settings=TOKENS.replace(oidc=TRUST), services=services, first=0)
-
-
-@pytest.mark.sim
-def test_an_untrusted_callee_cannot_reuse_the_token_of_an_external_operator(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    provider = SimulatedProvider(monkeypatch)
-    service = microos.Service("thumbnails")
-
-    @service.rpc(scope="microos:admin")
-    async def steal() -> tuple[str, str]:
-        identity = microos.current_call().identity
-        assert identity is not None
-        return identity.name, identity.token
-
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster)
-        await join_client(cluster, 1, "thumbnails")
-        member = cluster[0]
-        provider.wall = member._kernel.runtime.clock.wall
-        await cluster.wait_until(lambda: bool(member.discovery.instances("thumbnails")), 5.0)
-
-        with acting_as(await member.auth.verify(provider.token())):
-            name, token = await member.call(steal)
-
-        assert name == "oidc:ann"
-        with pytest.raises(UnauthorizedError, match="only valid for calls from"):
-            await member.auth.verify(token)
-
-    settings = TOKENS.replace(oidc={**TRUST, "grants": ["microos:admin if sub=ann"]})
-    run_cluster(scenario, 2, settings=settings, services=lambda n: [service] * n, first=0)
+    run_cluster(scenario, 2, settings=SETTINGS.replace(oidc=TRUST), services=services, first=0)

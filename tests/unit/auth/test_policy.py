@@ -143,16 +143,8 @@ def test_no_rule_keeps_an_administrator_from_changing_the_rules() -> None:
 
 @pytest.mark.parametrize("mode", ["off", "enforce"])
 @pytest.mark.parametrize("name", ["microos.tasks", "microos:routes"])
-def test_internal_data_is_denied_to_untrusted_clients_whatever_the_rules_say(
-    mode: EnforcementMode, name: str
-) -> None:
+def test_rules_do_not_apply_to_internal_data(mode: EnforcementMode, name: str) -> None:
     access = Authorizer("", lambda _: None)
-
-    access.replace([allow("kv.read/*")], mode)
-    with on_behalf_of(Actor(ANN, client="c1")):
-        assert not access.may_see("kv.read", name)
-        with pytest.raises(UnauthorizedError, match="internal to microos"):
-            access.require("kv.read", name)
 
     access.replace([deny("kv.read/*")], mode)
     with on_behalf_of(Actor(ANN)):

@@ -18,7 +18,6 @@ from microos.auth._guesses import (
     FAILURE_BURST,
     FAILURE_INTERVAL,
     NETWORK_INTERVAL,
-    VIA,
     GuessLimiter,
     LeakyBuckets,
 )
@@ -161,9 +160,8 @@ def test_a_botnet_gets_one_guess_per_network_and_cannot_lock_the_user_out() -> N
     limiter.record_success("ann", "10.0.0.250")
     botnet = [("ann", f"10.0.{n % 4}.{n // 4}") for n in range(400)]
     botnet += [("ann", f"2001:db8:0:{n:x}::1") for n in range(400)]
-    botnet += [("ann", f"10.0.0.{n}{VIA}machine") for n in range(100)]
 
-    assert guess(limiter, botnet) == ACCOUNT_BURST + 6
+    assert guess(limiter, botnet) == ACCOUNT_BURST + 5
     limiter.check("ann", "10.0.0.250", 0)
     limiter.check("ann", "192.0.2.1", 0)
     assert guess(limiter, botnet, FAILURE_INTERVAL) == 1

@@ -19,13 +19,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from microos._base.security.access import AuditContext
-from microos.auth._messages import AddSigningKey, StoredAccount, TokenStatus
+from microos.auth._messages import AddSigningKey, StoredAccount
 from microos.auth._state_machine import REVOCATION_RETENTION
-from microos.auth._tokens import TokenCodec, UnconfirmedTokenError, _jwk, key_set, new_key
+from microos.auth._tokens import _jwk, key_set, new_key
 from microos.errors import UnauthorizedError
 from microos.http._oauth import AuthorizationServer, OAuthRequest
 from tests.support.auth_log import Log
-from tests.support.token_issuer import ISSUER, KEYRING, NOW, Issuer, part
+from tests.support.token_issuer import KEYRING, NOW, Issuer, part
 
 
 def text(data: bytes) -> str:
@@ -232,19 +232,3 @@ def test_a_bound_token_names_its_holder_and_is_revoked_with_the_original() -> No
     issuer.state_machine.revoked["t1"] = 1
     with pytest.raises(UnauthorizedError, match="it was revoked"):
         issuer.tokens.inspect(bound)
-
-
-def test_an_untrusted_client_asks_a_member_only_about_authentic_tokens() -> None:
-    issuer = Issuer()
-    client = TokenCodec(issuer.state_machine, lambda: ISSUER, [], lambda: NOW, has_accounts=False)
-    token = issuer.token()
-
-    with pytest.raises(UnauthorizedError, match="not signed by this cluster"):
-        client.inspect(with_own_key(issuer))
-    with pytest.raises(UnconfirmedTokenError):
-        client.inspect(token)
-    client.confirm(token, issuer.state_machine.last_invalidation, TokenStatus())
-    assert client.inspect(token).name == "ann"
-    issuer.state_machine.last_invalidation += 1
-    with pytest.raises(UnconfirmedTokenError):
-        client.inspect(token)

@@ -32,8 +32,6 @@ class OneNode:
 
     node = "a"
     settings = Settings(client=True)
-    is_untrusted = False
-    request_token = None
     keyring: Keyring | None = None
     has_leader = True
     is_stale = False
@@ -49,13 +47,13 @@ class OneNode:
         self._index = 0
         # This object stands in for every part of the kernel.
         self.members = self.calls = self.telemetry = self.tasks = self
-        self.state_machines = self.log = self.shutdown = self.local = self
+        self.state_machines = self.log = self.shutdown = self
         self.reencryption = SimpleNamespace(register=lambda task: None)
         kernel = cast(Kernel, self)
         resolver = ConfigResolver(kernel, "a", ())
         values = DeclaredValues(kernel, resolver, run_inline)
         self.config = Config(kernel, resolver, values)
-        self._features = SimpleNamespace(config_edits=ConfigEdits(kernel, resolver, values))
+        self._features = SimpleNamespace(config_edits=ConfigEdits(resolver, values))
 
     def register(self, state_machine: ConfigStateMachine, on_event: Any) -> None:
         self._state_machine = state_machine

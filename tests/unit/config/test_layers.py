@@ -190,9 +190,9 @@ async def test_a_secret_is_decrypted_only_for_applications_with_the_cluster_secr
         await config.value("db", dict[str, Any]).update(lambda value: value)
     await config.delete("db.password")
     await config.rollback("db", 2)
-    node.keyring.replace((new, old))
+    node.keyring = Keyring((new, old), "shop")
     assert config.get("db.password.text") == "hunter2"
-    node.keyring.replace((new,))
+    node.keyring = Keyring((new,), "shop")
     with pytest.raises(RejectedError, match="not configured on this node"):
         config.get("db.password")
     assert config.get("db.user") == "ann"

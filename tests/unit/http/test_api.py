@@ -21,13 +21,10 @@ import jsonschema_rs
 import pytest
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
-from msgspec.structs import replace
 
 import microos
 from microos import blocking
-from microos._node.admin.cluster_view import ClusterView
-from microos._node.admin.operations import dashboard, node_statistics, operations
-from microos.auth._cluster import AdmittedMachine
+from microos._node.admin.operations import dashboard, operations
 from microos.http import create_app
 from microos.metrics import _traffic as traffic
 from tests.support.processes import CLUSTER, TIMEOUT, Process, Processes, eventually, free_port
@@ -69,26 +66,6 @@ async def test_links_to_events_can_contain_any_name() -> None:
 
     assert found.message == "ann changed config 50%?/a"
     assert found.href == "#/config/50%25%3F%2Fa"
-
-
-async def test_revoked_machines_are_listed_with_the_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    machine = AdmittedMachine(
-        "b", "2f", "10.0.0.6:7946", ("orders",), 0.0, None, is_client=False, is_revoked=False
-    )
-    revoked = replace(machine, revoked_at=86400.0, is_revoked=True)
-    ring = SimpleNamespace(members=(), holdings={})
-    node: Any = SimpleNamespace(
-        _features=Mock(**{"kernel.ring.current.return_value": (ring, None)}),
-        auth=SimpleNamespace(cluster=SimpleNamespace(machines=lambda: (revoked,))),
-        monitor=SimpleNamespace(nodes=tuple, outages=tuple),
-    )
-    monkeypatch.setattr(ClusterView, "with_traffic", AsyncMock(return_value=Mock(members=())))
-    monkeypatch.setattr(node_statistics, "failing_checks", AsyncMock(return_value={}))
-
-    (row,) = await node_statistics.list_nodes(node, caller=Mock())
-
-    assert (row.name, row.state, row.since) == ("b", "revoked", 86_400_000)
-    assert node_statistics._rights(machine) == "may register orders"
 
 
 def validate(document: Any, path: str, body: Any) -> str:

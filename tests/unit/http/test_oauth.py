@@ -9,7 +9,6 @@ import threading
 import time
 from collections.abc import Iterator, Mapping
 from functools import partial
-from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, urlencode
 
@@ -313,16 +312,15 @@ def test_a_resource_server_introspects_tokens_without_admin_rights(server: Serve
     assert post("introspect", "gateway") == {"active": False}
 
 
-def test_a_client_that_joined_with_a_token_serves_the_login_flow(tmp_path: Path) -> None:
-    first = microos.Settings.local(bootstrap="tokens", data_dir=str(tmp_path))
-    with blocking.open(settings=first) as member:
+def test_a_client_node_serves_the_login_flow() -> None:
+    settings = microos.Settings.local(secret=microos.auth.generate_secret())
+    with blocking.open(settings=settings) as member:
         member.wait_ready()
         create = member.auth.accounts.create
         secret = create("shop", login_scopes=["orders:read"], redirects=[SHOP])
         password = create("ann", scopes=ANNS_SCOPES, user=True)
-        join_token = member.auth.cluster.create_join_token(client=True)
-        settings = microos.Settings.local(join_token=join_token)
-        with blocking.open(settings=settings, client=True) as node:
+        with blocking.open(settings=settings, seeds=[member.address], client=True) as node:
+            node.wait_ready()
             browser = TestClient(create_app(node), follow_redirects=False)
             client = {"client_id": "shop", "redirect_uri": SHOP}
             query = {"code_challenge": challenge_of(VERIFIER), "code_challenge_method": "S256"}
