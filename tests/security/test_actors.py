@@ -224,11 +224,15 @@ def test_subscribing_needs_a_right_and_a_handler_works_once_it_has_one() -> None
     run_cluster(scenario, 2, settings=SETTINGS, services=lambda n: [service] * n, first=0)
 
 
+async def hang(*_: object) -> None:
+    await trio.sleep_forever()
+
+
 async def begin_handshake(node: Node, peer: Node, **claims: Any) -> HandshakeConnection:
     """Perform a handshake, except for the `UseLink` that completes it."""
     links = node._kernel.transport.links
     connection = HandshakeConnection(await links.network.dial(parse_address(peer.address)))
-    await connection.secure_outbound(links.tls_factory, links.clock, None)
+    await connection.secure_outbound(links.tls_factory, links.clock)
     await exchange_hellos(connection, links.label, replace(links.me(), **claims))
     return connection
 
@@ -245,7 +249,7 @@ def test_a_client_cannot_shed_its_service_by_calling_on_a_replaced_connection() 
 
         cluster[0]._kernel.calls.serve("payments.charge", handler, is_application=True)
         links: Any = cluster[1]._kernel.transport.links
-        links.dial = lambda *_: trio.sleep_forever()
+        links.dial = hang
         for boot in (5, 5, 6):
             connections.append(await begin_handshake(cluster[1], cluster[0], boot=boot))
             await connections[-1].stream.send_all(link_frame(UseLink()))

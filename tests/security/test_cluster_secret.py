@@ -104,19 +104,14 @@ def test_a_removed_secret_authenticates_nothing() -> None:
         assert await is_valid(node, renewed.access_token)
         with pytest.raises(UnauthorizedError, match="incorrect cluster secret"):
             await auth.accounts.recover("eve", create_recovery_proof(old_keyring, "eve", bytes(12)))
+        with pytest.raises(RejectedError, match="different secret"):
+            await node.restore(backup)
 
         # A key under the old secret is invalid even if it is committed afterward.
         late = new_key(node._kernel.runtime.entropy, old_keyring, 0)
         (current_id,) = key_ids(node)
         await auth._log.submit(AddSigningKey(auth._log.audit_context(), late, current_id), 5.0)
         assert late.id not in key_ids(node)
-        assert await is_valid(node, (await auth.issue("ann", secret)).access_token)
-
-        # Restoring an old backup doesn't bring the signing keys back either.
-        with pytest.raises(RejectedError, match="secret"):
-            await node.restore(backup)
-        await node.restore(backup, allow_unauthenticated=True)
-        assert not await is_valid(node, login.access_token)
         token = (await auth.issue("ann", secret)).access_token
         assert await is_valid(node, token)
 

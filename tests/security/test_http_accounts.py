@@ -116,7 +116,7 @@ def test_an_account_resolves_only_the_failures_that_it_may_read() -> None:
             assert await events.failing("shipping") == []
             await denied(events.skip("shipping", failing.id))
 
-        await allow(node, "event.read/order.paid*")
+        await allow(node, "event.read/order.*")
         with over_http(reader):
             await denied(events.skip("shipping", failing.id), events.delete_group("shipping"))
         with over_http(ann):

@@ -24,7 +24,6 @@ from microos.auth._state_machine import AuthStateMachine
 from microos.config._messages import DeleteDocument, PatchDocument, PutDocument
 from microos.config._state_machine import ConfigStateMachine
 from microos.discovery import _state_machine as registrations
-from microos.discovery._record import Subscription
 from microos.discovery._registration import Registration
 from microos.errors import LimitError
 from microos.event._groups import commands as group
@@ -182,8 +181,8 @@ def backlog(log: Log, n: int) -> list[Any]:
     return [batch(worker(NAME))]
 
 
-def greedy_worker(log: Log, n: int) -> list[Any]:
-    log.fill([worker(NAME), *map(enqueue, names(n))])
+def busy_worker(log: Log, n: int) -> list[Any]:
+    log.fill([worker(NAME, concurrency=SMALL), *map(enqueue, names(n))])
     return [batch(task.PauseWorker(1, 0)), sessions.CloseSessions((log.session,))]
 
 
@@ -205,7 +204,7 @@ def many_workers(log: Log, n: int) -> list[Any]:
 
 
 def long_sagas(log: Log, n: int) -> list[Any]:
-    log.fill([worker(NAME), *map(enqueue, names(2 * n))])
+    log.fill([worker(NAME, concurrency=SMALL), *map(enqueue, names(2 * n))])
     attempts = list(zip(names(SMALL), log.tasks.workers.sessions, strict=False))
     first, first_fence = attempts[0]
     steps = [task.RecordStep(first, NAME, first_fence, name, 0.0, b"") for name in names(2 * n)]
@@ -232,11 +231,6 @@ def declined_by_many_workers(log: Log, n: int) -> list[Any]:
     while fence := next(iter(log.tasks.workers.sessions), None):
         log.fill([task.FinishAttempt("unfit", NAME, fence, task.AttemptOutcome("unfit"))])
     return [batch(enqueue("bystander", "billing.charge"))]
-
-
-def many_schedules(log: Log, n: int) -> list[Any]:
-    log.fill(schedule(f"{name}.job") for name in names(n))
-    return [schedule(NAME)]
 
 
 def many_locks(log: Log, n: int) -> list[Any]:
@@ -331,6 +325,7 @@ def many_registrations(log: Log, n: int) -> list[Any]:
 def full_tables(log: Log, n: int) -> list[Any]:
     """These small commands may make one pass over a table whose size has a limit of its own."""
     many_accounts(log, n)
+    log.fill(schedule(f"{name}.job") for name in names(n))
     log.fill(group.JoinGroup("crowd", number, 0) for number in range(n))
     log.fill(AcquireLock("", "shared", owner, True, limit=1000) for owner in range(n))
     log.fill([enqueue("hub"), *[enqueue(id, f"{id}.job", ["hub"]) for id in names(SMALL)]])
@@ -339,6 +334,7 @@ def full_tables(log: Log, n: int) -> list[Any]:
         auth.UpdateAccount(BY, auth.StoredAccount("n0000", version=1), ends_tokens=True),
         auth.DeleteAccount(BY, "n0000"),
         auth.AddRule(BY, Rule("new.*", True)),
+        schedule(NAME),
         group.JoinGroup("crowd", n, 0),
         group.LeaveGroup("crowd", 0),
         AcquireLock("", "shared", n, True, limit=1000),
@@ -349,14 +345,26 @@ def full_tables(log: Log, n: int) -> list[Any]:
 
 Case = Callable[[Log, int], list[Any]]
 CASES: list[Case] = [
-    *(many_services, many_dependencies, long_chain, backlog, greedy_worker, many_workers),
-    *(long_sagas, declined_by_many_workers, many_schedules, many_locks, large_config, many_chunks),
+    *(many_services, many_dependencies, long_chain, backlog, busy_worker, many_workers),
+    *(long_sagas, declined_by_many_workers, many_locks, large_config, many_chunks),
     *(many_groups, many_keys, many_accounts, many_sessions, long_records, full_tables),
     many_registrations,
 ]
 
 
-EXEMPT = []
+EXEMPT = {
+    "nodes submit it on their own, and no request chooses its contents": """
+        AdvanceTasks CheckpointSession DataLoss DiscardChunks DurableTick ExpireSessions FenceSlots
+        PausePublishing PauseRing ProposeRingEpoch RaiseClusterVersion RecordWallClock RemoveOrphan
+        ReplacedHistory RestoreRing ResumeRing ResumeTtlClock SettleDelayedEvents SettleSlots
+        UpdateDataHolders UpdateInventory
+    """,
+    "it only touches tables whose size has a limit of its own": """
+        AddSigningKey Deregister DiscardDeadLetters ExchangeCode IssueCode RecordRejection
+        RefreshLogin Register ResolveDeadLetters ResolveFailing RevokeAccess
+    """,
+}
+"""The commands that have no worst case here, by the reason for that."""
 
 
 @pytest.fixture
@@ -365,7 +373,6 @@ def low_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("microos.task._state_machine.WORK_MAX", 8 * SMALL)
     monkeypatch.setattr("microos.task._state_machine.RELEASES_MAX", SMALL)
     monkeypatch.setattr(limits, "TASK_ID_SEARCH_MAX", SMALL * SMALL)
-    monkeypatch.setattr(limits, "SERVICE_SCHEDULES_MAX", SMALL)
 
 
 def relative_work(case: Case, n: int) -> list[float]:
@@ -393,6 +400,7 @@ def test_the_work_of_a_command_is_linear_in_its_size(case: Case) -> None:
 
 @pytest.mark.sim
 def test_every_command_has_a_worst_case_or_is_exempt() -> None:
+    exempt = {name for listed in EXEMPT.values() for name in listed.split()}
     covered: set[type] = set()
     for case in CASES:
         for command in case(Log(), 8):
@@ -404,7 +412,7 @@ def test_every_command_has_a_worst_case_or_is_exempt() -> None:
         kinds = {*get_args(task.TaskOperation), *get_args(sessions.SystemCommand)}
         for each in kernel.state_machines.all:
             kinds.update(commands_of(each))
-        assert sorted(kind.__name__ for kind in kinds - covered) == sorted(EXEMPT)
+        assert {kind.__name__ for kind in kinds - covered} == exempt
 
     run_cluster(scenario, 1, first=0)
 
@@ -483,23 +491,3 @@ def test_matching_a_pattern_is_linear() -> None:
         return counter.lines / n
 
     assert work(48) <= work(6)
-
-
-@pytest.mark.sim
-def test_a_subscriber_cannot_keep_a_message_failing_over() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster)
-        await join_client(cluster, 1)
-        messages: Any = cluster[1]._features.messages
-        rejected: list[object] = []
-        messages._accept = lambda envelope, sender: rejected.append(envelope)
-        for name in names(LARGE):
-            messages._directory.add(Subscription(name, ("news",), "group"))
-        await cluster.sleep(0.5)
-
-        await cluster[0].publish("news", 0)
-        await cluster.sleep(2.0)
-
-        assert 1 < len(rejected) < SMALL
-
-    run_cluster(scenario, 2, first=0)

@@ -62,8 +62,6 @@ class Members:
 
     def add_queues(self, queues: Any) -> None: ...
 
-    def require_allowed(self, service: str) -> None: ...
-
     def may_announce(self, node: str, service: str) -> bool:
         return True
 
