@@ -250,6 +250,7 @@ def test_a_client_cannot_shed_its_service_by_calling_on_a_replaced_connection() 
         cluster[0]._kernel.calls.serve("payments.charge", handler, is_application=True)
         links: Any = cluster[1]._kernel.transport.links
         links.dial = hang
+        cluster.deny_inbound(1)  # Otherwise, the member would connect to the real client again.
         for boot in (5, 5, 6):
             connections.append(await begin_handshake(cluster[1], cluster[0], boot=boot))
             await connections[-1].stream.send_all(link_frame(UseLink()))

@@ -453,6 +453,7 @@ def test_clients_verify_and_propagate_tokens_but_cannot_add_scopes(
             await client.call(FOLLOW[0], 0)
         with pytest.raises(UnauthorizedError, match="tampered"):
             await client.auth.verify(provider.token(new_key("first")))
-        await cluster.wait_until(lambda: member.auth.audit()[0].target == "forged", 5.0)
+        await cluster.wait_until(lambda: bool(member.auth.audit()), 5.0)
+        assert member.auth.audit()[0].target == "forged"
 
     run_cluster(scenario, 2, settings=SETTINGS.replace(oidc=TRUST), services=services, first=0)

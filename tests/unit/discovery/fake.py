@@ -62,9 +62,6 @@ class Members:
 
     def add_queues(self, queues: Any) -> None: ...
 
-    def may_announce(self, node: str, service: str) -> bool:
-        return True
-
     def all(self) -> list[GossipMember]:
         return [*self._members.values()]
 

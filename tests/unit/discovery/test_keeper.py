@@ -13,7 +13,10 @@ from microos import Service, Settings
 from microos._node.internals import features_of
 from microos.discovery._registration import Registration
 from microos.discovery._registry import rank_nodes
-from microos.discovery._state_machine import NUMBER, HealthVerdict, RegistryStateMachine
+from microos.discovery._state_machine import (
+    HealthVerdict,
+    RegistryStateMachine,
+)
 from microos.errors import ConflictError, MicroosError, RejectedError, UnavailableError
 from tests.support.simulator.http_server import ReceivedRequest, SimulatedHttpServer
 from tests.support.simulator.scenario import Cluster, run_cluster
@@ -42,8 +45,9 @@ def keeper_of(cluster: Cluster, id: str) -> int:
     return ids.index(rank_nodes(("points", id), ids)[0])
 
 
-def last_change(cluster: Cluster) -> int:
-    return cluster[cluster.leader()]._kernel.log.require_member().state_machines.changed_at[NUMBER]
+def committed_state(cluster: Cluster) -> bytes:
+    """Return the leader's registry, in which even a repeated command changes a revision or time."""
+    return cluster[cluster.leader()]._features.registry.state_machine.snapshot()
 
 
 async def hang(request: ReceivedRequest) -> int:
@@ -64,11 +68,11 @@ def test_failed_instances_leave_the_rotation_within_two_intervals_whoever_checks
         created = [each for each in cluster[0].discovery.history() if each.kind == "created"]
         assert {each.after.health for each in created if each.after} == {"critical"}
 
-        written = last_change(cluster)
+        written = committed_state(cluster)
         many.requests.clear()
         await cluster.sleep(2 * INTERVAL)
         await register(cluster, "last", last.url)
-        assert last_change(cluster) == written
+        assert committed_state(cluster) == written
         assert len(many.requests) == pytest.approx(2 * len(ids), abs=2)
 
         many.respond = hang
@@ -101,10 +105,10 @@ def test_neither_a_cut_off_keeper_nor_a_stale_verdict_takes_a_healthy_instance_o
 
         stale = HealthVerdict(old.key, old.revision, "refused", "", 1.0)
         assert not await cluster[0]._kernel.log.execute(RegistryStateMachine, stale, timeout=5.0)
-        written = last_change(cluster)
+        written = committed_state(cluster)
         cluster._rules.cut(f"n{keeper_of(cluster, 'a')}", "http-10.9.0.1")
         await cluster.sleep(4 * INTERVAL)
-        assert last_change(cluster) == written
+        assert committed_state(cluster) == written
 
         for number in range(3):
             cluster._rules.cut(f"n{number}", "http-10.9.0.1")
@@ -135,9 +139,9 @@ def test_a_ttl_only_expires_when_the_renewals_stop(seed: int) -> None:
                 await cluster.sleep(1.0)
 
         await renew_for(1)
-        written = last_change(cluster)
+        written = committed_state(cluster)
         await renew_for(6)
-        assert last_change(cluster) == written
+        assert committed_state(cluster) == written
 
         cluster.pause(keeper, 7.0)
         await renew_for(12)

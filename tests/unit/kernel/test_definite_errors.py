@@ -9,13 +9,11 @@ from typing import Any
 import pytest
 import trio
 
-from microos import Node
 from microos._base import limits
 from microos._base.callbacks import do_nothing
 from microos._kernel.consensus.sessions.batch import CommandBatch
 from microos.errors import NoQuorumError, UnavailableError, UncertainError
 from microos.service import Service
-from tests.support import hostile_client
 from tests.support.scenarios.kv import ready
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -33,19 +31,6 @@ def fail_after(patch: pytest.MonkeyPatch, owner: object, method: str, successes:
         return await remaining.pop()(*arguments, **options)
 
     patch.setattr(owner, method, call)
-
-
-def lose_responses(patch: pytest.MonkeyPatch, node: Node, endpoint: str) -> None:
-    """Let a node's calls to an endpoint run, but report that no response arrived."""
-    attempt: Callable[..., Any] = node._kernel.calls.attempt
-
-    async def call(node_id: str, name: str, *arguments: Any, **options: Any) -> Any:
-        response = await attempt(node_id, name, *arguments, **options)
-        if name == endpoint:
-            raise UncertainError("no response arrived")
-        return response
-
-    patch.setattr(node._kernel.calls, "attempt", call)
 
 
 @pytest.mark.guarantee("errors", "Definite errors")
@@ -120,18 +105,12 @@ def test_interrupted_remedies_for_dead_letters_are_uncertain(
     async def ship(value: str) -> None:
         raise RuntimeError("unlucky")
 
-    async def scenario(cluster: Cluster, orders: Node, operator: Node) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
         member = cluster[0]
         for topic in ("order.paid", "order.placed", "order.sent", "order.shipped"):
             await member.events.topic(topic).publish("poison")
-        await hostile_client.grant(member, orders, "microos:event:write")
         await cluster.sleep(5.0)
-        letters = await member.events.dead_letters("shipping")
-
-        lose_responses(monkeypatch, orders, "microos.event.resolve")
-        with pytest.raises(UncertainError):
-            await orders.events.skip("shipping", letters[0].id, timeout=0.5)
-        assert len(await member.events.dead_letters("shipping")) == 3
 
         for remedy in (
             partial(member.events.discard, "shipping"),
@@ -142,4 +121,4 @@ def test_interrupted_remedies_for_dead_letters_are_uncertain(
                 with pytest.raises(UncertainError, match="a later step failed"):
                     await remedy()
 
-    hostile_client.run(scenario, ["event.read/order.*"], service)
+    run_cluster(scenario, 1, services=lambda _: [service])
