@@ -190,19 +190,14 @@ def test_key_rotation_and_a_rolling_restart_fail_no_call_and_lose_no_data(worker
         worker.do("begin", RATE)
 
     for keys in (f"{OLD_KEY},{NEW_KEY}", f"{NEW_KEY},{OLD_KEY}", NEW_KEY):
+        (workers.folder / "secret").write_text(keys)
         for worker in workers.workers:
-            worker.do("keys", keys)
+            assert worker.do("end") == []
+            assert worker.terminate() == 0
+            worker.start()
+            workers.wait_for_instances("a", "b", "c")
+            worker.do("begin", RATE)
             wait_for_calls(workers)
-
-    # A restarted node has only the new key.
-    (workers.folder / "secret").write_text(NEW_KEY)
-    for worker in workers.workers:
-        assert worker.do("end") == []
-        assert worker.terminate() == 0
-        worker.start()
-        workers.wait_for_instances("a", "b", "c")
-        worker.do("begin", RATE)
-        wait_for_calls(workers)
 
     a = workers.all[0]
     plain = workers.add("p", free_port(), a.address)

@@ -31,7 +31,6 @@ from tests.support.without_extras import only_core
 only_core()
 
 import microos  # noqa: E402
-from microos._base.security.keyring import parse_keys  # noqa: E402
 from microos._cli.daemon import _settings_from, parser  # noqa: E402
 from microos.errors import MicroosError  # noqa: E402
 from microos.event._reader import EventReader  # noqa: E402
@@ -136,13 +135,6 @@ class Worker:
 
     async def get(self, key: str) -> int | None:
         return await self._node.kv.bucket("items", int).get(key)
-
-    async def keys(self, secret: str) -> bool:
-        """Replace the cluster keys."""
-        keyring = self._node._kernel.keyring
-        assert keyring is not None
-        keyring.replace(parse_keys(secret))
-        return True
 
     # Periodic calls.
 
