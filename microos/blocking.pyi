@@ -23,7 +23,6 @@ from microos._base.types import FencingToken, Version
 from microos._base.values.times import Duration, Instant
 from microos._kernel.statistics import NodeStatistics
 from microos.auth._accounts import Account
-from microos.auth._cluster import AdmittedMachine
 from microos.auth._issuer import Token
 from microos.config._config import ConfigItem, ConfigVersion
 from microos.config._layers import ConfigSource
@@ -281,7 +280,6 @@ class Auth:
     accounts: Accounts
     policy: AccessPolicy
     logins: Logins
-    cluster: ClusterCredentials
 
     def issue(
         self,
@@ -311,21 +309,6 @@ class Auth:
     def keys(self) -> dict[str, Any]: ...
     def rotate(self, *, invalidate: bool = ..., timeout: float = ...) -> None: ...
     def audit(self, *, limit: int = ...) -> tuple[AuditRecord, ...]: ...
-
-class ClusterCredentials:
-    def create_join_token(
-        self,
-        *,
-        services: Collection[str] = ...,
-        ttl: float = ...,
-        uses: int = ...,
-        client: bool = ...,
-        timeout: float = ...,
-    ) -> str: ...
-    def revoke_member(self, node: str, *, timeout: float = ...) -> None: ...
-    def rotate_keys(self, *, timeout: float = ...) -> None: ...
-    def secret(self) -> str: ...
-    def machines(self) -> tuple[AdmittedMachine, ...]: ...
 
 class Logins:
     def client_scopes(self, client: str, redirect: str) -> list[str]: ...
