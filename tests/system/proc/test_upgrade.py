@@ -53,9 +53,9 @@ class Host(Machine):
         assert process.returncode == status, f"{command}: {output}"
         return output.strip()
 
-    def run_client(self, call: str) -> Path:
+    def run_client(self, function: str) -> Path:
         """Call a function of `upgraded_app`, and return the package that it has used."""
-        return Path(self.run(f"python -c 'import upgraded_app; upgraded_app.{call}'"))
+        return Path(self.run(f"python -c 'import upgraded_app; upgraded_app.{function}()'"))
 
     def follow(self, *commands: str) -> None:
         for command in commands:
@@ -110,7 +110,7 @@ def test_the_readme_application_keeps_its_data_and_can_go_back(web: Host, old: P
 
     web.follow("systemctl start")
     web.wait_for("startup complete", 2)
-    assert web.run_client("store()") == old
+    assert web.run_client("store") == old
     assert web.request("POST", "/orders", {"item": "book", "count": 2}) == {"left": 98}
 
     # This is what a worker meets that is recycled after `pip install`.
@@ -120,7 +120,7 @@ def test_the_readme_application_keeps_its_data_and_can_go_back(web: Host, old: P
     web.follow(*stop, *start)
     web.wait_for("startup complete", 4)
     web.follow(*wait)
-    assert web.run_client("check(keeps_memory=True)") == ROOT.resolve() / "microos"
+    assert web.run_client("check") == ROOT.resolve() / "microos"
     assert web.request("POST", "/orders", {"item": "book"}) == {"left": 97}
 
     web.follow("systemctl stop")
@@ -147,7 +147,7 @@ def test_three_daemons_keep_their_data(daemons: list[Host], web: Host, old: Path
     web.settings |= {**cluster, "client": "true", "bind": "127.0.0.1:0"}
     web.unit = "microos run upgraded_app:office"
     web.follow("systemctl start")
-    assert web.run_client("store()") == old
+    assert web.run_client("store") == old
     stop, start, wait = runbook_steps("upgrade.md", "Daemons")
 
     web.follow("systemctl stop")
@@ -170,7 +170,7 @@ def test_three_daemons_keep_their_data(daemons: list[Host], web: Host, old: Path
     web.unit += " upgraded_app:mailer"
     web.follow("pip install", "systemctl start")
     forgotten.follow(*wait)
-    assert web.run_client("check(keeps_memory=False)") == ROOT.resolve() / "microos"
+    assert web.run_client("check") == ROOT.resolve() / "microos"
 
 
 def assert_is_rejected(host: Host, problem: str) -> None:

@@ -79,7 +79,7 @@ def store() -> None:
     print(RELEASE)
 
 
-def check(*, keeps_memory: bool) -> None:
+def check() -> None:
     """Find what `store` has left, and wait for the new release to finish its work."""
     with microos.blocking.open(client=True) as node:
         node.wait_ready(TIMEOUT)
@@ -87,8 +87,8 @@ def check(*, keeps_memory: bool) -> None:
         assert node.config.get("limits") == {"per_minute": 600}
         assert set(node.auth.accounts.authenticate("ann", PASSWORD).scopes) == {"orders:read"}
         carts = node.kv.bucket("carts", int)
-        expected = 1 if keeps_memory else None
-        eventually(lambda: carts.get("ann") == expected, "the bucket has settled", timeout=TIMEOUT)
+        # The last node to stop has saved the in-memory keys.
+        eventually(lambda: carts.get("ann") == 1, "the key is restored", timeout=TIMEOUT)
         for number in range(10):  # No slot may still be waiting for an old process.
             carts.put(str(number), number)
 

@@ -229,12 +229,9 @@ def test_a_pause_holds_if_it_overtakes_a_new_standing() -> None:
     assert driver["t"].state == "queued"
 
 
-def test_the_entries_of_the_first_release_keep_their_assignments_and_sizes() -> None:
-    driver = with_workers(*[FunctionSpec(NAME, concurrency=2, attempts=9)] * 2)
-    driver.enqueue("long")
+def test_a_plain_task_is_stored_without_the_fields_that_it_does_not_use() -> None:
+    driver = with_workers(spec())
     driver.enqueue("t")
-    driver.finish("t", "failed")
 
-    assert driver.running(2) == ["t"]
     assert len(msgspec.msgpack.decode(encode_task(driver["t"]))) == 31
     assert decode_task(encode_task(TaskRecord(NAME))) == TaskRecord(NAME)

@@ -58,7 +58,7 @@ async def test_the_locks_of_a_child_are_registered_and_are_freed_when_it_dies(
     async def start_and_die(launcher: object, setup: ChildSetup) -> None:
         await child._handle(ChildReady("child", BOOTS))
 
-    monkeypatch.setattr(pool, "child_setup", AsyncMock())
+    monkeypatch.setattr(pool, "child_setup", lambda: None)
     monkeypatch.setattr(child, "run", start_and_die)
 
     await pool._supervise(child)
