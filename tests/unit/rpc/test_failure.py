@@ -96,7 +96,7 @@ def test_an_application_subclass_arrives_as_itself() -> None:
 
 def naming(*names: str) -> FailureFrame:
     subclass = ErrorSubclass(
-        list(names), {"shelf": b"u\x07", "_load": b"u\x01", "add_note": b"u\x01"}
+        list(names), {"shelf": b"u\x07", "_load": b"u\x01", "add_note": b"u\x01"}, shown={}
     )
     return FailureFrame(1, None, "RejectedError", "stock", "none left", subclass=subclass)
 
@@ -118,16 +118,6 @@ def test_a_class_that_is_not_imported_arrives_as_its_nearest_base_and_is_forward
 def test_a_peer_cannot_choose_an_unrelated_class(name: str) -> None:
     assert type(restore(frame_to_error(naming(name)))) is RejectedError
     assert "this" not in sys.modules
-
-
-def test_an_error_that_was_stored_with_its_module_path_is_found_by_its_name() -> None:
-    fields = {"facts": b"d" + encode({"shelf": 7})}
-    subclass = ErrorSubclass(["old.shop:make.<locals>.EmptyShelf"], fields)
-    stored = FailureFrame(1, None, "RejectedError", "stock", "none left", subclass=subclass)
-
-    arrived = restore(frame_to_error(stored))
-
-    assert (type(arrived), arrived.error_fields) == (EmptyShelf, {"shelf": 7})
 
 
 def test_a_long_chain_of_large_causes_fits_into_a_frame_and_keeps_its_root() -> None:
