@@ -70,9 +70,10 @@ from microos.rpc.effects import (
     RpcEffects,
 )
 from microos.rpc.failure import error_to_frame, frame_to_error
-from microos.rpc.lanes import TRANSFERS, CallLane, CallLanes, OutgoingMessage, SendQueue
+from microos.rpc.lanes import CallLane, CallLanes, OutgoingMessage, SendQueue
 from microos.rpc.messages import (
     FOREVER_MS,
+    ITEMS_PREFIX,
     METADATA_KEY_CHARS,
     STREAMS,
     CallFrame,
@@ -110,7 +111,11 @@ calls that time out on their way, and each of them would be uncertain.
 """
 
 TRANSFER_IDLE = 10.0
-"""Seconds that a call to one of the `TRANSFERS` waits for the next part of its response."""
+"""Seconds that a request for a stream's items waits for the next part of its response.
+
+It doesn't time out while the response is arriving. Its caller would only request the same items
+again, which could never succeed on a slow link.
+"""
 
 NO_CLOCK_RESPONSE = -1
 """Precedes the timestamp of every `ClockRequest`, and therefore confirms none of them."""
@@ -693,7 +698,7 @@ class RpcConnection:
         """Record that a part of a call's response has arrived, which keeps a transfer alive."""
         lane = self._pending_lanes[id]
         lane.received_at = now
-        if lane.endpoint.startswith(TRANSFERS):
+        if lane.endpoint.startswith(ITEMS_PREFIX):
             self._pending[id] = max(self._pending[id], now + TRANSFER_IDLE)
 
     def _on_response_chunk(self, chunk: ChunkFrame, now: float) -> None:

@@ -42,11 +42,6 @@ from microos.rpc.messages import (
 LANES_MAX = 256
 """The maximum number of lanes, since a peer could otherwise create one per made-up endpoint."""
 
-TRANSFERS = (ITEMS_PREFIX, "microos.members")
-"""The prefixes of the endpoints whose calls don't time out while their response is arriving.
-
-Their callers would only request the same data again, which could never succeed on a slow link.
-"""
 
 ORDERED = "microos.messages"
 """The endpoint at which calls arrive in order, because a small one never overtakes a large one."""

@@ -63,7 +63,9 @@ class MessageChanges(msgspec.Struct, forbid_unknown_fields=True):
         dropped = self.dropped.get(type(value).__name__, [])
         renamed = self.renamed.get(type(value).__name__, {})
         if isinstance(saved, dict):
-            kept = {renamed.get(name, name): saved[name] for name in saved if name not in dropped}
+            kept: dict[Any, Any] = {
+                renamed.get(name, name): saved[name] for name in saved if name not in dropped
+            }
             return {name: self.apply(getattr(value, name, None), kept[name]) for name in kept}
         tag = value.__struct_config__.tag
         items = ([] if tag is None else [tag]) + list(msgspec.structs.astuple(value))
