@@ -474,7 +474,7 @@ TASKS_LISTED_MAX = 500
 
 SCHEDULES_MAX = 1000
 SERVICE_SCHEDULES_MAX = 200
-"""How many of those schedules may belong to one service, and to one untrusted machine."""
+"""How many of those schedules may belong to one service."""
 
 CRON_EXPRESSION_LENGTH = 256
 CRON_MISSED_MAX = 1000

@@ -52,7 +52,6 @@ class EventParts:
         name: str,
         origin: str,
     ) -> None:
-        self._kernel = kernel
         self._clock = kernel.runtime.clock
 
         # Where events are stored. A client has no log of its own, so it uses that of a member.

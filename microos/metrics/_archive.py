@@ -97,7 +97,7 @@ class HistoryArchive:
         return {starts[key]: point for key, point in points.items()}
 
     async def _handle_store(self, call: IncomingCall) -> bytes:
-        """Merge a process's own batches into the archive, which needs no scope."""
+        """Merge a process's batches into the archive."""
         request = decode_batches(call.body)
         write = self._next
         for batch in request.batches:

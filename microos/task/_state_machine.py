@@ -273,15 +273,14 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def _apply_all(
         self, operations: tuple[TaskOperation, ...], session: SessionId
     ) -> Iterator[Verdict]:
-        rejection: Verdict | None = None
+        is_full = False
         for operation in operations:
             if not isinstance(operation, DelayEvent):
                 yield "deferred" if self._has_worked_enough else self._apply(operation, session)
                 continue
             # `publish_many` reports that a prefix was stored, so a small event must not slip in.
-            verdict = rejection or self._delay_event(operation)
-            if verdict == "full":
-                rejection = verdict
+            verdict: Verdict = "full" if is_full else self._delay_event(operation)
+            is_full = verdict == "full"
             yield verdict
 
     def _apply(self, operation: TaskOperation, session: SessionId) -> Verdict:

@@ -17,7 +17,7 @@ Datagrams are encrypted with AES-256-GCM under their sender's subkey. The nonce 
 followed by the packet counter, and the associated data is the packet header. Each subkey belongs to
 a single run of a single process, so nonces never repeat, whereas a shared key with random nonces
 would approach GCM's limit of 2^32 packets within a month. Anyone who holds a cluster key can
-impersonate any member.
+impersonate any node.
 
 A stored value is encrypted with AES-256-GCM too. Its associated data is its *context*: the value's
 purpose and location, such as `("signing key", key_id)`. A ciphertext that is moved elsewhere

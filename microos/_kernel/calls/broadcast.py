@@ -69,7 +69,7 @@ class ClusterQuery(Generic[T]):
     async def collect(
         self, body: bytes, timeout: float, *, nodes: Collection[str] | None = None
     ) -> tuple[dict[str, T], tuple[str, ...]]:
-        """Like `ask`, but for this node's own background work."""
+        """Like `ask`, but for background work, or if the actor has been authorized already."""
         decode: Decoder[T] = Decoder(self._response_type)
         calls = self._kernel.calls
         endpoint = self._endpoint

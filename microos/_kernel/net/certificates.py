@@ -6,7 +6,7 @@
 Anyone who holds the cluster key can sign certificates, so each node issues its own certificate at
 startup without depending on any other node, even before the cluster exists. A certificate proves
 that its issuer holds a cluster key, but not that the node ID in it is genuine. As with the shared
-datagram key, a malicious member can impersonate others.
+datagram key, any node can impersonate the others.
 
 An unauthenticated client sees our certificate before presenting its own, so the subject alternative
 name is encrypted with the cluster key (`_base/security/keyring.py`):

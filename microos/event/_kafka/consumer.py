@@ -182,7 +182,7 @@ class KafkaConsumer(GroupConsumer):
         # takes, so no event that is published from now on can be missed.
         self.has_joined.set()
 
-        # The twin's lease also covers a hung event loop and the revocation of this node.
+        # The twin's lease also covers a hung event loop.
         unregister = self._twin.session.on_lost(partial(session.end, "expired"))
         has_stopped = trio.Event()
         try:

@@ -174,9 +174,6 @@ class FakeKernel:
     def all(self) -> tuple[GossipMember, ...]:
         return tuple(self._members.values())
 
-    def may_announce(self, node_id: NodeId, service: str) -> bool:
-        return True
-
     def on_change(self, observer: Callable[[], None]) -> None:
         self._observers.append(observer)
         if self._members:

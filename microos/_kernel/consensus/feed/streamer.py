@@ -159,7 +159,6 @@ class StateStreamer:
     """Serves the clients and observers that follow this member."""
 
     def __init__(self, parts: GroupParts, log: ReplicatedLog, finder: ClusterFinder) -> None:
-        self._registry = parts.state_machines
         self._local = parts.local
         self._clock = parts.local.runtime.clock
         self._failover_timeout = parts.transport.links.timeouts.failover

@@ -10,9 +10,6 @@ from itertools import pairwise
 import pytest
 import trio
 from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from trio.testing import MockClock
@@ -230,26 +227,6 @@ async def test_older_tls_and_missing_alpn_are_rejected(
 
     assert reason_of(at_acceptor) == "unauthenticated"
     assert reason_of(at_dialler) == "unauthenticated"
-
-
-def with_elliptic_curve_key(context: ssl.SSLContext) -> None:
-    """Put a different key type in an otherwise valid certificate."""
-    keyring = Keyring((A,), "shop")
-    [(id, seed)] = keyring.authorities().items()
-    uri = certificates.encrypt_uri(certificates.uri_of("shop", "orders", "n1"), keyring, b"n" * 12)
-    usual = x509.load_pem_x509_certificate(
-        certificates.leaf_certificate(seed, id, uri, secret=A, serial=1)[0]
-    )
-    key = ec.generate_private_key(ec.SECP256R1())
-    builder = certificates._certificate_builder(usual.subject, usual.issuer, 1)
-    for extension in usual.extensions:
-        builder = builder.add_extension(extension.value, critical=extension.critical)
-    signed = builder.public_key(key.public_key()).sign(
-        Ed25519PrivateKey.from_private_bytes(seed), None
-    )
-    private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    with private_file(signed.public_bytes(Encoding.PEM) + private) as path:
-        context.load_cert_chain(path)
 
 
 async def test_peer_without_certificate_is_rejected(autojump_clock: MockClock) -> None:
