@@ -125,7 +125,7 @@ class RejectionReporter:
         self._exhausted_until = 0.0
         """File descriptor exhaustion isn't reported again before this time."""
         self.rejected: deque[tuple[float, str, str]] = deque(maxlen=limits.HANDSHAKES_MAX)
-        """The time, host and kind of the latest handshakes that failed."""
+        """The time, host and kind of the latest failed handshakes, for `rejected_join`."""
 
     def observe(self, source: str, line: LogRecord) -> None:
         """Pass on a line from `log_event`, along with the links' other events."""
@@ -135,12 +135,8 @@ class RejectionReporter:
         """Count a foreign connection, and report it at most once a minute per source."""
         self._counters[f"links.{what}"] += 1
         if what in _JOIN_FAILURES:
-            self.reject(source, what)
+            self.rejected.append((self._clock.now(), source.host, what))
         self.foreign(source, what)
-
-    def reject(self, source: Address, what: str) -> None:
-        """Remember that a process was turned away, for the `rejected_join` health check."""
-        self.rejected.append((self._clock.now(), source.host, what))
 
     def foreign(self, source: Address, what: str) -> None:
         """Emit a rate-limited `ForeignTraffic` event for a connection or datagram."""

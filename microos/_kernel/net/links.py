@@ -524,12 +524,10 @@ class LinkManager:
             raise RemoteProtocolError(f"expected Hello, got {type(hello).__name__}")
 
         hello_rejection = self.screen_hello(hello, connection)
-        if hello_rejection:
-            self.reports.reject(connection.stream.peer, hello_rejection)
-            # After a mutual rejection, we go on to send our `Hello`, so that the dialer can detect
-            # and report the same problem. Any other rejection ends the handshake here.
-            if hello_rejection not in MUTUAL_REJECTIONS:
-                return self._rejection_step(connection, hello_rejection)
+        # After a mutual rejection, we go on to send our `Hello`, so that the dialer can detect
+        # and report the same problem. Any other rejection ends the handshake here.
+        if hello_rejection and hello_rejection not in MUTUAL_REJECTIONS:
+            return self._rejection_step(connection, hello_rejection)
 
         # Look this up before sending our `Hello`. A link that is confirmed any later may be a
         # simultaneous dial rather than one that the dialer has lost (see `Peer.add_link`).

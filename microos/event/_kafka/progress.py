@@ -49,7 +49,7 @@ class _OffsetMetadata(msgspec.Struct, frozen=True, array_like=True):
     attempted: dict[int, tuple[int, bool, int]]
     """Events' `attempts`, `is_running` and `crashes`, by position, where they aren't all zero."""
     undecodable_since: dict[int, int] = {}
-    """Events' `undecodable_since`, by position."""
+    """Events' `undecodable_since`, keyed like `attempted`, where it isn't zero."""
     retry_at: list[int] = []
     """For each pending event, in order."""
 
