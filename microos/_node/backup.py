@@ -74,8 +74,7 @@ _PROBLEMS = {
     "forged": "the file is corrupt, has been tampered with, or belongs to a cluster with another "
     "label; use a different backup, or start the nodes with the original label",
     "unknown_key": "the file is corrupt or was encrypted with a different secret; start the nodes "
-    "with the original secret and label (if that cluster used join tokens, `microos cluster "
-    "secret` prints its secret in microos 0.5)",
+    "with the secret and label that the cluster had when the backup was taken",
     "encrypted": "the file is encrypted or corrupt; start the nodes with the secret and cluster "
     "label that were used to create the backup",
 }

@@ -10,8 +10,6 @@ A failure is logged but doesn't affect readiness. A load balancer or a Kubernete
 the advertised address only to a ready node, so that waiting for the dial-back would deadlock.
 """
 
-from collections import Counter
-
 import msgspec
 import trio
 
@@ -35,8 +33,6 @@ RETRY_INTERVAL = 5.0
 PEERS_ASKED = 3
 """The number of peers that are asked after the first one has failed."""
 
-CONCURRENT_MAX = 4
-"""The maximum number of concurrent dial-backs for one node."""
 
 FAILURES_MAX = 64
 FAILURE_TTL = 15.0
@@ -78,8 +74,6 @@ class DialBack:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._links = kernel.transport.links
-        self._running: Counter[NodeId] = Counter()
-        """The number of dial-backs in progress, by node."""
         self._failures: dict[NodeId, FailedDialBack] = {}
         """The nodes whose latest dial-back failed, oldest first."""
 
@@ -175,24 +169,7 @@ class DialBack:
         )
 
     async def serve(self, hello: Hello, source: str) -> str:
-        """Dial the node that sent `hello` from `source`, and return `PathResponse.dial_back`.
-
-        An empty result means that no dial was made.
-        """
-        node_id = hello.node_id
-        if self._running[node_id] >= CONCURRENT_MAX:
-            return ""
-
-        self._running[node_id] += 1
-        try:
-            return await self._dial(hello, source)
-        finally:
-            self._running[node_id] -= 1
-            if self._running[node_id] == 0:
-                del self._running[node_id]
-
-    async def _dial(self, hello: Hello, source: str) -> str:
-        """Dial a node, update `_failures`, and return the outcome."""
+        """Dial the node that sent `hello` from `source`, and return `PathResponse.dial_back`."""
         node_id = hello.node_id
         result = await check_tcp(
             self._links, hello.address, node_id, PathRequest(), DIAL_BACK_TIMEOUT

@@ -199,7 +199,7 @@ class ErrorSubclass(msgspec.Struct, frozen=True, array_like=True, gc=False):
     fields: dict[str, bytes]
     """The encoded attributes, keyed by name. A value is `b""` if it couldn't be sent."""
     shown: dict[str, bytes] | None = None
-    """The public fields as JSON, with their secrets masked."""
+    """The public fields as JSON, with their secrets masked. A stored error may have None."""
     path: str = ""
     """The class's `module:qualname`, which only helps to choose among classes of the same name."""
     is_declared: bool = False

@@ -448,8 +448,8 @@ a similar setting.
 """
 
 _JOIN_TOKENS_REMOVED = (
-    "join tokens have been removed; remove this setting, set `seeds` and MICROOS_SECRET on every "
-    "node instead, and move the cluster's data as the changelog describes"
+    "join tokens have been removed; remove this setting, set `seeds`, `cluster` and MICROOS_SECRET "
+    "on every node instead, and move the cluster's data as the changelog describes"
 )
 
 _SECTIONS: dict[str, Any] = {
@@ -492,8 +492,9 @@ def _convert_valid(given: Mapping[str, SourcedValue], errors: list[str]) -> dict
         # A section object holds all of its fields, so a copy must accept the preset-only ones too.
         is_settable = name in _SETTING_TYPES or (item.is_from_section and name in _FIELD_TYPES)
         is_empty_section = name in _SECTIONS and item.value == {}
-        if _asks_for_join_tokens(name, item):
-            errors.append(f"{name}{item.where}: {_JOIN_TOKENS_REMOVED}")
+        if _is_for_join_tokens(name, item):
+            if item.value:  # A template may set the variable to an empty string.
+                errors.append(f"{name}{item.where}: {_JOIN_TOKENS_REMOVED}")
         elif is_settable:
             try:
                 values[name] = convert_field(name, _FIELD_TYPES[name], item)
@@ -504,7 +505,7 @@ def _convert_valid(given: Mapping[str, SourcedValue], errors: list[str]) -> dict
     return values
 
 
-def _asks_for_join_tokens(name: str, item: SourcedValue) -> bool:
+def _is_for_join_tokens(name: str, item: SourcedValue) -> bool:
     return name == "join_token" or (name == "bootstrap" and item.value == "tokens")
 
 

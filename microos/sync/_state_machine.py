@@ -128,7 +128,7 @@ class _LockSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Revocation(msgspec.Struct, frozen=True, array_like=True):
-    """An owner that has lost its lock to a forced release."""
+    """An owner that has lost its lock to a forced release, in the form that snapshots store."""
 
     claimant: _Owner
 

@@ -12,6 +12,7 @@ import pytest
 
 from microos import Node, Service
 from microos._base.security.access import ADMIN, Actor, Identity, on_behalf_of
+from microos.errors import RejectedError
 from tests.support.access import denied, new_identity
 from tests.support.scenarios.auth import CHALLENGE, REDIRECT, SETTINGS, WEB
 from tests.support.simulator.scenario import Cluster, run_cluster
@@ -115,6 +116,8 @@ def test_an_account_resolves_only_the_failures_that_it_may_read() -> None:
         with over_http(ann):
             assert await events.failing("shipping") == []
             await denied(events.skip("shipping", failing.id))
+            with pytest.raises(RejectedError, match="may not read its topics"):
+                await events.delete_group("shipping")
 
         await allow(node, "event.read/order.*")
         with over_http(reader):

@@ -3,7 +3,8 @@
     application, admin operation ─▶ scope check ─┬─▶ member: checks an admin operation's token again
                                                  └─▶ client
 
-Only members check an admin operation again, so its token is never sent to a client.
+Members check an admin operation again, because the sender's copy of the policy may be outdated.
+Clients don't, because they may lack the `auth` extra that it takes to verify a token.
 """
 
 from __future__ import annotations

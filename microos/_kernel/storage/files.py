@@ -117,7 +117,11 @@ async def load_identity(disk: Disk) -> DirectoryIdentity | None:
     if data is None:
         await _require_no_log(disk)
         return None
+    return parse_identity(data)
 
+
+def parse_identity(data: bytes) -> DirectoryIdentity:
+    """Decode the content of the identity file, or raise like `load_identity`."""
     try:
         identity = _decode_identity(data)
     except RemoteProtocolError as error:
@@ -185,6 +189,11 @@ async def read_small(disk: Disk, name: str) -> bytes | None:
             data = await read_file(disk, name, HEAD_SIZE + SMALL_MAX + 1)
         except FileNotFoundError:
             return None
+    return unpack_small(name, data)
+
+
+def unpack_small(name: str, data: bytes) -> bytes:
+    """Return the content that follows a small file's header, or raise `CorruptionError`."""
     content = data[HEAD_SIZE:]
     if data[:HEAD_SIZE] != _header_for(content):
         raise CorruptionError(

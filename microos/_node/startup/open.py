@@ -38,7 +38,7 @@ from microos._kernel.execution.portal.front_ends import (
 )
 from microos._kernel.execution.portal.node_thread import check_system
 from microos._kernel.storage.system import SystemDisk, claim_directory
-from microos._kernel.storage.unsupported import reject_join_token_directory
+from microos._kernel.storage.unsupported import reject_unsupported_directory
 from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._node.startup.destination import Destination, find_cluster
@@ -145,7 +145,7 @@ def opener(
     is_daemon = not may_share  # Only a daemon keeps its directory to itself.
     configured, was_networked = _choose_settings(settings, seeds, client=client)
     if configured.data_dir is not None:
-        reject_join_token_directory(configured.data_dir)
+        reject_unsupported_directory(configured.data_dir)
     destination = find_cluster(configured, has_services=bool(services), is_daemon=is_daemon)
     chosen = destination.settings
 

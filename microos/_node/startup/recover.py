@@ -19,9 +19,9 @@ from microos._kernel.kernel import Kernel
 from microos._kernel.local_node import open_local_node
 from microos._kernel.runtime import Runtime, system
 from microos._kernel.storage.disk import Disk
-from microos._kernel.storage.files import FORMAT, CorruptionError, DirectoryIdentity, load_identity
+from microos._kernel.storage.files import CorruptionError, DirectoryIdentity, load_identity
 from microos._kernel.storage.system import SystemDisk
-from microos._kernel.storage.unsupported import reject_join_token_directory
+from microos._kernel.storage.unsupported import reject_unsupported_directory
 from microos._node.internals import features_of
 from microos._node.node import Node
 from microos.errors import StorageError
@@ -40,7 +40,7 @@ async def recover(directory: Path, *, confirmed: bool) -> RecoveryReport:
     Raises:
         StorageError: If the directory is in use, is unsupported or contains no state.
     """
-    reject_join_token_directory(directory)
+    reject_unsupported_directory(directory)
     disk = await SystemDisk.acquire(directory)
     try:
         runtime = system(SystemClock(), disk, lambda source, event: None)
@@ -54,8 +54,7 @@ async def recover_in_runtime(
 ) -> RecoveryReport:
     """Like `recover`, but use the disk of the given runtime."""
     identity = await _identity(runtime.disk)
-    if identity.format != FORMAT:
-        await require_replayable(runtime.disk, identity)
+    await require_replayable(runtime.disk, identity)
     log = await salvage_log(runtime.disk, identity)
     # No vote carries over to the new epoch, so a node can take back the ID that it gave up in a
     # quarantine. The state still knows it by that one.

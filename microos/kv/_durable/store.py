@@ -134,6 +134,7 @@ class DurableReadResponse(msgspec.Struct, frozen=True, array_like=True):
 class PollDurableChanges(msgspec.Struct, frozen=True, array_like=True):
     after: _Revision
     buckets: Annotated[list[str], msgspec.Meta(max_length=limits.KV_DURABLE_BUCKETS_MAX)]
+    """The watched buckets. Leaving out the changes in others keeps the response short."""
 
 
 class DurableKeyChanges(msgspec.Struct, frozen=True, array_like=True):

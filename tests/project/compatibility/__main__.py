@@ -26,8 +26,8 @@ from microos.blocking import Node
 from microos.event._log.state_machine import CHUNK_TOPICS
 from microos.settings import RaftSettings
 from microos.testing import eventually
-from tests.project.compatibility import shop
 from tests.project.compatibility.messages import ExampleMaker, describe, message_types
+from tests.support import saved_shop as shop
 
 
 def write_data(node: Node, stage: str) -> None:

@@ -28,8 +28,8 @@ from microos._kernel.storage import files
 from microos._node.startup.recover import recover
 from microos.blocking import Node
 from microos.errors import RejectedError, RemoteProtocolError, StorageError
-from tests.project.compatibility import shop
 from tests.project.compatibility.messages import describe, message_types
+from tests.support import saved_shop as shop
 
 SAVED = sorted(path for path in Path(__file__).parent.glob("[0-9]*") if path.is_dir())
 

@@ -15,10 +15,10 @@ import pytest
 import microos
 from microos._cli import daemon
 from microos.errors import SettingsError, StorageError
-from tests.project.compatibility import shop
+from tests.support import saved_shop as shop
 
 SETTING_ERROR = "join tokens have been removed.*MICROOS_SECRET"
-DIRECTORY_ERROR = "join tokens, which have been removed.*take a backup"
+DIRECTORY_ERROR = "join tokens, which have been removed.*see the changelog"
 
 
 @pytest.fixture
@@ -97,6 +97,35 @@ def test_damaged_keys_do_not_make_such_a_directory_usable(saved: Path) -> None:
 
     with pytest.raises(StorageError, match=DIRECTORY_ERROR), shop.open_node(saved / "member"):
         pass
+
+
+def test_removing_the_keys_does_not_make_such_a_directory_usable(saved: Path) -> None:
+    directory = saved / "member"
+    (directory / "member").unlink()
+    before = contents(directory)
+
+    with pytest.raises(StorageError, match=DIRECTORY_ERROR), shop.open_node(directory, secret=None):
+        pass
+
+    assert before.items() <= contents(directory).items()  # Reading the log takes lock files.
+
+
+@pytest.mark.parametrize("agent", [False, True])
+def test_a_directory_of_an_unsupported_format_gains_no_files(tmp_path: Path, agent: bool) -> None:
+    with tarfile.open(Path(__file__).with_name("0.4.0") / "data.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    before = contents(tmp_path)
+
+    with pytest.raises(StorageError, match="format version"), shop.open_node(tmp_path, agent=agent):
+        pass
+
+    assert contents(tmp_path) == before
+
+
+def test_an_empty_variable_counts_as_unset() -> None:
+    settings = microos.Settings.load(environment={"MICROOS_JOIN_TOKEN": ""})
+
+    assert settings == microos.Settings.load(environment={})
 
 
 @pytest.mark.slow

@@ -398,8 +398,8 @@ CANARIES = (
         name="finishes-a-command-before-it-is-visible",
         breaks="A client doesn't see its own write.",
         module="microos._kernel.consensus.client.group",
-        text="self._visible_index >= response.index and ",
-        replacement="",
+        text="is_visible = self._visible_index >= response.index",
+        replacement="is_visible = True",
         scenario="tests/unit/kernel/consensus/sessions/test_sender.py::"
         "test_a_client_reads_its_own_concurrent_writes",
     ),

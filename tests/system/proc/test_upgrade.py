@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 
 from microos._base.security.keyring import format_key
-from tests.project.compatibility import shop as saved
 from tests.support import previous_release
+from tests.support import saved_shop as saved
 from tests.support.guides import ROOT, blocks, runbook_steps
 from tests.support.processes import TIMEOUT, eventually, free_port
 from tests.system.proc.machines import HEALTH_CHECK_TIMEOUT, Machine

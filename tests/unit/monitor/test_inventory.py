@@ -106,6 +106,31 @@ def test_a_lost_service_stays_down_until_it_is_forgotten(way: str) -> None:
 
 
 @pytest.mark.slow
+def test_the_losses_of_unrecorded_services_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "INVENTORY_LOSSES_MAX", 3)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await start_client(cluster, PAYMENTS)
+        await cluster.sleep(SETTLE)
+        survivor = cluster.leader()
+        for number in sorted({0, 1, 2} - {survivor}):
+            cluster.crash(number)  # Without a quorum, nothing more is recorded.
+        await cluster.sleep(5.0)
+        for number in range(10):
+            cluster[PAYMENTS].discovery.announce(f"late{number}", port=80)
+        await cluster.sleep(2.0)
+
+        cluster.crash(PAYMENTS)
+        await cluster.sleep(10.0)
+
+        losses = cluster[survivor]._features.inventory.losses
+        assert 0 < sum(name.startswith("late") for name in losses) <= 3
+
+    run_cluster(scenario, 4, services=services, first=3)
+
+
+@pytest.mark.slow
 def test_recycling_is_silent_and_a_loss_without_a_quorum_is_not() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

@@ -1,4 +1,4 @@
-"""Checks that a data directory of 0.5 no longer depends on the rules of 0.4.
+"""Checks that a data directory of 0.5 depends neither on the rules of 0.4 nor on join tokens.
 
 When 0.5 took over a directory, it kept the log as it was, and applied the old entries under the old
 rules. This release would apply them differently, and might run a finished task again, for example.
@@ -11,6 +11,7 @@ two releases wrote, whatever has become of the types since.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from msgspec import Raw
 from msgspec.msgpack import decode
@@ -19,10 +20,14 @@ from microos._base.codec import DECODE_ERRORS
 from microos._kernel.consensus.disk.salvage import salvage_log
 from microos._kernel.storage.disk import Disk
 from microos._kernel.storage.files import DirectoryIdentity
+from microos._kernel.storage.unsupported import join_token_error
 from microos.errors import RemoteProtocolError, StorageError
 from microos.raft.entry import EntryKind, RaftEntry, decode_command
 
+_FORMAT_OF_0_5 = 4
+
 _CONFIG = 2
+_MACHINES = 7
 _TASKS = 13
 
 _OLD_COMMANDS = {
@@ -31,7 +36,7 @@ _OLD_COMMANDS = {
     (_TASKS, 1, 2),  # `TaskBatch`
     (_TASKS, 3, 7),  # `AdvanceSchedule`
 }
-"""The state machine, tag and number of fields of each command to which 0.5 has added a rule."""
+"""The state machine, tag and number of fields in 0.4 of each command that 0.5 has extended."""
 
 # Positions in `_TaskSnapshot`, `RegisterWorker` and `FunctionSpec`.
 _WORKER_TABLE = 6
@@ -45,10 +50,15 @@ async def require_replayable(disk: Disk, identity: DirectoryIdentity) -> None:
     Raises:
         StorageError: With reason `foreign` if the log might replay to another state than in 0.5.
     """
+    if identity.format != _FORMAT_OF_0_5:
+        return  # Later commands have lost fields again, so they would be mistaken for old ones.
     salvaged = await salvage_log(disk, identity)
     log = salvaged.log
     # Entries that the snapshot covers count too, because a lagging member may be sent them.
     entries = log.slice(log.first_index, log.last_index)
+    # The file with a member's keys usually reveals this earlier, but it may have been removed.
+    if _MACHINES in _state_machines_in(entries, salvaged.snapshot):
+        raise join_token_error("the data directory")
     if any(map(_is_old_command, entries)) or _has_old_worker(salvaged.snapshot):
         raise StorageError(
             "the data directory still has log entries of microos 0.4, which this release can't "
@@ -56,6 +66,15 @@ async def require_replayable(disk: Disk, identity: DirectoryIdentity) -> None:
             "start this release with empty data directories, and run `microos restore FILE --yes`",
             reason="foreign",
         )
+
+
+def _state_machines_in(entries: Sequence[RaftEntry], snapshot: Sequence[bytes]) -> set[int]:
+    numbers = {number for number, _, _ in map(decode, snapshot)}
+    for entry in entries:
+        if entry.kind == EntryKind.COMMAND:
+            with suppress(RemoteProtocolError):
+                numbers.add(decode_command(entry.data).state_machine)
+    return numbers
 
 
 def _is_old_command(entry: RaftEntry) -> bool:
