@@ -132,6 +132,9 @@ GUNICORN = "gunicorn shop:app --config python:microos.integrations.gunicorn --bi
 
 UVICORN = f"uvicorn shop:app --timeout-worker-healthcheck {HEALTH_CHECK_TIMEOUT} --port {{}}"
 
+REPLACEMENT_TIMEOUT = HEALTH_CHECK_TIMEOUT + TIMEOUT
+"""If uvicorn pings a worker that is just exiting, it waits out its health check."""
+
 HOSTS = {
     "FastAPI": (FASTAPI, UVICORN),
     "Flask": (FLASK, GUNICORN),
@@ -163,9 +166,9 @@ class Site(Machine):
         (self.path / "go").unlink(missing_ok=True)
         self.touch("slow-start")
         yield
-        # If uvicorn pings a worker that is just exiting, it waits out its health check.
-        timeout = HEALTH_CHECK_TIMEOUT + TIMEOUT
-        eventually(lambda: not (self.path / "slow-start").exists(), "a start", timeout=timeout)
+        eventually(
+            lambda: not (self.path / "slow-start").exists(), "a start", timeout=REPLACEMENT_TIMEOUT
+        )
         self.touch("go")
 
     @contextmanager
@@ -244,7 +247,11 @@ def test_a_site_recovers_from_disk_errors_and_from_the_end_of_its_node(
         site.visit()
         eventually(lambda: "node.failed" in site.log, "the crash is reported")
         # A WSGI worker doesn't respond while it is opening its node, so try the other one.
-        eventually(lambda: site.health("ready", timeout=2.0)[0] == 503, "the machine isn't ready")
+        eventually(
+            lambda: site.health("ready", timeout=2.0)[0] == 503,
+            "the machine isn't ready",
+            timeout=REPLACEMENT_TIMEOUT,
+        )
     site.wait_ready(2)
     assert eventually(site.visit, "the site works again") > 4
 
