@@ -234,8 +234,12 @@ class TrioScheduler:
 
         if self.nursery is None:  # The node isn't running, so the task will never start.
             end()
-        else:
+            return task
+        try:
             self.nursery.start_soon(run)
+        except RuntimeError:
+            # The node is stopping. Its nursery closes one checkpoint before `run` can forget it.
+            end()
         return task
 
     async def run_alongside(
