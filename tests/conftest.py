@@ -22,6 +22,7 @@ from hypothesis.internal.conjecture import providers
 from hypothesis.internal.constants_ast import Constants
 
 from microos import log
+from microos._base import app_name
 from microos._base.platform import raise_descriptor_limit
 from microos._kernel.execution.current_node import lazy_nodes, nodes
 from microos.log import _output as output
@@ -198,6 +199,12 @@ def forget_lazy_nodes() -> Iterator[None]:
     yield
     for node in set(lazy_nodes) - earlier:
         del lazy_nodes[node]
+
+
+@pytest.fixture(autouse=True)
+def forget_web_application() -> None:
+    """Keep a test's nodes from being named after the web application of an earlier test."""
+    app_name._declared_name = ""
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -8,6 +8,7 @@ from typing import Any
 
 from microos import blocking
 from microos._base import app_server
+from microos._base.app_name import declare_web_application
 from microos._base.exports import dir_of_exports
 from microos._base.extras import missing_extra
 from microos._kernel.execution.current_node import nodes, using_node
@@ -93,6 +94,7 @@ class Microos:
         if MicroosError not in app.error_handler_spec[None][None]:
             app.register_error_handler(MicroosError, _handle_error)
         app.extensions["microos"] = self
+        declare_web_application(app.name.partition(".")[0])
 
         self._task_context = TaskContext(self._services, app.app_context, origin_of_app(app))
         for service in self._services:

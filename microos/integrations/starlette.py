@@ -22,6 +22,7 @@ import trio
 
 from microos import aio
 from microos._base import app_server
+from microos._base.app_name import declare_web_application
 from microos._base.exports import dir_of_exports
 from microos._base.extras import missing_extra
 from microos._base.telemetry.span_recorder import internal_work
@@ -87,6 +88,7 @@ def install(app: Starlette, *services: Service, **options: Any) -> None:
     with suppress(SettingsError):  # The lifespan reports this, if the settings are still the same.
         # The application may connect to a database before its lifespan starts.
         instrument((options.get("settings") or Settings.load()).trace)
+    declare_web_application(getattr(app, "title", ""))  # Only FastAPI has a title.
     app.state.microos = None
     installation = _Installation(app, services, options)
     app.router.lifespan_context = installation.lifespan

@@ -77,9 +77,10 @@ class Settings(Section, frozen=True, kw_only=True):
 
     name: str = ""
     """The node's human-readable name, which must be unique among live members. Defaults to the
-    first service (or `node` or `client`), the host name and the start of the node ID, as in
-    `orders-web1-3f2a9c1e`. Clients and web workers append the last two parts to a configured
-    name, because all of an application's workers share the same settings.
+    first service, the host name and the start of the node ID, as in `orders-web1-3f2a9c1e`. Without
+    a service, a web application starts with the name of its module or directory, and any other
+    process with `node` or `client`. Clients and web workers append the last two parts to a
+    configured name, because all of an application's workers share the same settings.
     """
 
     bind: str = ":0"

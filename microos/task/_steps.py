@@ -27,6 +27,7 @@ from microos._base.arguments import require_str
 from microos._base.codec import encode, type_name
 from microos._base.exceptions import RESULT_MISMATCH, is_raised_as, origin_of
 from microos._base.signatures import signature_of
+from microos._base.telemetry.span_recorder import RecordedSpan, current_span
 from microos._base.values import Codec, InvalidValueError, hints_of, storage_codec_of
 from microos._base.values.secrets import add_marker, without_marker
 from microos._endpoints.remote import DECLARATION, contract_of, reject_coroutine
@@ -153,10 +154,11 @@ class AttemptSteps:
                 return _decode_stored(self._assignment.steps[name], codec, subject)
 
             try:
-                if name not in self._uncommitted:
-                    self._uncommitted[name] = await self._produce(name, call, codec, subject)
-                request, result = self._uncommitted[name]
-                await self._through_front_end(self._commit(request, subject))
+                with self._span(name):
+                    if name not in self._uncommitted:
+                        self._uncommitted[name] = await self._produce(name, call, codec, subject)
+                    request, result = self._uncommitted[name]
+                    await self._through_front_end(self._commit(request, subject))
             except BaseException:
                 self._step_names.remove(name)  # The task may try again, as in a loop.
                 raise
@@ -198,6 +200,16 @@ class AttemptSteps:
         finally:
             with self._mutex:
                 del self._running[name]
+
+    def _span(self, name: str) -> RecordedSpan:
+        """Start the span of a step, or of the registration of a compensation."""
+        recorder = self._store.kernel.telemetry.recorder
+        if current_span() is not None:
+            return recorder.span("step", name)
+        # A thread pool has dropped the task's span, so join the trace in the way that the task did.
+        span = recorder.handler(name, self._assignment.span, metadata={}, durations=None)
+        span.kind = "step"
+        return span
 
     @contextmanager
     def _inside(self, name: str) -> Iterator[None]:
@@ -267,7 +279,8 @@ class AttemptSteps:
             await self._commit(request, subject)
 
         try:
-            await self._through_front_end(commit())
+            with self._span(f"on_failure {name}"):
+                await self._through_front_end(commit())
         except BaseException:
             names.remove(name)
             raise

@@ -48,13 +48,19 @@ class _PendingRow(NamedTuple):
     is_superseded: bool = False
     """Whether a retry or a hedge has made the span's outcome irrelevant."""
 
+    @property
+    def time(self) -> float:
+        """When the span started, on the clock of the root span's node."""
+        return self.span.time - self.clock_offset
+
 
 def span_tree(spans: Sequence[Span]) -> list[SpanRow]:
     """Return the spans of a trace in depth-first order, each followed by its children.
 
-    Clock skew between nodes can make a span appear to start before its parent or end after it. In
-    that case, the span is centered within its parent, and the span's children are shifted by the
-    same amount.
+    No span starts before its parent, even if the nodes' clocks disagree. If a span doesn't fit
+    into a parent that has waited for it, it is centered there. A task or an event handler may run
+    long after it was published, so it is only moved if it seems to start too early. A span's
+    children move with it.
 
     Args:
         spans: The spans of one trace, in any order, such as `Trace.spans`.
@@ -68,7 +74,7 @@ def span_tree(spans: Sequence[Span]) -> list[SpanRow]:
     while stack:
         pending = stack.pop()
         span = pending.span
-        start = span.time - pending.clock_offset - trace_start
+        start = pending.time - trace_start
         rows.append(SpanRow(span, pending.depth, start, _status(span, pending.is_superseded)))
         # Removing the entry ensures that the loop ends even if span IDs are repeated.
         children = children_by_parent.pop(span.id, [])
@@ -91,20 +97,22 @@ def _group_by_parent(spans: Sequence[Span]) -> tuple[list[Span], dict[str, list[
 
 
 def _pending_children(parent: _PendingRow, newest_first: Sequence[Span]) -> list[_PendingRow]:
-    """Return a span's children, each with what it inherits."""
+    """Return a span's children, newest first, each with what it inherits."""
     retried_ids = _superseded(parent.span, newest_first)
     # All that a superseded span has caused is superseded too. Events are the exception, since they
     # are handled whatever becomes of the attempt that published them.
     supersedes_all = parent.is_superseded and parent.span.kind != "publish"
-    return [
+    first_starts = {child.node: child.time for child in newest_first}
+    children = [
         _PendingRow(
             span=child,
             depth=parent.depth + 1,
-            clock_offset=_clock_offset(child, parent.span, parent.clock_offset),
+            clock_offset=_clock_offset(child, parent, first_starts[child.node]),
             is_superseded=supersedes_all or child.id in retried_ids,
         )
         for child in newest_first
     ]
+    return sorted(children, key=lambda child: child.time, reverse=True)
 
 
 def _superseded(parent: Span, newest_first: Sequence[Span]) -> set[str]:
@@ -148,12 +156,27 @@ def find_cause(rows: Sequence[SpanRow]) -> Span | None:
     return cause.span
 
 
-def _clock_offset(span: Span, parent: Span, parent_offset: float) -> float:
-    """Estimate the clock offset of a span's node from the root span's node, in seconds."""
-    if span.node == parent.node:
-        return parent_offset
-    begin = parent.time - parent_offset
-    if begin <= span.time and span.time + span.duration <= begin + parent.duration:
+def _clock_offset(span: Span, parent: _PendingRow, first_start: float) -> float:
+    """Estimate the clock offset of a span's node from the root span's node, in seconds.
+
+    Args:
+        first_start: When the parent's first child on the span's node started, on that node's clock.
+    """
+    is_local = span.node == parent.span.node
+    if is_local or _may_outlive(span, parent.span):
+        offset = parent.clock_offset if is_local else 0.0
+        # All we know is that no child started before its parent. The children on one node move
+        # together, or a task's attempts would be drawn on top of each other.
+        return min(offset, first_start - parent.time)
+
+    slack = parent.span.duration - span.duration
+    if parent.time <= span.time <= parent.time + slack:
         return 0.0  # The span fits into its parent, so there is no sign of skew.
     # Center the span within its parent.
-    return span.time - begin - (parent.duration - span.duration) / 2
+    return span.time - parent.time - slack / 2
+
+
+def _may_outlive(span: Span, parent: Span) -> bool:
+    """Return whether the parent doesn't wait for a span, or has given up on it."""
+    is_delivery = span.is_event_handler or parent.kind in ("publish", "producer")
+    return is_delivery or span.duration > parent.duration

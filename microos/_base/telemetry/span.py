@@ -61,8 +61,8 @@ class Span(msgspec.Struct, frozen=True, omit_defaults=True):
     """The span kind.
 
     This is one of `call`, `attempt`, `handler`, `publish`, `store`, `config`, `lock`, `commit`,
-    `span` and `server` (an HTTP request). Spans created by OpenTelemetry instrumentation use the
-    lowercase name of their `SpanKind`.
+    `step` (of a saga), `span` and `server` (an HTTP request). Spans created by OpenTelemetry
+    instrumentation use the lowercase name of their `SpanKind`.
     """
     name: str
     """The name of the operation. For a call, this is `service.function`."""

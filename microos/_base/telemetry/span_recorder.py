@@ -90,8 +90,8 @@ FAMILIAR_FOR = 60.0
 BUFFERED_HEADERS_MAX = 600
 """Longer propagated headers are released when a request ends, to bound the buffer's memory."""
 
-WITHOUT_TRACEBACK = {"call", "publish", "store", "config", "lock", *NON_REQUEST_KINDS}
-"""Span kinds that end before their exception reaches application code."""
+WITHOUT_TRACEBACK = {"call", "publish", "store", "config", "lock", "step", *NON_REQUEST_KINDS}
+"""Span kinds that end before their exception reaches the code that started the operation."""
 
 BLOCK_SIZE = 50
 """Spans are buffered and evicted in blocks of this size, each indexed by trace ID."""

@@ -30,6 +30,7 @@ from typing import Any, cast
 
 import trio
 
+from microos._base.app_name import web_application_name
 from microos._base.app_server import AppServer, current_server
 from microos._base.telemetry import sentry
 from microos._kernel.execution.portal.front_ends import (
@@ -162,6 +163,7 @@ def opener(
         observe=make_observer(observe),
         services=services,
         middleware=middleware,
+        role="" if services or is_daemon else web_application_name(),
         is_stray=destination.is_stray,
         wants_runner=is_disposable and has_process_tasks(services, chosen.task),
         join_timeout=CONNECT_TIMEOUT,

@@ -80,7 +80,7 @@ async def enter_shared_directory(
     if disk is not None:
         return replace(plan, registry=registry, disk=disk)
 
-    role = plan.services[0].name if plan.services else ""
+    role = plan.services[0].name if plan.services else plan.role
     agent = agent_of(registry, settings, role, None if server is None else server.pid)
     member = await _wait_for_member(registry, agent)
     if member is not None:

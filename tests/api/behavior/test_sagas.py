@@ -63,6 +63,41 @@ async def test_later_attempts_get_the_stored_results_in_any_order(app: App) -> N
     assert len({*charges, *keys}) == 4
 
 
+async def test_a_trace_shows_what_each_step_did_under_its_name(app: App) -> None:
+    orders = Service("orders")
+
+    @orders.rpc
+    def charge() -> None: ...
+
+    @orders.task(executor="thread")
+    def refund() -> None: ...
+
+    @orders.task(executor="thread")
+    def place() -> None:
+        task = microos.blocking.current_task()
+        task.on_failure("refund", refund)
+        task.step("pay", charge)
+        without_context = threading.Thread(target=task.step, args=("ticket", uuid.uuid4))
+        without_context.start()
+        without_context.join()
+
+    node = await app.open(orders)
+    handle = await node.tasks.enqueue(place)
+    await handle.result(timeout=PATIENCE)
+    spans = (await node.traces.read((await handle.details()).trace)).spans
+
+    children_by_step = {
+        step.name: {child.name for child in spans if child.parent == step.id}
+        for step in spans
+        if step.kind == "step"
+    }
+    assert children_by_step == {
+        "on_failure refund": {"commit"},
+        "pay": {"orders.charge", "commit"},
+        "ticket": {"commit"},
+    }
+
+
 @pytest.mark.guarantee("background-tasks", "Compensations")
 async def test_compensations_run_in_reverse_and_a_failed_one_can_be_retried(app: App) -> None:
     orders = Service("orders")

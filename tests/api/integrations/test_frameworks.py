@@ -353,3 +353,33 @@ def test_requests_that_wait_for_a_lock_leave_threads_for_its_owner(
 
         assert {job.result().status_code for job in jobs} == statuses
         assert limiter.total_tokens == 2
+
+
+@pytest.mark.parametrize(
+    ("file", "module", "title", "expected"),
+    [
+        ("/srv/releases/7/shop.py", "shop", "A Title", "shop"),
+        ("/app/shop/main.py", "shop.main", "FastAPI", "shop"),
+        ("/app/shop.py", "__main__", "FastAPI", "shop"),
+        ("/app/main.py", "main", "Gift Shop", "gift-shop"),
+        ("/srv/shop/app/main.py", "app.main", "FastAPI", "shop"),
+        ("/srv/releases/a7f3/main.py", "main", "FastAPI", "web"),
+    ],
+)
+def test_an_application_without_services_gives_its_node_a_name(
+    file: str, module: str, title: str, expected: str
+) -> None:
+    app = FastAPI(title=title)
+    names = {"__name__": module, "install": install, "app": app, "settings": SETTINGS}
+    exec(compile("install(app, settings=settings)", file, "exec"), names)
+
+    with TestClient(app):
+        assert app.state.microos.name.startswith(f"{expected}-")
+
+
+def test_a_flask_application_without_services_gives_its_node_a_name() -> None:
+    node = Microos(Flask(__name__), settings=SETTINGS).node
+    try:
+        assert node.name.startswith("tests-")
+    finally:
+        node.close()

@@ -1,4 +1,4 @@
-// Returns the page's layout defects: overlapping text, and content that is wider than the window.
+// Returns the page's layout defects: overlapping or covered text, and content wider than the window.
 async () => {
   // After a resize, charts are redrawn in the next frame.
   for (let i = 0; i < 2; i++) await new Promise(requestAnimationFrame);
@@ -36,5 +36,9 @@ async () => {
       if (a.node !== b.node && overlap(a, b) > 4) faults.push(`${a.node.data} | ${b.node.data}`);
     }),
   );
+  for (const bar of document.querySelectorAll(".waterfall .ba")) {
+    const covered = texts.filter((text) => overlap(text, bar.getBoundingClientRect()) > 1);
+    faults.push(...covered.map(({ node }) => `a bar covers ${node.data}`));
+  }
   return faults.slice(0, 5);
 };

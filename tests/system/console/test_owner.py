@@ -14,7 +14,7 @@ import microos
 from microos import blocking
 from tests.support.processes import TIMEOUT, eventually
 from tests.support.servers.browser import running_browser
-from tests.system.console.pages import opened
+from tests.system.console.pages import LAYOUT_PROBLEMS, opened
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.browser]
 
@@ -90,7 +90,13 @@ def test_an_operator_follows_a_saga_and_deals_with_its_compensations(tmp_path: P
 
         with opened(browser, run("console")) as page:
             expect(page.get_by_text("(owner) · microos")).to_be_visible()
-            page.goto(f"{page.url}#/tasks?id=o-1")
+            console_url = page.url
+            page.goto(f"{console_url}#/traces/{order.details().trace}")
+            expect(page.locator(".waterfall")).to_contain_text("shop charge step")
+            expect(page.locator(".waterfall")).not_to_contain_text("commit commit")
+            assert page.evaluate(LAYOUT_PROBLEMS) == []
+
+            page.goto(f"{console_url}#/tasks?id=o-1")
             dialog = page.get_by_role("dialog")
             expect(dialog.get_by_role("row", name="charge")).to_contain_text("<b>r-1</b>")
             expect(dialog.get_by_role("row", name="recall")).to_contain_text("forgotten")

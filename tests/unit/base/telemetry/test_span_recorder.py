@@ -237,6 +237,32 @@ def test_spans_are_shown_within_their_callers(ahead: float, begin: float, durati
     assert step.start - handler.start == pytest.approx(duration / 4, abs=1e-6)
 
 
+@given(
+    ahead=st.just(0.0) | st.floats(-60.0, 60.0),
+    delay=st.floats(0.0, 30.0),
+    duration=st.floats(0.0, 2.0),
+)
+def test_a_task_is_shown_when_it_ran_and_never_before_it_was_enqueued(
+    ahead: float, delay: float, duration: float
+) -> None:
+    spans = [
+        msgspec.structs.replace(made("enqueue", "", "a", 100.0, 0.1), kind="publish"),
+        made("first", "enqueue", "b", 100.0 + ahead + delay, duration),
+        made("retry", "enqueue", "b", 105.0 + ahead + delay, duration),
+    ]
+
+    _, first, retry = span_tree(spans)
+
+    assert first.start == pytest.approx(max(0.0, delay + ahead), abs=1e-6)
+    assert retry.start - first.start == pytest.approx(5.0)
+
+
+def test_a_handler_that_outlasts_its_call_starts_within_it() -> None:
+    spans = [made("call", "", "a", 100.0, 1.0), made("handler", "call", "b", 100.5, 9.0)]
+
+    assert [row.start for row in span_tree(spans)] == [0.0, 0.5]
+
+
 def test_deep_and_impossible_trees_are_shown() -> None:
     deep = [made(str(n), str(n - 1), "a", float(n), 1.0) for n in range(1, 5000)]
     cycle = [made("x", "y", "a", 1.0, 1.0), made("y", "x", "a", 1.0, 1.0)]

@@ -39,8 +39,8 @@ const STATUS_NOTES = {
 
 // Adds the fields that the page shows to a span, or to the summary of a trace.
 function withDisplayFields(span) {
-  // A name with a space, such as "GET /logo.png", isn't an endpoint.
-  const dot = span.name.includes(" ") ? -1 : span.name.lastIndexOf(".");
+  // A name with a space, such as "GET /logo.png", isn't an endpoint, and neither is a step's name.
+  const dot = span.name.includes(" ") || span.kind === "step" ? -1 : span.name.lastIndexOf(".");
   const service = span.name.slice(0, Math.max(0, dot)) || span.service || span.node;
   const { method, path } = (span.kind === "call" && span.fields) || {};
   return {
@@ -62,6 +62,10 @@ function traceOf({ data: { id, spans: rows, cause } }) {
     status,
     start_ms: 1000 * start,
   }));
+  // A process records these under its first service, which needn't be the one that they are for.
+  for (const span of spans.filter(({ kind }) => ["step", "commit"].includes(kind))) {
+    span.service = spans.find((each) => each.id === span.parent)?.service ?? span.service;
+  }
   return { ...spans[0], id, spans, cause: spans.find((span) => span.id === cause) };
 }
 
@@ -293,12 +297,11 @@ function criticalPath(spans) {
   return path;
 }
 
-// A duration label goes to the right of its bar if there is room, or else to the left or inside.
-function labelStyle(left, width, isColored) {
-  if (left + width <= 76) return { left: `${left + width}%` };
-  if (left > 14) return { right: `${100 - left}%` };
-  const color = isColored ? "var(--bg)" : "var(--ink)";
-  return { right: `${100 - left - width}%`, fontWeight: 600, color };
+// Returns a span's kind and status, leaving out what its name or its icon already says.
+function notesOf({ kind, name, status }) {
+  const notes = kind === name ? [] : [kind];
+  if (!["ok", "failed"].includes(status)) notes.push(status);
+  return notes.join(", ");
 }
 
 // `hidden` lists the span's descendants if it is collapsed. `onToggle` is absent for a leaf.
@@ -341,9 +344,7 @@ function SpanRow({ span, total, isCritical, isSelected, hidden, onSelect, onTogg
             ${" "}
             <span class="soft">${span.endpoint}</span>
             ${" "}
-            <span class="dim">
-              ${span.kind}${!["ok", "failed"].includes(span.status) && `, ${span.status}`}
-            </span>
+            <span class="dim">${notesOf(span)}</span>
           </span>
           ${
             hidden &&
@@ -360,7 +361,7 @@ function SpanRow({ span, total, isCritical, isSelected, hidden, onSelect, onTogg
         </span>
         <span class="tr">
           <span class="ba ${emphasis}" style=${{ left: `${left}%`, width: `${width}%` }} />
-          <span class="du" style=${labelStyle(left, width, emphasis)}>
+          <span class="du" style=${{ left: `${left + width}%` }}>
             ${formatMs(span.duration_ms)}
           </span>
         </span>
