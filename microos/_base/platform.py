@@ -10,6 +10,7 @@
     user of a Unix socket       SO_PEERCRED                  none; file permissions apply
     private keys for OpenSSL    memfd_create                 a temporary file
     usable CPUs                 affinity, cgroup quota       all of them
+    memory limit, tmpfs         cgroup v2, mountinfo         assumed to be absent
     dying with the parent       a signal from the kernel     a thread, which needs the GIL
     adopting orphans            PR_SET_CHILD_SUBREAPER       none; a daemon escapes
     forking an application      if it has no threads         never
@@ -669,6 +670,28 @@ def _parse_start_time(year: str, month: str, day: str, clock: str) -> float:
     month_number = "JanFebMarAprMayJunJulAugSepOctNovDec".index(month) // 3 + 1
     hour, minute, second = map(int, clock.split(":"))
     return timegm((int(year), month_number, int(day), hour, minute, second))
+
+
+def is_in_memory(path: Path) -> bool:
+    """Return whether a path is known to be on a file system that has no disk."""
+    with suppress(OSError):
+        device = path.stat().st_dev
+        number = b"%d:%d" % (os.major(device), os.minor(device))
+        for mount in Path("/proc/self/mountinfo").read_bytes().splitlines():
+            if mount.split()[2] == number:
+                return b" - tmpfs " in mount or b" - ramfs " in mount
+    return False
+
+
+def spare_memory() -> float:
+    """Return the bytes that are left under the container's memory limit, or `inf` if unknown."""
+    try:
+        limit = int(Path("/sys/fs/cgroup/memory.max").read_bytes())
+        lines = Path("/sys/fs/cgroup/memory.stat").read_bytes().splitlines()
+        usage = {name: int(size) for name, size in map(bytes.split, lines)}
+        return limit - usage[b"anon"] - usage[b"shmem"]  # The page cache would give way.
+    except (OSError, ValueError, KeyError):  # Without a limit, the file says "max".
+        return float("inf")
 
 
 def release_free_memory() -> None:

@@ -367,7 +367,7 @@ class CompositeStateMachine:
         system = _decode_system(joined.get(SYSTEM, b""))
         self._sessions.restore(system.sessions)
         for number, state_machine in self._state_machines.items():
-            state_machine.restore(joined.get(number, b""))
+            state_machine.restore(joined.pop(number, b""))
         self.applied = system.index
         self.time = system.time
         self.configuration = system.configuration

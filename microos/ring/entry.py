@@ -224,15 +224,15 @@ def from_wire(entry: bytes, now: int) -> bytes:
     return entry[:16] + expiry.to_bytes(6, "big") + entry[22:]
 
 
-def shift_expiries(entries: dict[bytes, bytes], shift: int, now: int) -> None:
-    """Move each expiry by `shift` ms, and replace the entries that end by `now` with tombstones."""
-    for name, entry in entries.items():
-        if expiry := int.from_bytes(entry[16:22], "big"):
-            expiry = min(expiry + shift, EXPIRY_MAX)
-            if expiry <= max(now, 0):
-                entries[name] = to_tombstone(entry)
-            else:
-                entries[name] = entry[:16] + expiry.to_bytes(6, "big") + entry[22:]
+def shift_expiry(entry: bytes, shift: int, now: int) -> bytes:
+    """Return the entry with its expiry moved by `shift` ms, or its tombstone if that is past."""
+    expiry = expiry_of(entry)
+    if not expiry:
+        return entry
+    expiry = min(expiry + shift, EXPIRY_MAX)
+    if expiry <= max(now, 0):
+        return to_tombstone(entry)
+    return entry[:16] + expiry.to_bytes(6, "big") + entry[22:]
 
 
 def ttl_to_ms(ttl: float | None) -> int:

@@ -7,7 +7,7 @@
 `kv/_memory/mirror.py` keeps it up to date.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 import msgspec
 
@@ -18,7 +18,7 @@ from microos.ring.entry import (
     NO_VERSION,
     SEPARATOR,
     is_tombstone,
-    shift_expiries,
+    shift_expiry,
     slot_of_name,
     stamp_of,
 )
@@ -90,32 +90,36 @@ def contents_of(store: EntryStore) -> Iterator[dict[bytes, bytes]]:
     yield {watermark_name(slot): store.gc_watermark(slot) for slot in slots}
 
 
-def newest_stamp(contents: dict[bytes, bytes]) -> int:
-    """Return the highest timestamp among a mirror's entries and watermarks."""
-    return stamp_of(max(contents.values(), default=NO_VERSION))
+def newest_stamp(store: EntryStore) -> int:
+    """Return the highest timestamp among a store's entries and watermarks."""
+    watermarks = [store.gc_watermark(slot) for slot in range(SLOTS)]
+    entries = [max(store.entries_by_name(slot).values()) for slot in store.slots()]
+    return stamp_of(max(watermarks + entries))
 
 
 def fill(
-    store: EntryStore, contents: dict[bytes, bytes], *, owner_now: float | None, now: float
+    store: EntryStore, contents: Mapping[bytes, bytes], *, owner_now: float | None, now: float
 ) -> Iterator[None]:
-    """Move a mirror's entries and watermarks to an empty store, yielding now and then.
+    """Copy a mirror's entries and watermarks to an empty store, yielding after each.
+
+    Each entry gets its final form before the next one is read. Reading them all first would take
+    twice the memory, and the former owner may have had none to spare.
 
     Args:
         owner_now: What the former owner's clock would read at `now`. If that is unknown,
             everything with a TTL expires.
     """
-    for slot in range(SLOTS):
-        store.raise_gc_watermark(slot, contents.pop(watermark_name(slot), NO_VERSION))
-
-    slots: dict[int, dict[bytes, bytes]] = {}
-    while contents:
-        name, entry = contents.popitem()
-        slots.setdefault(slot_of_name(name), {})[name] = entry
-        if len(contents) % BATCH_NAMES == 0:
-            yield
-
     shift_ms = -EXPIRY_MAX if owner_now is None else int((now - owner_now) * 1000.0)
-    for entries in slots.values():
-        shift_expiries(entries, shift_ms, int(now * 1000.0))
+    now_ms = int(now * 1000.0)
+    watermark_slots = {watermark_name(slot): slot for slot in range(SLOTS)}
+    for name, saved in contents.items():
+        if name in watermark_slots:
+            store.raise_gc_watermark(watermark_slots[name], saved)
+        elif name != HEADER:
+            slot = slot_of_name(name)
+            entry = shift_expiry(saved, shift_ms, now_ms)
+            # If the limit has been lowered, cached values give way. All others are kept regardless.
+            if not store.has_room(slot, name, entry):
+                store.make_room(slot, name, entry)
+            store.apply(slot, name, entry)
         yield
-    yield from store.load(slots)

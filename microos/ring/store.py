@@ -297,39 +297,6 @@ class EntryStore:
             self._names.remove(name)
         return True
 
-    def load(self, slots: Mapping[int, dict[bytes, bytes]]) -> Iterator[None]:
-        """Fill an empty store, which takes over the dictionaries, yielding after each slot.
-
-        This is several times faster than `apply`, mostly because the names are sorted only once.
-        """
-        assert not self._slots
-        names: list[bytes] = []
-        for slot, entries in slots.items():
-            digest = self.digest(slot)  # It may already include a GC watermark.
-            for name, entry in entries.items():
-                digest ^= _entry_hash(name, entry)
-                cost = cost_of(name, entry)
-                self.size += cost
-
-                # A tombstone is only counted, whereas a value also goes into the indexes.
-                flags = entry[FLAGS_OFFSET]
-                if flags & TOMBSTONE:
-                    self.tombstone_size += cost
-                    self.tombstones[slot] = self.tombstones.get(slot, 0) + 1
-                    continue
-                names.append(name)
-                if flags & EVICTABLE:
-                    self._evictable[name] = slot
-                expiry_ms = expiry_of(entry)
-                if expiry_ms != 0:  # An entry without a TTL needs no timer.
-                    self._expiries.add((slot, name), expiry_ms / 1000.0)
-
-            self._digests[slot] = digest
-            if entries:
-                self._slots[slot] = entries
-            yield
-        self._names.update(names)
-
     def expire(self, now: float) -> int:
         """Replace the entries that have expired by `now` with tombstones, and return the count."""
         count = 0

@@ -3,6 +3,7 @@
     NAME          the B-tree, in which each value has a checksum
     NAME-lock     LMDB's list of readers
     NAME-state    digests of the contents, the identity of the files, and the readers' marks
+    restoring-N   one for each attempt to restore; empty, so that it fits on a full disk
 
 | Hazard | Remedy |
 |---|---|
@@ -26,6 +27,7 @@ import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from hashlib import sha256
+from itertools import starmap
 from pathlib import Path
 from struct import Struct
 from weakref import ref
@@ -40,6 +42,10 @@ from microos._kernel.storage.tables import TABLE_PREFIX, LoadedTable
 
 LOCK_SUFFIX = "-lock"
 STATE_SUFFIX = "-state"
+ATTEMPT_PREFIX = "restoring-"
+
+READ_BYTES = 256 * limits.KIB
+"""How much of a saved table is read at a time."""
 
 LOCK_SIZE = 128 * limits.KIB
 """This has room for about 2,000 concurrent readers."""
@@ -84,6 +90,25 @@ class LmdbTables:
         usage = os.statvfs(self._directory)
         return usage.f_bavail * usage.f_frsize
 
+    def is_in_memory(self) -> bool:
+        return platform.is_in_memory(self._directory)
+
+    def restore_attempts(self) -> int:
+        count = 0
+        while os.path.lexists(self._attempt_file(count)):
+            count += 1
+        return count
+
+    def set_restore_attempts(self, count: int) -> None:
+        recorded = self.restore_attempts()
+        for number in range(recorded, count):
+            _create_zeros(self._attempt_file(number), 0)
+        for number in reversed(range(count, recorded)):
+            os.unlink(self._attempt_file(number))
+
+    def _attempt_file(self, number: int) -> str:
+        return str(self._directory / f"{ATTEMPT_PREFIX}{number}")
+
     def create(self, name: str, size: int) -> LmdbWriter:
         with _as_os_errors():
             return LmdbWriter(self._directory / name, size)
@@ -96,8 +121,7 @@ class LmdbTables:
         path = str(self._directory / name)
         _require_sound_structure(path)
         _, state = _map_state(path)
-        with _as_os_errors():
-            values = _read_everything(path)
+        values = _SavedValues(path)
         if _digest_of(values.items()) not in (state[DIGEST], state[NEXT_DIGEST]):
             raise OSError("it is damaged, or has missed a write")
         is_same_file = bool(platform.boot_id()) and state[FILE_IDENTITY] == _identity_of(path)
@@ -112,6 +136,62 @@ class LmdbTables:
                 table = each.removesuffix(LOCK_SUFFIX).removesuffix(STATE_SUFFIX)
                 if is_numbered(table, TABLE_PREFIX) and table not in names:
                     (self._directory / each).unlink()
+
+
+class _SavedValues(Mapping[bytes, bytes]):
+    """The contents of a table whose writer has exited, read from the file on demand."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        # `verify` overlooks a large value that is cut short, and reading past the end is fatal.
+        # Being short is no proof of damage, because LMDB doesn't write pages that it has freed.
+        with self._open() as environment:
+            size = (environment.info()["last_pgno"] + 1) * environment.stat()["psize"]
+        if os.stat(path).st_size < size:
+            os.truncate(path, size)
+
+    @contextmanager
+    def _open(self) -> Iterator[lmdb.Environment]:
+        # Nobody writes to it any longer, so its lock file doesn't matter.
+        with (
+            _as_os_errors(),
+            lmdb.open(self._path, subdir=False, readonly=True, lock=False) as environment,
+        ):
+            yield environment
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return (key for key, _ in self.items())
+
+    def __getitem__(self, key: bytes) -> bytes:
+        stored_key, _ = _split(key)
+        batch, _ = self._read_from(stored_key)
+        return batch[key]
+
+    def items(self) -> Iterator[tuple[bytes, bytes]]:  # type: ignore[override]
+        start: bytes | None = b""
+        while start is not None:
+            batch, start = self._read_from(start)
+            yield from batch.items()
+
+    def _read_from(self, start: bytes) -> tuple[dict[bytes, bytes], bytes | None]:
+        """Return a batch of items, and the stored key at which the next one starts, if any."""
+        batch: dict[bytes, bytes] = {}
+        size = 0
+        # Map the file anew each time, or all of it would end up in this process's resident set.
+        with self._open() as environment, environment.begin() as transaction:
+            cursor = transaction.cursor()
+            if not cursor.set_range(start):
+                return batch, None
+            for stored_key, record in cursor:
+                if size >= READ_BYTES:
+                    return batch, bytes(stored_key)
+                key, value = _item_of(stored_key, record)
+                batch[key] = value
+                size += len(stored_key) + len(record)
+        return batch, None
 
 
 class LmdbWriter:
@@ -190,7 +270,8 @@ class LmdbWriter:
 
     def is_intact(self) -> bool:
         try:
-            return _digest_of(_items_in(self._environment)) == self._state[DIGEST]
+            records = self._environment.begin().cursor()
+            return _digest_of(starmap(_item_of, records)) == self._state[DIGEST]
         except lmdb.Error:
             return False
 
@@ -286,24 +367,12 @@ def _split(key: bytes) -> tuple[bytes, bytes]:
     return key[:KEY_START] + sha256(key).digest(), key[KEY_START:]
 
 
-def _read_everything(path: str) -> dict[bytes, bytes]:
-    # Nobody writes to it any longer, so its lock file doesn't matter.
-    with lmdb.open(path, subdir=False, readonly=True, lock=False) as environment:
-        # `verify` overlooks a large value that is cut short, and reading past the end is fatal.
-        # Being short is no proof of damage, because LMDB doesn't write pages that it has freed.
-        size = (environment.info()["last_pgno"] + 1) * environment.stat()["psize"]
-        if os.stat(path).st_size < size:
-            os.truncate(path, size)
-        return dict(_items_in(environment))
-
-
-def _items_in(environment: lmdb.Environment) -> Iterator[tuple[bytes, bytes]]:
-    for stored_key, record in environment.begin().cursor():
-        key = bytes(stored_key)
-        value_start = _RECORD_HEAD.size + int.from_bytes(record[8:10], "little")
-        if len(key) == KEY_MAX:
-            key = key[:KEY_START] + record[_RECORD_HEAD.size : value_start]
-        yield key, bytes(record[value_start:])
+def _item_of(stored_key: bytes | memoryview, record: bytes | memoryview) -> tuple[bytes, bytes]:
+    key = bytes(stored_key)
+    value_start = _RECORD_HEAD.size + int.from_bytes(record[8:10], "little")
+    if len(key) == KEY_MAX:
+        key = key[:KEY_START] + record[_RECORD_HEAD.size : value_start]
+    return key, bytes(record[value_start:])
 
 
 def _digest_of(items: Iterable[tuple[bytes, bytes]]) -> int:

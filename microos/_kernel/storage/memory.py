@@ -85,6 +85,7 @@ class MemoryDisk:
         """If true, every operation that needs more space fails with ENOSPC."""
         self.capacity = inf
         """Limit on the total size of all files, in bytes."""
+        self.restore_attempts = 0
         self.tables: dict[str, object] = {}
         """The simulator's tables (`testing/_sim/tables.py`), which aren't made of bytes."""
         self.power_cuts = 0

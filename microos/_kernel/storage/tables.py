@@ -59,7 +59,8 @@ class TableReader(Protocol):
 class LoadedTable(NamedTuple):
     """The contents of a table as they were after one of its writes."""
 
-    values: dict[bytes, bytes]
+    values: Mapping[bytes, bytes]
+    """A view of the file, which keeps nothing in memory. Use `items` to read all of it."""
     is_latest: bool
     """Whether that was certainly the last write, and `Clock.timer` has kept running since."""
 
@@ -73,6 +74,15 @@ class TableDirectory(Protocol):
     def free_space(self) -> float:
         """Return the bytes that are available on the disk."""
 
+    def is_in_memory(self) -> bool:
+        """Return whether the files take up memory that the system can't reclaim, as on a tmpfs."""
+
+    def restore_attempts(self) -> int:
+        """Return the number that any process has last given to `set_restore_attempts`, or 0."""
+
+    def set_restore_attempts(self, count: int) -> None:
+        """Record a small number that outlives this process. This needs no space on the disk."""
+
     def create(self, name: str, size: int) -> TableWriter:
         """Create an empty table for up to `size` bytes of keys and values."""
 
@@ -80,7 +90,7 @@ class TableDirectory(Protocol):
         """Open a table whose writer is running, and has the same `Clock.timer` as this process."""
 
     def load(self, name: str) -> LoadedTable:
-        """Read a table that may be damaged. This blocks, so call it through `Runtime.work`."""
+        """Check a table that may be damaged. This blocks, so call it through `Runtime.work`."""
 
     def remove(self, name: str) -> None:
         """Remove a table if it exists. This works on a full disk."""

@@ -90,6 +90,8 @@ class KeyMirror:
         self._report_at = -inf
         self._retry_at = inf
         self._retries = 0
+        self.has_room_for_two_tables = True
+        """If false, restored keys are only mirrored once the predecessor's table is gone."""
         self._has_removed_predecessors = False
         self._is_closed = False
         self._has_work = trio.Event()
@@ -122,7 +124,9 @@ class KeyMirror:
         if not self._kernel.settings.kv.mirror:
             return None
         if replica.restored is not None and replica.me not in replica.ring.holdings:
-            return replica.restored  # Its table must exist by the time that the ring names us.
+            # Copy the restored keys to our own file before this node appears in the ring. The
+            # predecessor's file is removed at that point, so a crash would otherwise lose them all.
+            return replica.restored if self.has_room_for_two_tables else None
         if replica.is_frozen:
             # The other members, if there are any, are stopping too or own no keys.
             return replica.store if only_current_owner(replica.ring) == replica.me else None

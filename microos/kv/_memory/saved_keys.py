@@ -10,23 +10,28 @@ never used, and whenever a process is killed, the mirror that the ring names is 
 While the member is loading, it announces that, so that the leader doesn't give the slots up and
 operations wait instead of failing. If anything is missing or damaged, it withdraws the
 announcement, and the ring starts empty and reports the loss as it does after any crash.
+
+Keys that no longer fit into memory would kill one process after another, and a process that is
+killed can't say why. So each one records its attempt before it loads anything, and clears the
+record once it has survived. After `ATTEMPTS_MAX` deaths in a row, the keys are given up.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 
 import trio
 
+from microos._base import platform
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.ring_ownership import OwnershipStateMachine
 from microos.errors import MicroosError, RemoteProtocolError
 from microos.kv._memory.driver import StoreDriver
 from microos.kv._memory.handover import count_application_keys, recipients_of
-from microos.kv._memory.mirror import tables_of
+from microos.kv._memory.mirror import LARGE_STORE, tables_of
 from microos.ring.epochs import RestoreRing
 from microos.ring.mirror import (
     HEADER,
@@ -50,9 +55,25 @@ COMMIT_TIMEOUT = 5.0
 RETRY_DELAY = 0.2
 """Seconds before `RestoreRing` is submitted again."""
 
+ATTEMPTS_MAX = 4
+"""How many processes in a row may die with the saved keys before the next starts without them."""
+
+SURVIVAL_TIME = 30.0
+"""Seconds after restoring a large store during which a death counts as a failed attempt."""
+
+STOP_ADVICE = (
+    "stop the server with SIGTERM before you reboot or move its directory, and use durable "
+    "buckets for what must survive a power cut"
+)
+MEMORY_ADVICE = "if memory has run out, raise the process's memory limit or lower kv.memory"
+
 
 class UnusableMirrorError(Exception):
-    """The previous run's mirror may lack a write or a delete. The message says why."""
+    """The previous run's mirror can't be loaded, or may lack a write. The message says why."""
+
+    def __init__(self, reason: str, advice: str = STOP_ADVICE) -> None:
+        super().__init__(reason)
+        self.advice = advice
 
 
 class SavedKeys:
@@ -68,6 +89,8 @@ class SavedKeys:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         assert driver.mirror is not None
+        assert kernel.runtime.tables is not None
+        self._tables = kernel.runtime.tables
         self._driver = driver
         self._mirror = driver.mirror
         self._on_restored = on_restored
@@ -76,6 +99,8 @@ class SavedKeys:
         if kernel.local.has_saved_keys:
             kernel.tasks.on_start(self._restore)
             kernel.shutdown.on_stop(self._finish_restore)
+        else:
+            self._record_attempts(0)  # They were about keys that are gone.
 
     # Stopping.
 
@@ -110,6 +135,7 @@ class SavedKeys:
         if self._kernel.readiness.is_ready:
             with self._clock.timeout_at(deadline):
                 await self._restore_ended.wait()
+        self._record_attempts(0)  # A graceful stop is no death, however early it comes.
 
     async def _restore(self) -> None:
         """Load the previous run's keys and take over the ring, or let the ring start empty."""
@@ -119,14 +145,25 @@ class SavedKeys:
             await self._load(owner)
             await self._take_over_ring(owner)
         except UnusableMirrorError as error:
-            self._let_ring_start_empty(reason=str(error))
+            self._let_ring_start_empty(error)
         else:
             keys = count_application_keys(self._driver.core.replica.store)
             log_event(self._kernel.telemetry.emit, "info", "kv.keys_restored", keys=keys)
             await self._on_restored()
         self._restore_ended.set()
 
-    def _let_ring_start_empty(self, reason: str) -> None:
+        # Keys that barely fit only become fatal once the application is at work. A few small ones
+        # can't be the cause of that, so they outlast any number of crashes.
+        if self._driver.core.replica.store.size > LARGE_STORE:
+            await self._clock.sleep_until(self._clock.now() + SURVIVAL_TIME)
+        self._record_attempts(0)
+
+    def _record_attempts(self, count: int) -> None:
+        # The keys are worth trying anyway, and the mirror reports a directory that it can't write.
+        with suppress(OSError):
+            self._tables.set_restore_attempts(count)
+
+    def _let_ring_start_empty(self, error: UnusableMirrorError) -> None:
         replica = self._driver.core.replica
         replica.restored = None
         self._mirror.follow(replica)
@@ -137,11 +174,8 @@ class SavedKeys:
             self._kernel.telemetry.emit,
             "warning",
             "kv.saved_keys_discarded",
-            reason=reason,
-            advice=(
-                "in-memory buckets start empty; stop the server with SIGTERM before you reboot or "
-                "move its directory, and use durable buckets for what must survive a power cut"
-            ),
+            reason=str(error),
+            advice=f"in-memory buckets start empty; {error.advice}",
         )
 
     def _former_owner(self) -> ReplicaOwner:
@@ -155,37 +189,60 @@ class SavedKeys:
     async def _load(self, owner: ReplicaOwner) -> None:
         """Load the former owner's mirror into `Replica.restored`, and mirror that in turn."""
         self._mirror.remove_tables_except(owner)  # Each crash during a restore leaves a copy.
-        header, contents = await self._read_mirror(owner)
+        deaths = self._tables.restore_attempts()
+        if deaths >= ATTEMPTS_MAX:
+            raise UnusableMirrorError(
+                f"{deaths} processes in a row have died while restoring the keys, or soon after",
+                MEMORY_ADVICE,
+            )
+        self._record_attempts(deaths + 1)
+        store = await self._read_store(owner)
+
         replica = self._driver.core.replica
         # New writes must get later timestamps than the restored ones.
         try:
-            replica.stamps.observe(newest_stamp(contents), self._clock.now())
+            replica.stamps.observe(newest_stamp(store), self._clock.now())
         except RemoteProtocolError as error:  # A faulty peer has pushed them up to the limit.
             raise UnusableMirrorError(f"the keys' versions are too far ahead: {error}") from error
 
-        store = EntryStore(self._kernel.settings.kv.memory)
-        now = self._clock.now()
-        await self._run_steps(fill(store, contents, owner_now=self._time_on(header), now=now))
+        # On a tmpfs, a second file counts against the memory limit. Being without a file for a
+        # moment is a smaller risk than that. Not every limit is visible, so a death is a hint too.
+        if self._tables.is_in_memory():
+            file_size = 2 * store.size  # Half-empty pages can double the size.
+            is_suspect = deaths > 0 and store.size > LARGE_STORE
+            if is_suspect or platform.spare_memory() < file_size:
+                self._mirror.has_room_for_two_tables = False
 
         # The replica switches to this store once the ring names this process as its restorer.
         replica.restored = store
         self._mirror.follow(replica)
         await self._mirror.finish_draft()
 
-    async def _read_mirror(self, owner: ReplicaOwner) -> tuple[MirrorHeader, dict[bytes, bytes]]:
-        runtime = self._kernel.runtime
-        assert runtime.tables is not None
+    async def _read_store(self, owner: ReplicaOwner) -> EntryStore:
+        store = EntryStore(self._kernel.settings.kv.memory)
         try:
-            names = tables_of(owner, runtime.tables)
-            if not names:
-                raise UnusableMirrorError("the file is from another run than the last one")
-            contents, is_latest = await runtime.work(partial(runtime.tables.load, names[0]))
-        except OSError as error:
+            header, contents = await self._open_mirror(owner)
+            # Read in this thread. glibc gives each thread its own heap, so the memory of a value
+            # that another had allocated wouldn't be reused when we overwrite the key.
+            now = self._clock.now()
+            await self._run_steps(fill(store, contents, owner_now=self._time_on(header), now=now))
+        except (OSError, RemoteProtocolError) as error:
             raise UnusableMirrorError(f"the file can't be used: {error}") from error
+        except MemoryError:
+            del store  # Reporting needs memory too. The traceback lets go of it after this block.
+        else:
+            return store
+        raise UnusableMirrorError("the keys don't fit into memory", MEMORY_ADVICE)
+
+    async def _open_mirror(self, owner: ReplicaOwner) -> tuple[MirrorHeader, Mapping[bytes, bytes]]:
+        names = tables_of(owner, self._tables)
+        if not names:
+            raise UnusableMirrorError("the file is from another run than the last one")
+        contents, is_latest = await self._kernel.runtime.work(partial(self._tables.load, names[0]))
 
         if HEADER not in contents:
             raise UnusableMirrorError("the file is incomplete")
-        header = decode_header(contents.pop(HEADER))
+        header = decode_header(contents[HEADER])
         if not (header.is_sealed or is_latest):
             raise UnusableMirrorError(
                 "the file wasn't closed, and may have missed writes, because it is a copy, or "

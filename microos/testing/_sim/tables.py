@@ -92,6 +92,16 @@ class SimulatedTables:
     def free_space(self) -> float:
         return 0 if self._disk.full else self._disk.capacity - self._disk.used
 
+    def is_in_memory(self) -> bool:
+        return False
+
+    def restore_attempts(self) -> int:
+        return self._disk.restore_attempts
+
+    def set_restore_attempts(self, count: int) -> None:
+        if not self._process.dead:
+            self._disk.restore_attempts = count
+
     def create(self, name: str, size: int) -> SimulatedTable:
         table = SimulatedTable(name, self._disk, self._process)
         if not self._process.dead:

@@ -8,7 +8,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from microos.ring import mirror
-from microos.ring.entry import name_of, pack_entry, slot_of_name, tombstone, version_bytes
+from microos.ring.entry import (
+    EVICTABLE,
+    name_of,
+    pack_entry,
+    slot_of_name,
+    tombstone,
+    version_bytes,
+)
 from microos.ring.messages import KeyWriteRequest, ReplicaCode
 from microos.ring.replica import ABSTAINS
 from microos.ring.store import EntryStore
@@ -52,6 +59,21 @@ def test_a_copy_and_the_changes_add_up_to_the_store(
     for slot in map(slot_of_name, NAMES):
         assert restored.entries_by_name(slot) == store.entries_by_name(slot)
         assert restored.gc_watermark(slot) == store.gc_watermark(slot)
+
+
+def test_only_cached_values_give_way_to_a_lower_limit() -> None:
+    contents = {
+        name_of(bucket, b"%d" % number): pack_entry(
+            version_bytes(1, 0), expiry=0, flags=flags, value=bytes(100_000)
+        )
+        for bucket, flags in [("pages", EVICTABLE), ("sessions", 0)]
+        for number in range(20)
+    }
+    store = EntryStore(2**20)
+
+    list(mirror.fill(store, contents, owner_now=0.0, now=0.0))
+
+    assert (store.count_values(b"pages"), store.count_values(b"sessions")) == (0, 20)
 
 
 def write(harness: Harness, stamp: int) -> int:

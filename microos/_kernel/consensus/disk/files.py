@@ -15,7 +15,8 @@ stops instead, until an operator accepts the loss (`formation/recovery.py`).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -349,9 +350,7 @@ async def replay(log: OpenLog, state_machines: Sequence[StateMachine]) -> Compos
     """
     state = CompositeStateMachine(log.epoch, state_machines)
     if size := sum(map(len, log.snapshot)):
-        state.restore(log.snapshot)
-        # Free the snapshot, which may be large, because `log` outlives this call.
-        log.snapshot = ()
+        state.restore(_take_snapshot(log))
         if size > RELEASE_MEMORY_ABOVE:
             release_free_memory()
     committed = min(log.hard_state.commit, log.log.last_index)
@@ -360,6 +359,21 @@ async def replay(log: OpenLog, state_machines: Sequence[StateMachine]) -> Compos
         if entry.index % REPLAY_BATCH == 0:
             await trio.lowlevel.checkpoint()
     return state
+
+
+def _take_snapshot(log: OpenLog) -> Iterator[bytes]:
+    """Yield the snapshot's chunks, and free each one.
+
+    Together with the reassembled snapshot and the decoded state, they would make three copies, and
+    a node that had enough memory to run might not have enough to start.
+    """
+    chunks = deque(log.snapshot)
+    log.snapshot = ()
+    is_large = sum(map(len, chunks)) > RELEASE_MEMORY_ABOVE
+    while chunks:
+        yield chunks.popleft()
+    if is_large:
+        release_free_memory()
 
 
 async def read_member_file(disk: Disk) -> MemberFile | None:

@@ -147,6 +147,13 @@ def test_a_writer_notices_a_changed_key_and_a_deleted_file(tmp_path: Path, suffi
         assert (table.is_intact(), table.needs_replacing()) == (False, True)
 
 
+def test_attempts_to_restore_are_recorded_in_the_directory(tmp_path: Path) -> None:
+    for count in (1, 2, 4, 0):
+        LmdbTables(tmp_path).set_restore_attempts(count)
+        assert LmdbTables(tmp_path).restore_attempts() == count
+    assert not os.listdir(tmp_path)
+
+
 def test_a_disowned_table_is_rejected(tmp_path: Path) -> None:
     tables = LmdbTables(tmp_path)
     with closing(tables.create(NAME, SIZE)) as table:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from random import Random
 
@@ -10,7 +11,7 @@ import trio
 
 import microos
 from microos.kv import Bucket
-from microos.testing._sim.tables import SimulatedTable
+from microos.testing._sim.tables import SimulatedTable, SimulatedTables
 from tests.support.log_events import logged_fields
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -161,6 +162,97 @@ def test_implausible_versions_do_not_keep_the_node_from_starting(
     monkeypatch.setattr("microos.kv._memory.saved_keys.newest_stamp", lambda contents: 1 << 64)
     [warning] = logged_fields(run_cluster(scenario, 1), "kv.saved_keys_discarded")
     assert "too far ahead" in warning["reason"]
+
+
+@pytest.mark.guarantee("restarting-one-machine", "Saved keys")
+@pytest.mark.parametrize("is_killed", [True, False])
+def test_keys_that_no_process_can_load_are_given_up(
+    monkeypatch: pytest.MonkeyPatch, is_killed: bool
+) -> None:
+    cluster = Cluster(1)
+    load = SimulatedTable.load
+    deaths: list[None] = []
+
+    def run_out_of_memory(table: SimulatedTable) -> object:
+        if not is_killed:
+            raise MemoryError
+        deaths.append(None)
+        cluster.crash(0, power=False)
+        return load(table)
+
+    async def scenario(cluster: Cluster) -> None:
+        await log_in(cluster)
+        await cluster.stop(0)
+        with monkeypatch.context() as patch:
+            patch.setattr(SimulatedTable, "load", run_out_of_memory)
+            for _ in range(4 if is_killed else 0):
+                cluster.start(0)
+                await cluster.wait_until(lambda: bool(deaths), 30.0)
+                deaths.clear()
+                await cluster.sleep(1.0)
+            await start(cluster)
+            await cluster.wait_until(lambda: cluster[0].kv.last_loss() is not None, 5.0)
+
+        # Those deaths aren't held against the next keys.
+        await sessions(cluster).put("cy", "new")
+        cluster.crash(0, power=False)
+        await cluster.sleep(1.0)
+        await start(cluster)
+        assert await sessions(cluster).get_many(["ann", "cy"]) == {"cy": "new"}
+
+    cluster.run(scenario)
+
+    [warning] = logged_fields(cluster, "kv.saved_keys_discarded")
+    assert "memory limit" in warning["advice"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("megabytes", "third_end", "is_kept"),
+    [(9, "kill", False), (0, "kill", True), (9, "late kill", True), (9, "stop", True)],
+)
+def test_only_a_series_of_early_deaths_with_a_large_store_costs_the_keys(
+    megabytes: int, third_end: str, is_kept: bool
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await log_in(cluster)
+        await sessions(cluster).put_many(dict.fromkeys(KEYS[:megabytes], "x" * 10**6))
+
+        for end in ("kill", "kill", third_end, "kill", "kill"):
+            assert await sessions(cluster).exists("ann")
+            await cluster.sleep(35.0 if end == "late kill" else 1.0)
+            if end == "stop":
+                await cluster.stop(0)
+            else:
+                cluster.crash(0, power=False)
+            await cluster.sleep(1.0)
+            await start(cluster)
+
+        assert await sessions(cluster).exists("ann") == is_kept
+
+    assert bool(logged_fields(run_cluster(scenario, 1), "kv.saved_keys_discarded")) != is_kept
+
+
+def test_a_full_container_never_holds_two_files_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(1)
+    write = SimulatedTable.write
+
+    def write_alone(table: SimulatedTable, changes: Mapping[bytes, bytes | None]) -> None:
+        assert len(cluster.machines[0].memory_disk.tables) == 1
+        write(table, changes)
+
+    async def scenario(cluster: Cluster) -> None:
+        await log_in(cluster)
+        for _ in range(2):
+            cluster.crash(0, power=False)
+            await cluster.sleep(1.0)
+            await start(cluster)
+            assert await sessions(cluster).get("ann") == "stays"
+
+    monkeypatch.setattr(SimulatedTable, "write", write_alone)
+    monkeypatch.setattr(SimulatedTables, "is_in_memory", lambda tables: True)
+    monkeypatch.setattr("microos._base.platform.spare_memory", lambda: 0)
+    cluster.run(scenario)
 
 
 def test_idle_nodes_keep_serving_while_a_node_that_stops_with_them_is_still_working() -> None:
