@@ -110,7 +110,9 @@ async def serve(works: dict[str, Work]) -> None:
 
 
 async def table(kind: str, url: str) -> None:
-    async with microos.aio.open(settings=microos.Settings.local()) as node:
+    async with microos.aio.open(
+        microos.Service("bench"), settings=microos.Settings.local()
+    ) as node:
         await node.wait_ready(60.0)
         await node.db.serve("bench", url, threads=CONNECTIONS)
         orders, ids = node.db.table("orders", Order, database="bench"), count()

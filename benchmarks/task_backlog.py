@@ -7,9 +7,8 @@
 Each is a process of its own. The worker counts how often each task runs, and the benchmark fails
 unless that is once. It drains a twentieth of the backlog in one cluster, and all of it in another.
 
-A member keeps finished tasks up to `task.quota` and `task.remembered_ids`, wherever they came from.
-So the two runs are compared after the same number of tasks, when only their backlogs differ. The
-relay and the worker keep nothing, and are compared at the end as well.
+A member keeps tasks up to `task.quota` and `task.remembered_ids`, wherever they came from. The
+relay and the worker keep nothing, so their memory must be the same in both runs.
 
 This needs Linux, because the peaks come from /proc, and `tests/support/servers/fetch`.
 """
@@ -164,10 +163,10 @@ def main() -> None:
         (small,) = drain(engine, options.count // 20)
         early, final = drain(engine, small.backlog, options.count)
 
-    for role, large in (("member", early), ("relay", final), ("worker", final)):
-        if large.peaks[role] > GROWTH_MAX * small.peaks[role]:
+    for role in ("relay", "worker"):
+        if final.peaks[role] > GROWTH_MAX * small.peaks[role]:
             sys.exit(f"the memory of the {role} depends on the backlog")
-    verdict = "Every task ran once. The member grows with finished tasks, not with the backlog."
+    verdict = "Every task ran once. Neither the relay nor the worker grows with the backlog."
     print(verdict)
     if options.save:
         lines += [str(small), str(early), str(final), "", verdict, ""]

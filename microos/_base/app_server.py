@@ -27,6 +27,13 @@ from microos._base import platform
 SERVERS = ("daphne", "granian", "gunicorn", "hypercorn", "uvicorn", "waitress")
 """The web servers that are written in Python."""
 
+OTHER_SERVER_LOOPS = (
+    ("aiohttp.web", "run_app"),
+    ("uvicorn.server", "run"),
+    ("werkzeug.serving", "serve_forever"),
+)
+"""The modules and functions that serve a web application without managing its process."""
+
 SERVER_SIGNALS = (
     *(signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP),
     *(signal.SIGUSR1, signal.SIGUSR2, signal.SIGTTIN),
@@ -75,10 +82,21 @@ def current_server() -> AppServer | None:
     return _servers.get(os.getpid())
 
 
+def is_serving_web() -> bool:
+    """Return whether any web server is running in this process, even a development server."""
+    if os.getpid() in _servers or is_uvicorn() or _detect_server() is not None:
+        return True
+    return any(
+        (frame.f_globals.get("__name__"), frame.f_code.co_name) in OTHER_SERVER_LOOPS
+        for thread in threading.enumerate()
+        for frame in _stack_of(thread)
+    )
+
+
 def _detect_server() -> AppServer | None:
     # An imported server is no evidence, because management commands import daphne too.
     name = ""
-    for frame in _main_stack():
+    for frame in _stack_of(threading.main_thread()):
         module = str(frame.f_globals.get("__name__"))
         if module == "multiprocessing.process":
             return _server_of_child(name)  # Any further frames are the parent's.
@@ -95,10 +113,10 @@ def _detect_server() -> AppServer | None:
     return None
 
 
-def _main_stack() -> list[FrameType]:
-    """Return the main thread's frames, innermost first."""
+def _stack_of(thread: threading.Thread) -> list[FrameType]:
+    """Return a thread's frames, innermost first."""
     while True:
-        innermost = sys._current_frames().get(threading.main_thread().ident or 0)
+        innermost = sys._current_frames().get(thread.ident or 0)
         # If that thread is running meanwhile, Python 3.11 can return junk for `f_back`.
         with suppress(AttributeError):
             return [] if innermost is None else [frame for frame, _ in walk_stack(innermost)]

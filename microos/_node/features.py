@@ -16,6 +16,7 @@ from microos.config._config import Config
 from microos.config._edits import ConfigEdits
 from microos.config._resolver import ConfigResolver
 from microos.config._value import DeclaredValues
+from microos.db._application import ApplicationFinder
 from microos.db._databases import Databases
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._declared import DeclaredInstance
@@ -90,6 +91,7 @@ class Features:
     auth: Auth
     config: Config
     db: Databases
+    application_finder: ApplicationFinder
     discovery: Discovery
     events: Events
     history: History
@@ -212,6 +214,7 @@ def build_features(
     HttpSubscriptions(kernel, registry, event_parts, router, auth_state).register()
 
     # Tables in external databases.
+    application_finder = ApplicationFinder(kernel)
     db = Databases(
         kernel,
         discovery,
@@ -221,6 +224,7 @@ def build_features(
         event_parts.writer,
         task_store,
         leader_tasks,
+        application_finder,
         name=kernel.name,
         offer=host.serve_builtin,
     )
@@ -270,6 +274,7 @@ def build_features(
         auth=auth,
         config=config,
         db=db,
+        application_finder=application_finder,
         discovery=discovery,
         events=events,
         history=history,

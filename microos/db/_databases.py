@@ -25,6 +25,7 @@ from microos._base.security.access import acting_as, actor
 from microos._kernel.execution.handle import Handle, any_thread, in_caller, in_node
 from microos._kernel.kernel import Kernel
 from microos.config._config import Config
+from microos.db._application import ApplicationFinder
 from microos.db._backend import FieldKind, url_text
 from microos.db._service import Assignments, ServedDatabase, assignments, build_database_service
 from microos.db._session_outbox import Outbox
@@ -124,6 +125,7 @@ class Databases(Handle):
         writer: EventWriter,
         tasks: TaskStore,
         leader_tasks: LeaderTasks,
+        application: ApplicationFinder,
         *,
         name: str,
         offer: Callable[[Service], None],
@@ -140,6 +142,7 @@ class Databases(Handle):
         self._offer_service = offer
         self._tasks = tasks
         self._leader_tasks = leader_tasks
+        self._application = application
 
         self._reserved_names: set[str] = set()
         """The names of the databases that this node serves, or is about to."""
@@ -272,7 +275,7 @@ class Databases(Handle):
             url=url,
             threads=threads,
         )
-        service = build_database_service(database, self._event_writer)
+        service = build_database_service(database, self._event_writer, self._application)
 
         try:
             await database.start()
@@ -319,6 +322,8 @@ class Databases(Handle):
         which runs until its node closes. Unlike `serve`, this doesn't expose the database to the
         cluster, and it never changes the schema. Cancelling it has no side effects.
 
+        A script without services can always add rows, but only relays in an application's cluster.
+
         Args:
             sqlalchemy_engine: Your `Engine` or `AsyncEngine`, or its URL. The relay opens two
                 connections of its own with the URL, so it doesn't see your `connect_args`.
@@ -338,7 +343,7 @@ class Databases(Handle):
 
         # The relay is elected with a lock, under this node's own identity. Check now that the node
         # may take it, so that the caller learns of a denial.
-        relay = store.leader_task(self._event_writer, self._tasks)
+        relay = store.leader_task(self._event_writer, self._tasks, self._application)
         with acting_as(None):
             kernel.access.require("lock.write", relay.election)
         try:
@@ -355,6 +360,7 @@ class Databases(Handle):
 
         outbox = Outbox(self._events, self._tasks, table, kernel.runtime.entropy)
         self._outboxes[store.name] = outbox
+        self._tasks.outboxes.append(store.holds_any)
         self._close_with_node(store)
         # Monitor the database server like any other external engine.
         kernel.engines.add(f"outbox {table.fullname}", store.url, store.ping)

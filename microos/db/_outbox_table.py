@@ -19,9 +19,10 @@ from microos._base.hashing import xxh3
 from microos._kernel.engines import STARTUP_RETRY_DELAY, STARTUP_TIMEOUT
 from microos._kernel.execution.portal.activity import activity_context
 from microos._kernel.kernel import Kernel
+from microos.db._application import ApplicationFinder
 from microos.db._errors import translate
 from microos.db._outbox import POLL_INTERVAL, OutboxRow, relay
-from microos.db._outbox_tasks import BAND_WIDTH, TaskRelay, topic_at
+from microos.db._outbox_tasks import BAND_WIDTH, ID_PREFIX_LENGTH, TaskRelay, id_prefix
 from microos.db._sql_connections import SQLConnections, sa
 from microos.db._workers import DatabaseThreadPool, run_unattended
 from microos.errors import MicroosError, RejectedError, UnavailableError
@@ -126,7 +127,9 @@ class ApplicationOutbox:
         parts = (machine, url.username, url.host, url.port, url.database, self._table.fullname)
         return repr((*parts, sorted(url.query.items())))
 
-    def leader_task(self, writer: EventWriter, tasks: TaskStore) -> LeaderTask:
+    def leader_task(
+        self, writer: EventWriter, tasks: TaskStore, application: ApplicationFinder
+    ) -> LeaderTask:
         """Return the relay. A node that can't use the table leaves the election to the others."""
 
         async def relay_both() -> None:
@@ -138,8 +141,12 @@ class ApplicationOutbox:
             # Don't inherit the identity or the trace of whoever opened the outbox.
             return in_context(activity_context(), relay_both())
 
+        async def wait_until_able() -> None:
+            await application.wait(self.table_name)
+            await self._wait_until_usable()
+
         service = self._kernel.local.service
-        return LeaderTask(service, self.name, run, wait_until_able=self._wait_until_usable)
+        return LeaderTask(service, self.name, run, wait_until_able=wait_until_able)
 
     async def _wait_until_usable(self) -> None:
         while True:
@@ -182,13 +189,17 @@ class ApplicationOutbox:
         """See `OutboxStore`."""
         await self._run(partial(self._delete, rows))
 
-    async def due_bands(self, now: float) -> list[int]:
+    async def bands(self) -> list[int]:
         """See `TaskOutbox`."""
-        return await self._run(partial(self._select_bands, now))
+        return await self._run(self._select_bands)
 
-    async def due_tasks(self, band: int, now: float, count: int, size: int) -> list[OutboxRow]:
+    async def tasks(self, topics: range, count: int, size: int) -> list[OutboxRow]:
         """See `TaskOutbox`."""
-        return await self._run(partial(self._select_tasks, band, now, count, size))
+        return await self._run(partial(self._select_tasks, topics, count, size))
+
+    async def holds_any(self, task_ids: Sequence[str]) -> bool:
+        """See `TaskStore.outboxes`."""
+        return await self._run(partial(self._select_any, task_ids))
 
     async def move(self, rows: Sequence[OutboxRow], topic: int) -> None:
         """See `TaskOutbox`."""
@@ -221,7 +232,7 @@ class ApplicationOutbox:
         query = sa.select(*selected).where(sa.text(IS_TASK))
         return query.order_by(columns.topic, columns.position)
 
-    def _select_bands(self, now: float) -> list[int]:
+    def _select_bands(self) -> list[int]:
         columns = self._table.c
         first = self._task_query(columns.topic, columns.position).limit(1)
         heads = []
@@ -229,32 +240,40 @@ class ApplicationOutbox:
             # Leap from each band's first row to the next band's, whereas DISTINCT reads every row.
             query = first
             while (head := connection.execute(query).first()) is not None:
-                due = head.topic % BAND_WIDTH
-                band = head.topic - due
-                if due <= now:
-                    heads.append((head.position, band))
+                band = head.topic - head.topic % BAND_WIDTH
+                heads.append((head.position, band))
                 query = first.where(columns.topic >= band + BAND_WIDTH)
         return [band for _, band in sorted(heads)]
 
-    def _select_tasks(self, band: int, now: float, count: int, size: int) -> list[OutboxRow]:
+    def _select_any(self, task_ids: Sequence[str]) -> bool:
         columns = self._table.c
-        is_due = columns.topic.between(band, topic_at(band, now))
+        prefix = sa.func.substr(columns.id, 1, ID_PREFIX_LENGTH)
+        is_wanted = prefix.in_([id_prefix(id) for id in task_ids])
+        query = sa.select(columns.position).where(sa.text(IS_TASK), is_wanted).limit(1)
+        with self._connections.connect() as connection:
+            return connection.execute(query).first() is not None
+
+    def _select_tasks(self, topics: range, count: int, size: int) -> list[OutboxRow]:
+        columns = self._table.c
+        in_lane = columns.topic.between(topics.start, topics.stop - 1)
         lengths = self._task_query(columns.position, sa.func.length(columns.record))
         query = sa.select(columns.id, columns.topic, columns.record, columns.position)
         with self._connections.connect() as connection:
             # Measure the rows before fetching them, because each may take a megabyte.
             positions: list[int] = []
-            for position, length in connection.execute(lengths.where(is_due).limit(count)).all():
+            for position, length in connection.execute(lengths.where(in_lane).limit(count)).all():
                 size -= length + RECORD_OVERHEAD
                 if positions and size < 0:
                     break
                 positions.append(position)
+            if not positions:
+                return []
             query = query.where(columns.position.in_(positions)).order_by(columns.position)
             rows = connection.execute(query).all()
         return [
             OutboxRow(id, str(topic), record, position)
             for id, topic, record, position in rows
-            if band <= topic < band + BAND_WIDTH  # SQLite may have reused the position meanwhile.
+            if topic in topics  # SQLite may have reused the position meanwhile.
         ]
 
     def _update(self, rows: Sequence[OutboxRow], topic: int) -> None:

@@ -1,41 +1,58 @@
 """The half of an outbox's relay that feeds tasks into the queue.
 
-    each function with due rows ─▶ has it room? ─▶ enqueue a page ─┬─▶ delete the accepted rows
-                                                                   └─▶ postpone the rejected ones
+    a page of each lane with room ─▶ enqueue by position ─┬─▶ delete the accepted rows
+                                                          └─▶ postpone the rejected ones
 
-A backlog stays in the database: a function only gets a page while few of its tasks are queued
-(`TaskStore.room_for`), and only gets rows that are due. The queue keeps each row's ID as a
-receipt, so a row that is relayed twice has no further effect, whatever has become of its task.
+Only the queue implements a task's options, so every row moves there as soon as it fits, even if it
+isn't due. In the table, it couldn't be cancelled or overtake anything, and the queue might forget
+the task that it depends on or duplicates. The queue keeps each row's ID as a receipt, so a row that
+is relayed twice has no further effect, whatever has become of its task.
 
 Tasks share the columns of events. Their `topic` is negative, and is the sum of their function's
-*band* and the second in which they are due. A function's due rows are therefore one range of an
-index.
+*band* and an offset (`topic_of`). A *lane* is a range of offsets, and so one range of an index.
+When the quota runs short, the lanes whose rows lose the least by waiting stop first (`_lanes`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from math import inf
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import msgspec
+from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.codec import Decoder
 from microos._base.hashing import xxh3
 from microos._base.telemetry.log_record import log_event
+from microos._kernel.consensus.batches import in_batches
 from microos.db._outbox import POLL_INTERVAL, REPORT_INTERVAL, SLOW_POLL_INTERVAL, OutboxRow
 from microos.errors import MicroosError, NoQuorumError, RemoteProtocolError, UncertainError
 from microos.task._commands import ACCEPTED, EnqueueTask
 from microos.task._handle import TIMEOUT
 from microos.task._record import UnixTime
 from microos.task._store import TaskStore
+from microos.task._table import RECORD_OVERHEAD
 from microos.task._tasks import enqueue_error
 
 BAND_WIDTH = 1 << 32
 
+# The offsets within a band. Those below `LINKED` are for positive priorities, highest first.
+LINKED = limits.TASK_PRIORITY_MAX
+"""Tasks with `id` or `after`. They share one offset, so requests for one ID arrive in order."""
+ORDINARY = LINKED + 1
+"""Priority 0, which the negative priorities follow."""
+DELAYED = ORDINARY + limits.TASK_PRIORITY_MAX + 1
+"""The minute in which a task is due, counted from the Unix epoch, is added to this."""
+POSTPONED = 1 << 28
+"""From here on, an offset is the Unix time until which the row is left alone."""
+
+ID_PREFIX_LENGTH = 12
+
 PAGE_SIZE = 400
-"""The number of tasks that the relay enqueues with one commit."""
+"""The number of tasks that the relay reads from a lane at a time."""
 
 ROOM_PATIENCE = 300.0
 """Seconds for which a function may have no room before that is reported."""
@@ -59,21 +76,58 @@ def band_of(name: str) -> int:
     return -(1 + (xxh3(name.encode()) >> 33)) * BAND_WIDTH
 
 
-def topic_at(band: int, due: float) -> int:
-    """Return the `topic` of a task that is due at a Unix time, or at once if that is 0."""
-    return band + min(int(due), BAND_WIDTH - 1)
+def topic_of(request: EnqueueTask) -> int:
+    """Return the `topic` of a new row."""
+    band = band_of(request.name)
+    if request.has_own_id or request.after:
+        return band + LINKED
+    if request.due is not None:
+        return band + _delayed_offset(request.due)
+    if request.priority > 0:
+        return band + LINKED - request.priority
+    return band + ORDINARY - request.priority
+
+
+def _delayed_offset(due: float) -> int:
+    return min(DELAYED + int(due // 60), POSTPONED - 1)
+
+
+def id_prefix(task_id: str) -> str:
+    """Return how the IDs of a task's rows start, so that a query can find them."""
+    return f"{xxh3(task_id.encode()):016x}"[:ID_PREFIX_LENGTH]
+
+
+class _OutboxLane(NamedTuple):
+    topics: range
+    share: float
+    """The lane stops once its function takes this many times the space that it leaves free.
+
+    A direct `enqueue` gets more, as do cron ticks and steps, which have nowhere else to wait.
+    """
+    is_due: bool = True
+
+
+def _lanes(band: int, now: float) -> list[_OutboxLane]:
+    not_due = _delayed_offset(now) + 1
+    return [
+        _OutboxLane(range(band + POSTPONED, band + int(now) + 1), share=2),
+        _OutboxLane(range(band, band + ORDINARY), share=2),
+        _OutboxLane(range(band + DELAYED, band + not_due), share=2),
+        _OutboxLane(range(band + ORDINARY, band + DELAYED), share=1),
+        _OutboxLane(range(band + not_due, band + POSTPONED), share=1 / 2, is_due=False),
+    ]
 
 
 class TaskOutbox(Protocol):
-    """The table that a `TaskRelay` drains. `now` is a Unix time."""
+    """The table that a `TaskRelay` drains."""
 
     table_name: str
 
-    async def due_bands(self, now: float) -> list[int]:
-        """Return the bands with due tasks. The oldest is first, as the others may depend on it."""
+    async def bands(self) -> list[int]:
+        """Return the bands with tasks. The oldest is first, as the others may depend on it."""
 
-    async def due_tasks(self, band: int, now: float, count: int, size: int) -> list[OutboxRow]:
-        """Return up to `count` due rows: one, or as many as take `size` bytes in the queue."""
+    async def tasks(self, topics: range, count: int, size: int) -> list[OutboxRow]:
+        """Return up to `count` rows: one, or as many as take `size` bytes in the queue."""
 
     async def move(self, rows: Sequence[OutboxRow], topic: int) -> None:
         """Change the `topic` of rows."""
@@ -90,61 +144,97 @@ class TaskRelay:
         self._tasks = tasks
         self._runtime = tasks.kernel.runtime
         self._clock = self._runtime.clock
+        self._started = self._clock.wall()
         self._paused_until: dict[int, float] = {}
         """When to return to each band that has failed as a whole."""
         self._full_since: dict[int, float] = {}
         self._reported_at: dict[int, float] = {}
 
     async def run(self) -> None:
-        """Give each function a turn, until cancelled. Raises if the database is unavailable."""
-        clock = self._clock
+        """Relay tasks until cancelled. Raises if the database is unavailable."""
         while True:
-            has_more = False
-            bands = await self._outbox.due_bands(clock.wall())
+            page: dict[OutboxRow, OutboxTask] = {}
+            for band in await self._outbox.bands():
+                if self._clock.now() >= self._paused_until.get(band, -inf):
+                    with self._pausing_on_error([band]):
+                        await self._add_rows(band, page)
+
+            # Keep the order of the calls, even across functions. A task would otherwise be rejected
+            # because its dependency is yet to come.
+            rows = sorted(page, key=lambda row: row.position)
+            accepted = 0
+            with self._pausing_on_error(map(_band_of_row, rows)):
+                for batch in in_batches(rows, lambda row: (row.record + row.id.encode(),)):
+                    accepted += await self._enqueue({row: page[row] for row in batch})
+
+            if accepted < PAGE_SIZE:
+                interval = POLL_INTERVAL / 2 if page else POLL_INTERVAL
+                await self._clock.sleep_until(self._clock.now() + interval)
+
+    @contextmanager
+    def _pausing_on_error(self, bands: Iterable[int]) -> Iterator[None]:
+        """Pause bands instead of raising, which would also stop the events and other functions."""
+        try:
+            yield
+        except MicroosError as error:
+            is_outage = isinstance(error, NoQuorumError | UncertainError)
             for band in bands:
-                if clock.now() < self._paused_until.get(band, -inf):
-                    continue
-                try:
-                    has_more |= await self._feed(band)
-                except MicroosError as error:
-                    # Raising would also stop the events and the other functions.
-                    self._paused_until[band] = clock.now() + SLOW_POLL_INTERVAL
-                    is_outage = isinstance(error, NoQuorumError | UncertainError)
-                    if not is_outage:  # That has findings of its own, which end with it.
-                        self._report(band, str(error))
-            if not has_more:
-                interval = POLL_INTERVAL / 2 if bands else POLL_INTERVAL
-                await clock.sleep_until(clock.now() + interval)
+                self._pause(band)
+                if not is_outage:  # That has findings of its own, which end with it.
+                    self._report(band, str(error))
 
-    async def _feed(self, band: int) -> bool:
-        """Relay a page of a function's tasks if it has room. Return whether to go on at once."""
-        # A band is only a hash, so the name has to come from a row.
-        head = await self._read(band, count=1, size=0)
-        if not head:
-            return False
-        (first,) = head.values()
-        name = first.request.name
-        self._tasks.require_cluster(name)
-        room = await self._tasks.room_for(name, self._clock.now() + TIMEOUT)
-        if not room:
-            self._note_lack_of_room(band, name)
-            return False
-        self._full_since.pop(band, None)
+    def _pause(self, band: int) -> None:
+        self._paused_until[band] = self._clock.now() + SLOW_POLL_INTERVAL
 
-        page = await self._read(band, PAGE_SIZE, min(room, limits.EVENT_BATCH_BYTES))
-        requests = [
-            msgspec.structs.replace(task.request, receipt=row.id) for row, task in page.items()
-        ]
+    async def _add_rows(self, band: int, page: dict[OutboxRow, OutboxTask]) -> None:
+        """Add a function's next rows to a page, as far as the queue has room for them."""
+        size_of_others = _size_of(page)
+        blocked_name = ""
+        for lane in _lanes(band, self._clock.wall()):
+            # A band is only a hash, so the name has to come from a row.
+            head = await self._read(band, lane, count=1, size=0)
+            if not head:
+                continue
+            (first,) = head.values()
+            name = first.request.name
+            used, free = await self._tasks.room_for(name, self._clock.now() + TIMEOUT)
+            # The queue doesn't know yet about the rows that are on the page.
+            size = _size_of(page)
+            used += size - size_of_others
+            free -= size
+            room = int((lane.share * free - used) / (lane.share + 1))
+            if room > 0:
+                page |= await self._read(band, lane, PAGE_SIZE, min(room, limits.EVENT_BATCH_BYTES))
+            elif lane.is_due:
+                blocked_name = name
+
+        has_added_rows = _size_of(page) > size_of_others
+        if blocked_name and not has_added_rows:
+            self._note_lack_of_room(band, blocked_name)
+        else:
+            self._full_since.pop(band, None)
+
+    async def _enqueue(self, batch: dict[OutboxRow, OutboxTask]) -> int:
+        """Enqueue rows with one commit, and return how many the queue has accepted."""
+        now = self._clock.wall()
+        requests = []
+        for row, task in batch.items():
+            has_expired = task.request.expires is not None and task.request.expires <= now
+            requests.append(replace(task.request, receipt=row.id, has_expired=has_expired))
         result = await self._tasks.submit(requests, TIMEOUT)
 
         accepted: list[OutboxRow] = []
-        ages_of_rejected: dict[OutboxRow, float] = {}
-        for (row, task), verdict in zip(page.items(), result.verdicts, strict=True):
+        ages_of_rejected: dict[int, dict[OutboxRow, float]] = {}  # By band.
+        for (row, task), verdict in zip(batch.items(), result.verdicts, strict=True):
             if verdict in ACCEPTED:
                 accepted.append(row)
                 continue
-            age = self._clock.wall() - max(task.added, task.request.due or 0.0)
-            ages_of_rejected[row] = age
+            band = _band_of_row(row)
+            # Time without a relay doesn't count, or a first rejection could cost ten minutes.
+            age = self._clock.wall() - max(task.added, self._started)
+            ages_of_rejected.setdefault(band, {})[row] = age
+            if verdict == "full":
+                self._pause(band)
             # A dependency is often just a little further back in the outbox.
             if verdict != "unknown_dependency" or age >= REPORT_INTERVAL:
                 error = enqueue_error(task.request, verdict, result)
@@ -152,17 +242,17 @@ class TaskRelay:
 
         if accepted:
             await self._outbox.remove(accepted)
-        if ages_of_rejected:
+        for band, ages in ages_of_rejected.items():
             # Waiting for a part of their age is an exponential backoff that needs no counter.
-            await self._postpone(band, list(ages_of_rejected), min(ages_of_rejected.values()) / 4)
-        if result.lacks_room:
-            self._paused_until[band] = self._clock.now() + SLOW_POLL_INTERVAL
-        return len(accepted) == PAGE_SIZE
+            await self._postpone(band, list(ages), min(ages.values()) / 4)
+        return len(accepted)
 
-    async def _read(self, band: int, count: int, size: int) -> dict[OutboxRow, OutboxTask]:
-        """Return a function's next tasks, and move malformed rows out of the way."""
+    async def _read(
+        self, band: int, lane: _OutboxLane, count: int, size: int
+    ) -> dict[OutboxRow, OutboxTask]:
+        """Return a lane's next tasks, and move malformed rows out of the way."""
         tasks = {}
-        for row in await self._outbox.due_tasks(band, self._clock.wall(), count, size):
+        for row in await self._outbox.tasks(lane.topics, count, size):
             try:
                 tasks[row] = _decode(row.record)
             except RemoteProtocolError as error:
@@ -172,7 +262,7 @@ class TaskRelay:
 
     async def _postpone(self, band: int, rows: Sequence[OutboxRow], seconds: float) -> None:
         due = self._clock.wall() + min(max(1.0, seconds), POSTPONEMENT_MAX)
-        await self._outbox.move(rows, topic_at(band, due))
+        await self._outbox.move(rows, band + int(due))
 
     def _note_lack_of_room(self, band: int, name: str) -> None:
         seconds = self._clock.now() - self._full_since.setdefault(band, self._clock.now())
@@ -197,3 +287,13 @@ class TaskRelay:
             table=self._outbox.table_name,
             reason=reason,
         )
+
+
+def _band_of_row(row: OutboxRow) -> int:
+    topic = int(row.topic)
+    return topic - topic % BAND_WIDTH
+
+
+def _size_of(rows: Iterable[OutboxRow]) -> int:
+    """Estimate the bytes that rows will take in the queue."""
+    return sum(len(row.record) + RECORD_OVERHEAD for row in rows)

@@ -32,12 +32,13 @@ from microos._kernel.kernel import Kernel
 from microos._kernel.statistics import QueueStatistics
 from microos.config._config import Config
 from microos.config._value import ConfigValue, update_unchecked
+from microos.db._application import ApplicationFinder
 from microos.db._backend import FieldKind, StoredRow, open_backend
 from microos.db._database import Database, WriteRequest
 from microos.db._errors import translate
 from microos.db._messages import Data, Id, SearchRequest, SearchResponse, TableDefinition, WriteMode
 from microos.db._outbox import POLL_INTERVAL as OUTBOX_INTERVAL
-from microos.db._outbox import ServedOutbox, relay
+from microos.db._outbox import SCHEMA, ServedOutbox, relay
 from microos.db._workers import DatabaseThreadPool, run_unattended
 from microos.discovery._discovery import Discovery
 from microos.errors import (
@@ -322,7 +323,7 @@ class ServedDatabase:
         """Return whether any node has called `announce_outbox`. This does no I/O."""
         return any("outbox" in each.labels for each in self._discovery.instances(self.service))
 
-    async def run_outbox(self, writer: EventWriter) -> None:
+    async def run_outbox(self, writer: EventWriter, application: ApplicationFinder) -> None:
         """Relay the outbox. During a database outage, resign only if another node can take over.
 
         A failed leader task backs off for up to a minute, which would delay event publishing after
@@ -333,6 +334,10 @@ class ServedDatabase:
         while True:
             try:
                 await outbox.wait_until_created(self.is_outbox_announced, clock)
+                # The rows of an in-memory database end with this process in any case.
+                is_in_memory = self._database is not None and not self._database.backend.blocks
+                if not is_in_memory:
+                    await application.wait(f"{self.name}.{SCHEMA.name}")
                 await relay(outbox, writer, clock)
             except UnavailableError as error:
                 if error.reason != "connection_lost" or self._is_healthy_elsewhere():
@@ -542,7 +547,9 @@ class _TableGuard:
             require_write(self._access, event.topic)
 
 
-def build_database_service(served: ServedDatabase, writer: EventWriter) -> Service:
+def build_database_service(
+    served: ServedDatabase, writer: EventWriter, application: ApplicationFinder
+) -> Service:
     """Build the RPC service that table handles send their requests to.
 
     Args:
@@ -608,6 +615,6 @@ def build_database_service(served: ServedDatabase, writer: EventWriter) -> Servi
 
     @service.leader_task
     async def outbox() -> None:
-        await served.run_outbox(writer)
+        await served.run_outbox(writer, application)
 
     return service

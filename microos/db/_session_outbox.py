@@ -16,7 +16,7 @@ from microos._base.codec import encode
 from microos._base.hashing import xxh3
 from microos._base.values.times import Duration, Instant
 from microos._kernel.execution.portal.proxy import handle_of
-from microos.db._outbox_tasks import OutboxTask, band_of, topic_at
+from microos.db._outbox_tasks import OutboxTask, id_prefix, topic_of
 from microos.event._events import Events
 from microos.event._topic_handle import Topic, outbox_record
 from microos.task._commands import EnqueueTask
@@ -152,9 +152,9 @@ class Outbox:
     ) -> str | Awaitable[str]:
         """Add a task to a transaction, so that it is enqueued if and only if you commit.
 
-        The task waits in the table until its function has room in the queue and, unless you chose
-        its `id`, until it is due. Before that, `node.tasks` doesn't know it. Awaiting, flushing and
-        the database's exceptions are as for `publish`.
+        The task moves to the queue just after the commit, or waits in the table while its function
+        is short of `task.quota`. Awaiting, flushing and the database's exceptions are as for
+        `publish`.
 
         Args:
             session: A session or a connection, as for `publish`.
@@ -162,10 +162,11 @@ class Outbox:
             arguments: The function's arguments, at most 1 MiB when encoded.
             keywords: The function's keyword arguments, and the options `id`, `delay`, `at`,
                 `priority`, `expires`, `after` and `replace`, as for `Tasks.enqueue`. Durations
-                count from this call.
+                count from this call. `timeout` is accepted too, but has nothing to limit.
 
         Returns:
-            The ID that the task will have, which you can store in the same transaction.
+            The ID that the task will have, which you can store in the same transaction. After
+            the commit, `Tasks.get` turns it into a handle.
 
         Raises:
             UnauthorizedError: If the access policy denies `task.write/NAME`.
@@ -268,11 +269,9 @@ class Outbox:
         ids = []
         rows = []
         for request in requests:
-            # Requests that may share an ID must arrive in order, so they can't wait until due.
-            due = None if request.has_own_id else request.due
-            topic = topic_at(band_of(request.name), due or 0.0)
+            row_id = id_prefix(request.id) + self._entropy(10).hex()
             record = encode(OutboxTask(request, now))
-            rows.append({"id": self._entropy(16).hex(), "topic": topic, "record": record})
+            rows.append({"id": row_id, "topic": topic_of(request), "record": record})
             ids.append(request.id)
         if rows:
             connection.execute(self._statement, rows)

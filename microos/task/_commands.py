@@ -48,6 +48,8 @@ class EnqueueTask(msgspec.Struct, frozen=True, array_like=True, tag=1):
     region: _Label = ""
     receipt: _Label = ""
     """The ID of the outbox row that the request comes from, which is accepted only once."""
+    has_expired: bool = False
+    """Whether `expires` passed while that row was in the outbox."""
 
 
 class DelayEvent(msgspec.Struct, frozen=True, array_like=True, tag=2):

@@ -125,6 +125,7 @@ class TaskHandle(Handle, Generic[R]):
             RejectedError: With reason `unknown_task`, if there is no such task or it has expired.
             UnauthorizedError: If the access policy denies `task.read/NAME`.
             NoQuorumError: If no member responds in time.
+            UnavailableError: If the task is still in one of this node's outboxes by then.
         """
         require_seconds("timeout", timeout)
         return (await self._find(self._clock.now() + timeout)).status
@@ -279,6 +280,10 @@ class TaskHandle(Handle, Generic[R]):
         request = RescheduleTask(self.id, await self._writable_name(timeout), due)
         return await self._submit("reschedule", request, timeout)
 
+    @property
+    def _may_be_in_outbox(self) -> bool:
+        return bool(self._store.outboxes) and not self._is_known
+
     async def _change(self, action: TaskAction, timeout: float) -> bool:
         # The change may free the ID, after which this handle must find whichever task has it.
         self._is_original = False
@@ -288,7 +293,11 @@ class TaskHandle(Handle, Generic[R]):
     async def _submit(
         self, action: str, request: ChangeTask | RescheduleTask, timeout: float
     ) -> bool:
+        deadline = self._clock.now() + timeout
         result = await self._store.submit([request], timeout)
+        if "ignored" in result.verdicts and self._may_be_in_outbox:
+            await self._store.wait_until_relayed([self.id], deadline)
+            result = await self._store.submit([request], max(0.0, deadline - self._clock.now()))
         if "forbidden" in result.verdicts:
             raise _forbidden_error(action, self.id)
         if result.lacks_room:
@@ -353,7 +362,11 @@ class TaskHandle(Handle, Generic[R]):
             raise UncertainError(message) from error
 
     async def _find(self, deadline: float, *, wants_record: bool = False) -> FoundTask:
-        found = await self._store.find(TaskLookup(self._reference, wants_record), deadline)
+        lookup = TaskLookup(self._reference, wants_record)
+        found = await self._store.find(lookup, deadline)
+        if found is None and self._may_be_in_outbox:
+            await self._store.wait_until_relayed([self.id], deadline)
+            found = await self._store.find(lookup, deadline)
         if found is None:
             raise RejectedError(
                 f"there is no task with the ID {self.id!r}; it was never enqueued, was deleted, or "

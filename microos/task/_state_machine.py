@@ -355,6 +355,13 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         if self.tasks.knows(key):
             return "ignored"
         verdict = self._enqueue(request)
+        if verdict == "done" and request.has_expired:
+            # Free its ID now. A later row with that ID would otherwise be dropped as the duplicate
+            # of a task that is never going to run.
+            expired_key = task_key(request.name, request.id)
+            expired = self.tasks[expired_key]
+            if not expired.is_finished:
+                self._expire(expired_key, expired)
         if verdict in ACCEPTED:
             self.tasks.remember(key, TaskRecord(request.name), self.uptime)
         return verdict

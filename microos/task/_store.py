@@ -4,7 +4,7 @@ operation ─▶ batched with this node's concurrent operations ─▶ one comma
 lookup    ─▶ query, on this node or on a member
 """
 
-from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -13,17 +13,25 @@ from typing import Any
 import msgspec
 import trio
 
+from microos._base.backoff import Backoff
 from microos._base.codec import Decoder, encode
 from microos._base.types import region_of
 from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos._kernel.consensus.batches import BatchWriter
 from microos._kernel.consensus.sessions.session import NodeSession
-from microos._kernel.execution.handle import in_caller
+from microos._kernel.execution.handle import in_caller, in_node
 from microos._kernel.execution.portal.front_ends import FrontEnds
 from microos._kernel.kernel import Kernel
 from microos._kernel.shutdown.handover import HandoverBacklog
-from microos.errors import ConflictError, MicroosError, NoMemberError, RejectedError, UncertainError
-from microos.task._commands import TaskBatch, TaskOperation, TaskVerdicts, Verdict
+from microos.errors import (
+    ConflictError,
+    MicroosError,
+    NoMemberError,
+    RejectedError,
+    UnavailableError,
+    UncertainError,
+)
+from microos.task._commands import EnqueueTask, TaskBatch, TaskOperation, TaskVerdicts, Verdict
 from microos.task._record import (
     WAITING,
     CompensatedTask,
@@ -43,8 +51,8 @@ POLL_WAIT = 10.0
 STALE_CHECK_INTERVAL = 2.0
 """Seconds between the checks of a waiting long poll that its member still has a leader."""
 
-OUTBOX_WINDOW = 1000
-"""An outbox holds back a function's tasks while this many of them are queued."""
+OUTBOX_BACKOFF = Backoff(0.05, 5.0)
+"""The intervals at which to check whether a task has left an outbox."""
 
 
 class TaskLookup(msgspec.Struct, frozen=True, array_like=True):
@@ -77,6 +85,8 @@ class TaskStore:
         """Returns whether this is a script in a cluster that no application has ever served."""
         self.after_enqueue: Callable[[Any], Coroutine[Any, Any, None]] | None = None
         """Receives each new `TaskHandle` before `enqueue` returns. Django's tests wait in it."""
+        self.outboxes: list[Callable[[Sequence[str]], Awaitable[bool]]] = []
+        """For each open outbox, returns whether it holds a task with one of the given IDs."""
 
         self._clock = kernel.runtime.clock
         self._changed_at = self._clock.now()
@@ -99,7 +109,7 @@ class TaskStore:
             kernel,
             "microos.task.room",
             Decoder[str](TaskName),
-            Decoder[int](int),
+            Decoder[tuple[int, int]](tuple[int, int]),
             self._measure_room,
         )
 
@@ -136,6 +146,41 @@ class TaskStore:
             largest = result.largest or largest
             timeout = max(0.0, deadline - self._clock.now())
         return TaskVerdicts(tuple(verdicts), largest)
+
+    @in_caller
+    async def enqueue(self, requests: Sequence[EnqueueTask], timeout: float) -> TaskVerdicts:
+        """Submit requests that have the same dependencies, which may still be in an outbox."""
+        deadline = self._clock.now() + timeout
+        result = await self.submit(requests, timeout)
+        may_be_early = "unknown_dependency" in result.verdicts and "done" not in result.verdicts
+        if not (may_be_early and self.outboxes):
+            return result
+        await in_node(self.wait_until_relayed([each.id for each in requests[0].after], deadline))
+        return await self.submit(requests, max(0.0, deadline - self._clock.now()))
+
+    async def wait_until_relayed(self, task_ids: Sequence[str], deadline: float) -> None:
+        """Wait until none of these tasks is in one of this node's outboxes.
+
+        The queue doesn't know a task whose transaction has only just committed. To report that as
+        "no such task" would tell the caller that it will never run. Ask the queue again afterward
+        even if no row was found, because the relay may have moved it in between.
+
+        Raises:
+            UnavailableError: If a task may still be there at the deadline.
+        """
+        with self._clock.timeout_at(deadline):
+            for holds_any in self.outboxes:
+                retries = 0
+                while await holds_any(task_ids):
+                    await self._clock.sleep_until(self._clock.now() + OUTBOX_BACKOFF.delay(retries))
+                    retries += 1
+            return
+        subject = f"task {task_ids[0]!r}" if len(task_ids) == 1 else "a dependency"
+        raise UnavailableError(
+            f"{subject} isn't in the queue, but may still be waiting in the outbox; try again "
+            "later, and run `microos doctor` if this persists",
+            reason="deadline",
+        )
 
     async def _commit(
         self, requests: list[Sequence[TaskOperation]], timeout: float, session: NodeSession | None
@@ -184,8 +229,8 @@ class TaskStore:
             "application, or open the node with client=True"
         )
 
-    async def room_for(self, name: str, deadline: float) -> int:
-        """Return how many bytes of a function's tasks an outbox may enqueue, without a commit."""
+    async def room_for(self, name: str, deadline: float) -> tuple[int, int]:
+        """Return the bytes of the quota that a function's backlog takes, and those left free."""
         return await self._rooms.query(name, deadline)
 
     def _require_readable(self, found: FoundTask | None) -> FoundTask | None:
@@ -287,14 +332,9 @@ class TaskStore:
         if self.kernel.log.leads():  # The timers have nothing to do on the other members.
             self.wake()
 
-    async def _measure_room(self, name: str) -> int:
+    async def _measure_room(self, name: str) -> tuple[int, int]:
         tasks = self.state_machine.tasks
-        if tasks.counts[name, "queued"] >= OUTBOX_WINDOW:
-            return 0
-        # An outbox stops once the function takes as much as it leaves free. The rest of its share
-        # is for what has nowhere else to wait, such as cron ticks and the steps of running tasks.
-        free = tasks.state.limits.quota - tasks.backlog_size
-        return max(0, (free - tasks.backlogs[name]) // 2)
+        return tasks.backlogs[name], tasks.state.limits.quota - tasks.backlog_size
 
     async def _look_up(self, lookup: TaskLookup) -> FoundTask | None:
         key = self._key_of(lookup.task)

@@ -258,7 +258,7 @@ class Tasks(Handle):
         verdicts: list[Verdict] = []
         try:
             for batch in batches:
-                result = await self._store.submit(batch, timeout)
+                result = await self._store.enqueue(batch, timeout)
                 verdicts += result.verdicts
                 for request, verdict in zip(batch, result.verdicts, strict=True):
                     if verdict not in ACCEPTED:
@@ -382,7 +382,7 @@ class Tasks(Handle):
         with self._kernel.telemetry.recorder.span("publish", name, {"task": id}) as span:
             operation = msgspec.structs.replace(request, id=id, span=span.encode_event_context())
             try:
-                result = await self._store.submit([operation], timeout)
+                result = await self._store.enqueue([operation], timeout)
             except UncertainError as error:
                 raise UncertainError(
                     f"task {name} was sent but not acknowledged within {timeout:g} s, so it may or "
@@ -675,8 +675,10 @@ def build_request(
 ) -> EnqueueTask:
     """Return the request for the arguments of `Outbox.enqueue`."""
     contract = _contract_of(task)
-    names = OPTION_NAMES - {"timeout"}
-    options, assumed_options = take_options(contract, len(arguments), keywords, names)
+    options, assumed_options = take_options(contract, len(arguments), keywords, OPTION_NAMES)
+    # There is no commit to wait for, but the option mustn't reach the function as an argument.
+    if (timeout := options.pop("timeout", None)) is not None:
+        require_seconds("timeout", timeout)
     template = _template(store, contract, **options)
     body = _encode_arguments(contract, arguments, keywords, assumed_options)
     (request,) = _complete(store, contract, template, [(template.id, body)])

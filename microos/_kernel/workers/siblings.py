@@ -240,7 +240,7 @@ class SiblingRegistry(WorkerRegistry):
         fingerprint = lock_fingerprint(self._file.number).decode()
         self.own = msgspec.structs.replace(self.own, fingerprint=fingerprint)
         self._write()
-        if self.own.services:
+        if self.own.services or self.own.role == "worker":
             (self.directory / SERVED).touch(0o600)
 
     def _spares(self) -> list[Path]:

@@ -28,6 +28,7 @@ from microos._kernel.workers.registry import WorkerRegistration
 from microos._kernel.workers.siblings import SiblingRegistry
 from microos._node.internals import features_of
 from microos._node.startup.companion import Companion, wait_for_end
+from microos._node.startup.destination import application_check
 from microos._node.startup.host import NodePlan, make_observer, run_on_this_machine
 from microos.errors import ShutdownError
 from microos.log._output import ConsoleSetup, console_setup, uninstall
@@ -76,10 +77,12 @@ class _Agent:
         async with AsyncExitStack() as stack:
             with wrap_os_errors(WORKERS_DIRECTORY):
                 disk = await stack.enter_async_context(registry.enter(holds="always"))
+            is_for_script = self.starter.role == "script"
             plan = NodePlan(
                 settings=self.settings,
                 observe=make_observer(None),
                 role=self.role,
+                is_application=application_check(self.settings, is_script=is_for_script),
                 disk=disk,
                 registry=registry,
                 credential_dir=self.settings.data_dir,

@@ -22,6 +22,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from microos._base.app_server import is_serving_web
 from microos._base.test_runs import current_test_run
 from microos._base.types import is_loopback_host, parse_address
 from microos._node.startup.isolation import without_application
@@ -108,14 +109,33 @@ def _destination_of_script(settings: Settings) -> Destination:
     expects_others = bind.first != 0 or settings.bootstrap != "seeds"
     if expects_others or current_test_run() is not None:
         return Destination(settings)
-    if settings.data_dir is None:
-        return Destination(settings, is_stray=lambda: True)
+    # The path may be misspelled, or relative to the wrong directory, as under cron.
+    directory = settings.data_dir and settings.data_dir.absolute()
+    return Destination(settings, is_stray=lambda: not _has_been_served(directory))
 
+
+def application_check(settings: Settings, *, is_script: bool) -> Callable[[], bool]:
+    """Return the function for `NodePlan.is_application`.
+
+    This is stricter than `Destination.is_stray`, which lets a script with seeds or a fixed port
+    risk its own tasks. An outbox holds everyone else's too.
+    """
+    if not is_script or current_test_run() is not None:
+        return lambda: True
+    # A client's data directory needn't be that of the cluster which it has joined.
+    data_dir = None if settings.client else settings.data_dir
+    directory = data_dir and data_dir.absolute()
+    # Both can change later. For example, `flask run` imports the application before it serves.
+    return lambda: _has_been_served(directory) or is_serving_web()
+
+
+def _has_been_served(directory: Path | None) -> bool:
+    """Return whether an application has ever run in a data directory."""
+    if directory is None:
+        return False
     from microos._kernel.workers.siblings import SERVED
 
-    # The path may be misspelled, or relative to the wrong directory, as under cron.
-    marker = settings.data_dir.absolute() / SERVED
-    return Destination(settings, is_stray=lambda: not marker.exists())
+    return (directory / SERVED).exists()
 
 
 def is_directory(node: str) -> bool:

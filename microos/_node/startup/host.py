@@ -88,6 +88,8 @@ class NodePlan:
     """The start of a generated name. Defaults to the name of the first service."""
     is_stray: Callable[[], bool] = lambda: False
     """See `Destination.is_stray`."""
+    is_application: Callable[[], bool] = lambda: True
+    """Returns whether this is an application or a daemon, or uses an application's directory."""
     wants_runner: bool = False
     """Whether the process has `def` tasks that should outlive it (`runner.py`)."""
 
@@ -316,6 +318,7 @@ def _keep_in_use_if_code_runs(kernel: Kernel, plan: NodePlan) -> None:
 def _attach_to_process(node: Node, plan: NodePlan) -> None:
     """Set up what only a real process has, as opposed to a simulated one."""
     features_of(node).task_store.is_stray = plan.is_stray
+    features_of(node).application_finder.is_application = plan.is_application
     settings = plan.settings
     if plan.is_directory_client and settings.data_dir is not None:
         backups = MemberBackups(settings.data_dir.absolute(), settings.cluster)

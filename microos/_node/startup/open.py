@@ -42,7 +42,7 @@ from microos._kernel.storage.system import SystemDisk, claim_directory
 from microos._kernel.storage.unsupported import reject_unsupported_directory
 from microos._node.internals import features_of
 from microos._node.node import Node
-from microos._node.startup.destination import Destination, find_cluster
+from microos._node.startup.destination import Destination, application_check, find_cluster
 from microos._node.startup.host import NodePlan, make_observer, run_on_this_machine
 from microos._node.startup.interrupts import protect_from_interrupts
 from microos._node.startup.isolation import without_application
@@ -165,6 +165,7 @@ def opener(
         middleware=middleware,
         role="" if services or is_daemon else web_application_name(),
         is_stray=destination.is_stray,
+        is_application=application_check(chosen, is_script=not services and not is_daemon),
         wants_runner=is_disposable and has_process_tasks(services, chosen.task),
         join_timeout=CONNECT_TIMEOUT,
         must_connect=destination.nodes is not None,

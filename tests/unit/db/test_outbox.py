@@ -545,7 +545,7 @@ def test_only_committed_tasks_are_enqueued_and_rejected_ones_let_them_pass(
                 outbox.enqueue(session, ship, "rolled back")
                 session.rollback()
                 session.execute(OUTBOX.insert(), poison)
-                outbox.enqueue(session, ship, 0, delay=3600)
+                ids = [outbox.enqueue(session, ship, 0, delay=3600)]
                 outbox.enqueue(session, ship, 0, id="taken")
                 dependent = outbox.enqueue(session, ship, 0, after=["late"])
                 savepoint = session.begin_nested()
@@ -554,13 +554,15 @@ def test_only_committed_tasks_are_enqueued_and_rejected_ones_let_them_pass(
                 with pytest.raises(LimitError):
                     outbox.enqueue_many(session, ship, [(0,), (bytes(2 * limits.MIB),)])
                 assert outbox.enqueue_many(session, ship, []) == []
-                ids = outbox.enqueue_many(session, ship, [(bytes(limits.TASK_VALUE_MAX),)] * 2)
+                ids += outbox.enqueue_many(session, ship, [(bytes(limits.TASK_VALUE_MAX),)] * 2)
                 ids.append(outbox.enqueue(session, ship, 0, id="reminder", delay=3600))
                 outbox.enqueue(session, ship, 0, id="reminder", replace=True, priority=7)
                 session.commit()
 
-            await until(lambda: count_rows(engine) == 4)
-            assert await enqueued(node, ship) == ids
+            await until(lambda: count_rows(engine) == 3)
+            assert {*await enqueued(node, ship)} == {*ids}
+            with pytest.raises(UnavailableError, match="waiting in the outbox"):
+                await node.tasks.get(dependent).status(timeout=1.0)
             assert (await node.tasks.get("reminder").status()).priority == 7
             for problem in ("the ID 'poison'", "a different function", "dependencies ('late')"):
                 await until(lambda: problem in caplog.text)  # noqa: B023 - it is awaited at once
@@ -568,25 +570,133 @@ def test_only_committed_tasks_are_enqueued_and_rejected_ones_let_them_pass(
 
             await rival.cancel()
             await node.tasks.enqueue(pack, 0, id="late")
-            await until(lambda: count_rows(engine) == 2)
+            await until(lambda: count_rows(engine) == 1)
             assert {*await enqueued(node, ship)} == {*ids, "taken", dependent}
 
     asyncio.run(main())
 
 
-def test_a_script_in_a_cluster_of_its_own_leaves_its_tasks_in_the_table(
-    engine: sa.Engine, caplog: pytest.LogCaptureFixture
+@pytest.mark.guarantee("databases", "Outboxes")
+@pytest.mark.usefixtures("in_virtual_time")
+@pytest.mark.sim
+@pytest.mark.repetitive
+@pytest.mark.parametrize(("wait", "backlog"), [(0, 0), (25, 0), (0, 30)])
+def test_a_task_from_the_outbox_behaves_like_a_direct_one(
+    engine: sa.Engine, wait: int, backlog: int
 ) -> None:
-    async def main() -> None:
-        async with open_node() as node:
-            node.tasks._store.is_stray = lambda: True
-            outbox = await node.db.outbox(engine, OUTBOX)
-            with engine.begin() as connection:
-                outbox.enqueue(connection, ship, 1)
-            await until(lambda: "would be lost" in caplog.text)
-            assert count_rows(engine) == 1
+    """Make the same calls in both ways, and commit them after `wait` s, behind a `backlog`."""
+    runs: dict[str, list[str]] = {"direct": [], "relayed": []}
 
-    asyncio.run(main())
+    def declare(route: str) -> Service:
+        service = Service(route)
+
+        @service.task(concurrency=1)
+        async def ship(label: str, padding: bytes = b"") -> str:
+            runs[route].append(label)
+            return label
+
+        @service.task(attempts=2, backoff=0)
+        async def pack(label: str) -> str:
+            if label == "failing":
+                raise ValueError(label)
+            return label
+
+        return service
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        tasks = cluster[0].tasks
+        outbox = await cluster[0].db.outbox(engine, OUTBOX)
+        ids: dict[str, dict[str, str]] = {route: {} for route in runs}
+        outcomes: dict[str, dict[str, object]] = {route: {} for route in runs}
+        functions: dict[str, str] = {}
+
+        def stub(route: str, function: str) -> Any:
+            return microos.remote(f"{route}.{function}", returns=str)
+
+        def handle(route: str, label: str) -> Any:
+            return tasks.get(ids[route][label], stub(route, functions[label]))
+
+        async def add(function: str, label: str, after: str = "", **options: Any) -> None:
+            functions[label] = function
+            for route in runs:
+                task = stub(route, function)
+                options["after"] = [ids[route][after]] if after else []
+                try:
+                    if route == "direct" or connection.closed:
+                        ids[route][label] = (await tasks.enqueue(task, label, **options)).id
+                    else:
+                        ids[route][label] = outbox.enqueue(connection, task, label, **options)
+                except (TypeError, ValueError) as error:
+                    outcomes[route][label] = repr(error)
+
+        async def observe(route: str, label: str) -> None:
+            try:
+                result = await handle(route, label).result(timeout=90)
+            except microos.MicroosError as error:
+                result = (type(error), error.reason)
+            status = await handle(route, label).status()
+            was_delayed = cluster.wall_clock(0) > committed + 20
+            outcome = (result, status.state, status.attempts, status.priority, was_delayed)
+            outcomes[route][label] = outcome
+
+        with engine.begin() as connection:
+            fillers = [("filler", bytes(50_000))] * backlog
+            outbox.enqueue_many(connection, stub("relayed", "ship"), fillers)
+        await cluster.sleep(2)
+
+        with engine.begin() as connection:
+            await add("ship", "low", priority=-5)
+            await add("ship", "ordinary", timeout=3)
+            await add("ship", "high", priority=5)
+            await add("ship", "original", id="a", priority=1)
+            await add("ship", "duplicate", id="a", priority=9)
+            await add("ship", "replaced", id="b", delay=3600)
+            await add("ship", "replacement", id="b", replace=True, priority=2)
+            await add("ship", "expired with an ID", id="c", expires=1)
+            await add("pack", "failing")
+            await add("pack", "doomed", after="failing")
+            await add("pack", "link 0")
+            for number in range(1, 6):
+                function = "ship" if number % 2 else "pack"
+                await add(function, f"link {number}", after=f"link {number - 1}", priority=-9)
+            await add("ship", "outlasts its dependency", after="high", delay=wait + 50)
+            await add("ship", "timed", at=cluster.wall_clock(0) + wait + 30)
+            await add("pack", "cancelled", delay=86_400)
+            await add("pack", "rescheduled", delay=86_400)
+            await add("ship", "invalid priority", priority=101)
+            await add("ship", "invalid expiry", delay=2, expires=1)
+            await add("ship", "invalid timeout", timeout="soon")
+            await cluster.sleep(wait + 2)
+            await add("ship", "reuses the ID", id="c", priority=3)
+            await add("ship", "expired", expires=0.01)
+        committed = cluster.wall_clock(0)
+
+        # Each of these starts before the relay has seen the rows.
+        async with trio.open_nursery() as nursery:
+            for route in runs:
+                nursery.start_soon(handle(route, "cancelled").cancel)
+                nursery.start_soon(handle(route, "rescheduled").reschedule)
+                for label in ids[route]:
+                    nursery.start_soon(observe, route, label)
+            await add("pack", "direct dependent", after="link 5")
+            await cluster.sleep(1)
+            await cluster.open(1, client=True)
+
+        assert outcomes["relayed"] == outcomes["direct"]
+        assert runs["relayed"][:4] == ["high", "reuses the ID", "replacement", "original"]
+        relayed = [label for label in runs["relayed"] if label != "filler"]
+        assert sorted(relayed) == sorted(runs["direct"])
+        assert backlog or relayed == runs["direct"]
+        assert count_rows(engine) == 0
+        with pytest.raises(RejectedError, match="there is no task"):
+            await tasks.get("unknown").status()
+
+    def services(number: int) -> list[Service]:
+        return [declare(route) for route in runs] if number == 1 else []
+
+    settings = microos.Settings.lan(task={"quota": limits.MIB, "result_ttl": 20})
+    run_cluster(scenario, 2, settings=settings, services=services, seeds=1, first=1, within=300.0)
 
 
 @pytest.mark.guarantee("databases", "Outboxes")
@@ -597,7 +707,6 @@ def test_a_backlog_waits_for_room_and_is_enqueued_once_although_relays_crash(
     engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_outbox_tasks, "PAGE_SIZE", 10)
-    monkeypatch.setattr("microos.task._store.OUTBOX_WINDOW", 20)
     runs: list[int] = []
     depot = Service("depot")
     label = microos.remote("depot.label", returns=None)
@@ -638,15 +747,15 @@ def test_a_backlog_waits_for_room_and_is_enqueued_once_although_relays_crash(
             with pytest.raises(UnauthorizedError):
                 outbox.enqueue(connection, microos.remote("bank.pay", returns=None))
             ids = outbox.enqueue_many(connection, ship, [(number,) for number in range(200)])
-            outbox.enqueue(connection, ship, 200, delay=30)
+            delayed = outbox.enqueue(connection, ship, 200, delay=30)
             outbox.enqueue_many(connection, pack, [(bytes(100_000),)] * 15)
         await crash_before_deleting()
         await admin.tasks.get(ids[0], ship).cancel()
         await admin.tasks.get(ids[1], ship).delete()
 
-        # One function is held back by its count and one by its size, but nothing else is.
+        # One function is held back by its size, but nothing else is.
         outbox = await cluster[min(numbers.values())].db.outbox(engine, OUTBOX)
-        while len(await enqueued(admin, ship)) < 20:
+        while len(await enqueued(admin, ship)) < 200:
             await cluster.sleep(0.5)
         with engine.begin() as connection:
             outbox.publish(connection, "paid", 1)
@@ -658,17 +767,20 @@ def test_a_backlog_waits_for_room_and_is_enqueued_once_although_relays_crash(
             patch.setattr(TaskStore, "submit", submit := Mock())
             await cluster.sleep(2.0)
             submit.assert_not_called()
-        assert await enqueued(admin, ship) == [ids[0], *ids[2:30]]
+        undelayed = [id for id in await enqueued(admin, ship) if id != delayed]
+        assert undelayed == [ids[0], *ids[2:]]
         assert len(await enqueued(admin, pack)) == 6
         await admin.tasks.enqueue(pack, bytes(100_000))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(crash_before_deleting)
+            with engine.begin() as connection:
+                outbox.enqueue(connection, ship, 201)
             await join_client(cluster, 6)
         cluster.crash(1)
         while 200 not in runs or count_rows(engine) > 15 - 6:
             await cluster.sleep(0.5)
-        assert sorted(runs) == [*range(2, 201)]
+        assert sorted(runs) == [*range(2, 202)]
 
     def services(number: int) -> list[Service]:
         return [depot] if number == 6 else [Service("billing")] * (number >= 3)
