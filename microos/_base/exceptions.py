@@ -29,6 +29,9 @@ ORIGIN = "_origin"
 RAISED_AS = "_raised_as"
 """The name of the attribute that holds the built-in class as which an error was received."""
 
+TASK_OUTCOME = "_task_outcome"
+"""The name of the attribute that marks an error as one from the `raises` of its task."""
+
 RESULT_MISMATCH = "result_mismatch"
 """The fact that a handler has returned, but its result doesn't fit a declared type."""
 
@@ -165,6 +168,13 @@ def _without_input_value(line: str) -> str:
     before, _, rest = line.partition("input_value=")
     _, marker, after = rest.rpartition(", input_type=")
     return f"{before}input_type={after}" if marker else line
+
+
+def leaves_of(error: BaseException) -> list[BaseException]:
+    """Return the errors in a group and in its nested groups, or else the error itself."""
+    if isinstance(error, BaseExceptionGroup):
+        return [leaf for each in error.exceptions for leaf in leaves_of(each)]
+    return [error]
 
 
 def unwrap_group(error: BaseException) -> BaseException:

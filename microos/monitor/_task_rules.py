@@ -27,6 +27,7 @@ def _check_failed_tasks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     for each in snapshot.tasks.counts:
         compensations = each.failed_compensations - each.cancelled_compensations
         failed = each.failed - compensations  # Those have a finding of their own.
+        failed -= each.declared_errors
         if not failed:
             continue
         name = each.name
@@ -37,10 +38,11 @@ def _check_failed_tasks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             problem += f", {each.compensated} of them with compensations"
 
         remedy = f"`microos task bulk delete {name} failed`"
-        if compensations:
-            remedy = "`microos task delete ID`"  # Deleting in bulk would give those up too.
+        if compensations or each.declared_errors:
+            remedy = "`microos task delete ID`"  # Deleting in bulk would take those too.
         if failed > each.compensated:
-            remedy = f"`microos task bulk retry {name} failed` or {remedy}"
+            retry = "retry ID" if each.declared_errors else f"bulk retry {name} failed"
+            remedy = f"`microos task {retry}` or {remedy}"
         advice = f"run `microos task list {name} --state failed` to see the errors, then {remedy}"
         if each.compensated:
             advice += "; one with compensations can't run again, and `microos task show` lists them"

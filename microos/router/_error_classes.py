@@ -29,7 +29,7 @@ from typing import Any, ClassVar, get_origin, get_type_hints
 
 import msgspec
 
-from microos._base.exceptions import ORIGIN, RAISED_AS, is_microos_module
+from microos._base.exceptions import ORIGIN, RAISED_AS, TASK_OUTCOME, is_microos_module
 from microos._base.values import UNTYPED, Codec, codec_of
 from microos._base.values.secrets import MASK, add_marker, mask, split_marker
 from microos.errors import (
@@ -45,7 +45,7 @@ from microos.rpc.messages import CLASSES_MAX, ErrorSubclass
 
 logger = logging.getLogger("microos.router")
 
-LOCAL_ATTRIBUTES = (LOAD, ORIGIN, RAISED_AS, CAPTURED, RECEIVED)
+LOCAL_ATTRIBUTES = (LOAD, ORIGIN, RAISED_AS, CAPTURED, RECEIVED, TASK_OUTCOME)
 """Attributes that are only meaningful within this process."""
 
 IS_DECLARED = "_is_declared"
@@ -287,6 +287,18 @@ def _restore(
         if name not in vars(received)[RECEIVED].fields and _lacks(error, name):
             _add_note(error, f"the remote node's {error.error_name} has no field {name!r}")
     return error
+
+
+def class_paths(error: MicroosError) -> list[str]:
+    """Return where the application defines the classes that catch an error."""
+    classes = filter(_is_application_class, type(error).__mro__)
+    return [_path(kind) for kind in classes if not _is_blend(kind)]
+
+
+def classes_at(paths: Sequence[str]) -> list[type[MicroosError]]:
+    """Return those classes from `class_paths` that this process has, for `restore` to prefer."""
+    known = _application_classes()
+    return [kind for path in paths for kind in known if _path(kind) == path]
 
 
 def _lacks(error: MicroosError, name: str) -> bool:

@@ -570,7 +570,8 @@ class Service:
             executor: Where a `def` function runs. With `"process"`, the default, it must be
                 importable. With `"thread"` it can be a closure, but can't be stopped, and a crash
                 takes the worker down. An `async def` function always runs on the event loop.
-            raises: As for `rpc`. Empty by default.
+            raises: Your own error classes that are ordinary outcomes, such as a declined card. They
+                belong to the contract, and cause no error log, finding or alert. Empty by default.
 
         Returns:
             The function itself, so you can still call it directly; or a decorator, if `function` is

@@ -41,7 +41,9 @@ from microos._base.clock import Clock
 from microos._base.codec import encode
 from microos._base.exceptions import (
     RESULT_MISMATCH,
+    TASK_OUTCOME,
     is_raised_as,
+    leaves_of,
     mark_as_request_error,
     origin_of,
     unwrap_group,
@@ -918,6 +920,9 @@ class _ErrorBoundary(NamedTuple):
 
     def error_for_caller(self, endpoint: Endpoint, error: Exception | SystemExit) -> MicroosError:
         """Convert a handler's exception into the error that its caller should receive."""
+        if endpoint.is_task and (declared := self._declared_error(endpoint, error)) is not None:
+            vars(declared)[TASK_OUTCOME] = True
+            return declared
         unwrapped = unwrap_group(error)  # Nurseries wrap exceptions in groups.
         if isinstance(unwrapped, MicroosError) and self._may_send_unchanged(endpoint, unwrapped):
             return unwrapped
@@ -925,6 +930,16 @@ class _ErrorBoundary(NamedTuple):
         failure.__cause__ = _microos_error_in(error) or error
         failure.__context__ = error  # A task's worker takes the original exception from here.
         return failure
+
+    def _declared_error(self, endpoint: Endpoint, error: BaseException) -> MicroosError | None:
+        """Return an error that `raises` lists, or the first of a group that has no other kind."""
+        leaves = leaves_of(error)
+        declared = [
+            each
+            for each in leaves
+            if isinstance(each, endpoint.raises) and self._may_send_unchanged(endpoint, each)
+        ]
+        return declared[0] if len(declared) == len(leaves) else None
 
     def _may_send_unchanged(self, endpoint: Endpoint, error: MicroosError) -> bool:
         """Return whether an error describes the caller's own request, rather than a nested one."""

@@ -39,13 +39,14 @@ class Assignment(msgspec.Struct, frozen=True, array_like=True, gc=False):
     was_declined: bool = False
     origin: TaskOrigin = (0, 0.0)
     steps: dict[str, bytes] = {}
-    """The results that earlier attempts have stored, by step."""
+    """The results and rejections that earlier attempts have stored, by step."""
     compensations: list[str] = []
     """The names of the compensations that they have registered."""
     may_run_steps: bool = True
     """False if the remaining space is needed by the sagas that have already started."""
     failures: int = 0
     """How many of the function's `attempts` the task has used up."""
+    is_compensation: bool = False
 
 
 class PollAssignments(msgspec.Struct, frozen=True, array_like=True):
@@ -142,6 +143,7 @@ class AssignmentFeed:
                     attempt=task.attempts,
                     setbacks=task.failures + task.crashes,
                     failures=task.failures,
+                    is_compensation=task.compensates is not None,
                     expires=task.expires,
                     was_declined=bool(task.routing.declines.fingerprints),
                     is_strict=self._state_machine.workers.may_be_strict(

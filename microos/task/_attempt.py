@@ -47,7 +47,9 @@ class AttemptEnd(NamedTuple):
 
     @property
     def is_error(self) -> bool:
-        """Whether something went wrong, as opposed to a decline or a retry that was asked for."""
+        """Whether something went wrong, as opposed to what the code does deliberately."""
+        if self.outcome.has_declared_error:
+            return False
         is_deliberate = self.outcome.is_decline or self.retry_delay is not None
         return bool(self.outcome.error) and not is_deliberate
 
@@ -277,11 +279,16 @@ class LocalAttempt:
 
         # A rejection is final, whereas a failure is retried while the task has attempts left.
         final_error = None if self._steps is None else self._steps.final_error_in(cause)
+        # A compensation that raises has left work half done, whatever it declares.
+        is_declared = isinstance(error, self._function.endpoint.raises)
+        is_ordinary = is_declared and not self._assignment.is_compensation
         outcome = AttemptOutcome(
             kind="rejected" if final_error or isinstance(error, RejectedError) else "failed",
             error=describe_error(final_error or cause, limits.HANDLER_ERROR_LENGTH),
             data=_pack(error),
             traceback=self._function.endpoint.format_traceback(raised),
+            has_declared_error=is_ordinary,
+            ending_steps=() if self._steps is None else self._steps.rejections.ending_steps(cause),
         )
         return AttemptEnd(outcome, raised)
 

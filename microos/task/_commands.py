@@ -156,6 +156,12 @@ class AttemptOutcome(msgspec.Struct, frozen=True, array_like=True):
     traceback: Annotated[str, msgspec.Meta(max_length=limits.TRACEBACK_LENGTH)] = ""
     retry_at: UnixTime | None = None
     """When the next attempt is due, or None if it needn't wait."""
+    has_declared_error: bool = False
+    """Whether the exception is in the function's `raises`, and so is an ordinary outcome."""
+    ending_steps: Annotated[
+        tuple[_StepName, ...], msgspec.Meta(max_length=limits.TASK_STEPS_MAX)
+    ] = ()
+    """The steps whose rejections have led to the exception."""
 
     @property
     def is_decline(self) -> bool:

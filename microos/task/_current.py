@@ -143,8 +143,9 @@ class CurrentTask(Handle):
     ) -> Any:
         """Return a function's result, and store it, so that later attempts skip the function.
 
-        Await this in an `async def` task, but not in a `def` task. A step runs at least once: if it
-        raises, or is cancelled before its result is stored, the next attempt runs it again.
+        Await this in an `async def` task, but not in a `def` task. A `RejectedError` from your code
+        or the called handler is stored too, and raised in every attempt. If the step raises
+        anything else, or is cancelled before it is stored, the next attempt runs it again.
 
         Args:
             name: Identifies the step within this task, with up to 128 characters.

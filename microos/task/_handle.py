@@ -48,6 +48,7 @@ from microos.task._commands import ChangeTask, RescheduleTask, TaskAction
 from microos.task._current import running_attempt
 from microos.task._record import (
     FINISHED,
+    StoredStep,
     TaskAttempt,
     TaskDetails,
     TaskReference,
@@ -56,6 +57,7 @@ from microos.task._record import (
     has_json_arguments,
     id_of,
 )
+from microos.task._rejections import describe_rejection, holds_rejection
 from microos.task._results import TaskOutcome, TaskResults, outcome_of
 from microos.task._store import FoundTask, TaskLookup, TaskStore
 from microos.task._submission import due_time, quota_error
@@ -155,12 +157,7 @@ class TaskHandle(Handle, Generic[R]):
             expires=task.expires or 0.0,
             trace=task.span[:16].hex(),
             error_fields=_shown_error_fields(task.data) if task.state == "failed" else {},
-            steps=[
-                TaskStep(
-                    each.name, each.attempt, each.started, each.finished, _shown_result(each.data)
-                )
-                for each in task.steps
-            ],
+            steps=[_shown_step(each) for each in task.steps],
             compensations=list(found.compensations),
         )
 
@@ -226,6 +223,8 @@ class TaskHandle(Handle, Generic[R]):
 
     async def retry(self, *, timeout: float = TIMEOUT) -> bool:
         """Enqueue a failed or cancelled task again, with its stored steps and fresh budgets.
+
+        A step whose rejection has ended the task runs again.
 
         Args:
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
@@ -445,6 +444,13 @@ def _shown_arguments(stored: bytes, *, takes_secrets: bool) -> dict[str | int, A
 
 def _shown_error_fields(stored: bytes) -> dict[str, Any]:
     return shown_fields(root_cause(_decode_error(stored))) or {}
+
+
+def _shown_step(step: StoredStep) -> TaskStep:
+    if holds_rejection(step.data):
+        error = describe_rejection(step.data)
+        return TaskStep(step.name, step.attempt, step.started, step.finished, None, error)
+    return TaskStep(step.name, step.attempt, step.started, step.finished, _shown_result(step.data))
 
 
 def _shown_result(stored: bytes) -> Any:

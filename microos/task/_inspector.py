@@ -462,9 +462,11 @@ def _metrics(summary: TaskReading) -> list[MetricFamily]:
     """Convert a summary into the cluster-level metrics of tasks and schedules."""
     task_counts: list[Sample] = []
     for counts in summary.counts:
-        task_counts += [
-            Sample((counts.name, state), getattr(counts, state)) for state in get_args(TaskState)
-        ]
+        by_state = {state: getattr(counts, state) for state in get_args(TaskState)}
+        # An alert on failed tasks must not fire for an ordinary outcome.
+        by_state["failed"] -= counts.declared_errors
+        by_state["declared_error"] = counts.declared_errors
+        task_counts += [Sample((counts.name, state), count) for state, count in by_state.items()]
 
     overdue: list[Sample] = []
     skipped: list[Sample] = []
@@ -479,7 +481,8 @@ def _metrics(summary: TaskReading) -> list[MetricFamily]:
         MetricFamily(
             name="microos_tasks",
             kind="gauge",
-            help="Background tasks that are stored, by state.",
+            help="Background tasks that are stored, by state. One that has ended with an error "
+            "from its `raises` counts as `declared_error` instead of `failed`.",
             label_names=("task", "state"),
             samples=task_counts,
         ),

@@ -18,6 +18,9 @@ TaskState = Literal[
 WAITING = ("scheduled", "blocked", "queued", "retrying")
 FINISHED = ("succeeded", "failed", "cancelled")
 
+DECLARED_ERROR = "declared_error"
+"""The `TaskRecord.reason` of a task that has ended with an error from its `raises`."""
+
 TIME_MAX = 1 << 37
 """The latest Unix time that can be stored, which is in the year 6325."""
 
@@ -140,6 +143,8 @@ class TaskStatus:
     """If this task is a compensation, the ID of the task that has registered it."""
     compensates_name: str = ""
     """The name of that task's function."""
+    has_declared_error: bool = False
+    """Whether the task has failed with an error from its `raises`, which is an ordinary outcome."""
 
 
 @dataclass(frozen=True)
@@ -174,7 +179,7 @@ class TaskAttempt:
 
 @dataclass(frozen=True)
 class TaskStep:
-    """A step whose result is stored, as listed in `TaskDetails.steps`.
+    """A step whose result or rejection is stored, as listed in `TaskDetails.steps`.
 
     Don't instantiate this class yourself.
 
@@ -198,7 +203,9 @@ class TaskStep:
     finished: float
     """When the result was stored, as Unix time."""
     result: Any
-    """The untyped result, with secrets masked."""
+    """The untyped result, with secrets masked, or None if the step was rejected."""
+    error: str = ""
+    """The rejection, or an empty string."""
 
 
 @dataclass(frozen=True)
@@ -277,7 +284,7 @@ class TaskDetails:
     error_fields: dict[str, Any]
     """The fields of your own error that failed the task, as JSON values with secrets masked."""
     steps: list[TaskStep]
-    """The steps that have finished, oldest first."""
+    """The steps that have finished, oldest first, without a rejection that has ended the task."""
     compensations: list[TaskCompensation]
     """The compensations in the order of their registration. They run in reverse."""
 
@@ -333,6 +340,7 @@ class StoredStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
     started: UnixTime
     finished: UnixTime
     data: bytes
+    """The encoded result, or a rejection (`_rejections.py`)."""
 
 
 class StoredCompensation(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -445,6 +453,10 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
         return self.state in FINISHED
 
     @property
+    def has_declared_error(self) -> bool:
+        return self.reason == DECLARED_ERROR
+
+    @property
     def is_saga(self) -> bool:
         return bool(self.steps or self.compensations)
 
@@ -492,6 +504,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
             compensations_triggered=self.compensations_triggered,
             compensates_id=self.compensates.id if self.compensates else "",
             compensates_name=self.compensates.name if self.compensates else "",
+            has_declared_error=self.has_declared_error,
         )
 
 

@@ -60,6 +60,7 @@ from microos.task._commands import (
 from microos.task._dependencies import Dependencies, DependenciesState
 from microos.task._placement import Placement
 from microos.task._record import (
+    DECLARED_ERROR,
     FINISHED,
     TIME_MAX,
     WAITING,
@@ -730,7 +731,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         placement = self._placement(task.name)
         routing = task.routing
         could_not_start = outcome.kind == "unstarted" and bool(outcome.error)
-        if outcome.kind in ("succeeded", "rejected"):
+        if outcome.kind in ("succeeded", "rejected") or outcome.has_declared_error:
             placement.note_success(session, attempt)
         elif outcome.kind in ("failed", "crashed") or could_not_start:
             # A task that has failed before may be poisonous, and so says nothing about the worker.
@@ -823,6 +824,12 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         else:
             error = outcome.error
             task.data = outcome.data  # This is the encoded error, which `TaskHandle.result` raises.
+            # Only a manual retry can run the task again, and it would be pointless if these steps
+            # just raised their stored rejections.
+            ending_steps = set(outcome.ending_steps)
+            task.steps = tuple([each for each in task.steps if each.name not in ending_steps])
+            if outcome.has_declared_error:
+                reason = DECLARED_ERROR
 
         self._finish(key, task, "failed", error, reason)
 

@@ -4,6 +4,7 @@
 
 The assignment brings what earlier attempts have stored, so skipping a step needs no I/O. A child
 process commits through its own node, because the fencing number is all that it takes (`_sagas.py`).
+A rejection takes the same route as a result (`_rejections.py`).
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ import trio
 from microos._base import limits
 from microos._base.arguments import require_str
 from microos._base.codec import encode, type_name
-from microos._base.exceptions import RESULT_MISMATCH, is_raised_as, origin_of
+from microos._base.exceptions import RESULT_MISMATCH, leaves_of
 from microos._base.signatures import signature_of
 from microos._base.telemetry.span_recorder import RecordedSpan, current_span
 from microos._base.values import Codec, InvalidValueError, hints_of, storage_codec_of
@@ -47,6 +48,7 @@ from microos.errors import (
 from microos.task._assignments import Assignment
 from microos.task._commands import AddCompensation, RecordStep, TaskVerdicts
 from microos.task._current import FunctionCall, RunningAttempt, running_attempt
+from microos.task._rejections import AttemptRejections, holds_rejection, is_rejection
 from microos.task._store import TaskStore
 from microos.task._submission import new_id, quota_error
 from microos.task._tasks import encode_task_call
@@ -84,7 +86,8 @@ class AttemptSteps:
         """The coroutines that `on_failure` has returned, until they start."""
         self._executor_jobs: ExecutorJobs | None = None
         self._is_stale = False
-        self._final_errors: list[Exception] = []
+        self.rejections = AttemptRejections(assignment.steps)
+        self._final_errors: list[BaseException] = []
         """Rejections and unusable results. A retry would fail alike, and might repeat an effect."""
 
     def idempotency_key(self, step: str | None) -> str:
@@ -139,9 +142,7 @@ class AttemptSteps:
 
     def final_error_in(self, error: BaseException) -> BaseException | None:
         """Return the part of an error or a group that rules out another attempt, if any does."""
-        if isinstance(error, BaseExceptionGroup):
-            return next(filter(None, map(self.final_error_in, error.exceptions)), None)
-        return error if error in self._final_errors else None
+        return next((each for each in leaves_of(error) if each in self._final_errors), None)
 
     # Steps.
 
@@ -150,40 +151,69 @@ class AttemptSteps:
         codec = _result_codec(call.function, subject)
         self._require_compensations_awaited()
         with self._claiming(name, subject):
+            self.rejections.note_step_start()
             if name in self._assignment.steps:
-                return _decode_stored(self._assignment.steps[name], codec, subject)
+                data = self._assignment.steps[name]
+                outcome = None if holds_rejection(data) else _decode_stored(data, codec, subject)
+            else:
+                data, outcome = await self._run_and_store(name, call, codec, subject)
+        if not holds_rejection(data):
+            return outcome
 
-            try:
-                with self._span(name):
-                    if name not in self._uncommitted:
-                        self._uncommitted[name] = await self._produce(name, call, codec, subject)
-                    request, result = self._uncommitted[name]
-                    await self._through_front_end(self._commit(request, subject))
-            except BaseException:
-                self._step_names.remove(name)  # The task may try again, as in a loop.
-                raise
-            del self._uncommitted[name]
-            return result
+        # The first attempt gets the stored copy too. If it saw a field that can't be stored, it
+        # could decide differently than the later ones.
+        rejection = self.rejections.decode(name, data)
+        self._final_errors += leaves_of(rejection)
+        raise rejection from outcome
+
+    async def _run_and_store(
+        self, name: str, call: FunctionCall, codec: Codec[Any], subject: str
+    ) -> tuple[bytes, Any]:
+        """Run a step, and return what has been stored, along with its result or its rejection."""
+        try:
+            with self._span(name) as span:
+                if name not in self._uncommitted:
+                    self._uncommitted[name] = await self._produce(name, call, codec, subject)
+                request, outcome = self._uncommitted[name]
+                if holds_rejection(request.data):
+                    span.set_error(outcome)
+                await self._through_front_end(self._commit(request, subject))
+        except BaseException:
+            self._step_names.remove(name)  # The task may try again, as in a loop.
+            raise
+        del self._uncommitted[name]
+        return request.data, outcome
 
     async def _produce(
         self, name: str, call: FunctionCall, codec: Codec[Any], subject: str
     ) -> tuple[RecordStep, Any]:
-        """Run a step's function, and return the request that stores its result, and that result."""
+        """Run a step's function, and return the request that stores its outcome, and the latter."""
+        task = self._assignment
         started = self._clock.wall()
-        try:
-            with self._inside(name):
+        with self._inside(name):
+            try:
                 value = await self._call(call, subject)
-        except MicroosError as error:
-            if _is_final(error):
-                self._final_errors.append(error)
-            raise
+            except Exception as error:
+                if is_rejection(error):
+                    data = self._encode_rejection(name, error, subject)
+                    return RecordStep(task.id, task.name, task.fence, name, started, data), error
+                if isinstance(error, MicroosError) and RESULT_MISMATCH in error.facts:
+                    self._final_errors.append(error)
+                raise
         try:
             data, result = _encode_result(value, codec, subject)
         except Exception as error:
             self._final_errors.append(error)
             raise
-        task = self._assignment
         return RecordStep(task.id, task.name, task.fence, name, started, data), result
+
+    def _encode_rejection(self, name: str, rejection: Exception, subject: str) -> bytes:
+        data = self.rejections.encode(name, rejection)
+        if len(data) > limits.TASK_VALUE_MAX:
+            error = _too_large(subject)
+            self._final_errors.append(error)
+            raise error
+        return data
 
     @contextmanager
     def _claiming(self, name: str, subject: str) -> Iterator[None]:
@@ -361,13 +391,6 @@ class AttemptSteps:
 
     async def _pause(self) -> None:
         await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
-
-
-def _is_final(error: MicroosError) -> bool:
-    """Return whether a handler has rejected a step's call, or has returned an unusable result."""
-    if is_raised_as(error, RejectedError):
-        return origin_of(error) == "callee"
-    return RESULT_MISMATCH in error.facts
 
 
 def _as_microos_call(call: FunctionCall) -> FunctionCall:

@@ -39,6 +39,8 @@ class TaskCounts(msgspec.Struct):
     """How many of `failed_compensations` are among the cancelled tasks."""
     compensated: int = 0
     """How many of the other failed tasks have compensations, and so can't be retried."""
+    declared_errors: int = 0
+    """How many of the failed tasks are ordinary outcomes. `compensated` doesn't include them."""
 
 
 class TasksChangedInBulk(msgspec.Struct):

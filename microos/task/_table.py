@@ -103,7 +103,7 @@ class _FinishedTasks:
     """Indexes of finished tasks, oldest first, and the bytes that the completed ones take."""
 
     completed: Index = field(default_factory=SortedList)
-    """The tasks that have succeeded or been cancelled."""
+    """The tasks that have succeeded, been cancelled or ended with a declared error."""
     failed: Index = field(default_factory=SortedList)
     held: Index = field(default_factory=SortedList)
     """The failed tasks whose arguments didn't fit the function. They aren't in `failed`."""
@@ -111,7 +111,7 @@ class _FinishedTasks:
 
     def account(self, key: str, task: TaskRecord, size: int) -> None:
         """Add a task, or remove it if `size` is negative."""
-        if task.state == "failed":
+        if task.state == "failed" and not task.has_declared_error:
             index = self.held if task.is_held else self.failed
         else:
             index = self.completed
@@ -385,6 +385,8 @@ class TaskTable:
             add_to(self.counts, (task.name, "failed_compensations"), count)
             if task.state == "cancelled":
                 add_to(self.counts, (task.name, "cancelled_compensations"), count)
+        elif task.has_declared_error:
+            add_to(self.counts, (task.name, "declared_errors"), count)
         elif task.compensations and task.state == "failed":
             add_to(self.counts, (task.name, "compensated"), count)
         if task.is_overdue:

@@ -41,7 +41,7 @@ async def place(cart: Cart, customer: str) -> Order:
     return order
 
 
-@service.task
+@service.task(raises=[payment_client.CardDeclined, stock.SoldOutError])
 async def checkout(order: Order) -> payment_client.Receipt:
     """Charge for an order and ship it. If this fails or is cancelled, both are undone."""
     task = microos.current_task()

@@ -9,6 +9,7 @@
 
 Every error rate in microos is derived from this label, and so is every decision to eject an
 instance or to roll back a version. A call is classified once its result has been decoded.
+A task that raises an error from its `raises` counts as `rejected`, whatever the class.
 
 A *mismatch* is a call whose arguments (`rejected`) or result (`failed`) didn't fit the declared
 types. Either side may be wrong, so it only counts against an instance whose peers do better.
@@ -24,7 +25,7 @@ import msgspec
 
 from microos._base import shared_state
 from microos._base.codec import Decoder
-from microos._base.exceptions import unwrap_group
+from microos._base.exceptions import TASK_OUTCOME, unwrap_group
 from microos._base.limits import SERIES_MAX
 from microos._base.telemetry.distribution import Distribution
 from microos._base.telemetry.metric import OVERFLOW, Histogram, HistogramSeries
@@ -80,9 +81,9 @@ _BufferKey = str | Labels | _ErrorKey
 
 def is_callers_fault(error: BaseException) -> bool:
     """Return whether `error` says something about the request, rather than about the service."""
-    return isinstance(error, RejectedError) or (
-        isinstance(error, OverloadedError) and "rate_key" in error.facts
-    )
+    if isinstance(error, RejectedError) or TASK_OUTCOME in vars(error):
+        return True
+    return isinstance(error, OverloadedError) and "rate_key" in error.facts
 
 
 def outcome_of(error: BaseException) -> str:

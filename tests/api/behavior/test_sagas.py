@@ -6,6 +6,7 @@ import asyncio
 import threading
 import uuid
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from typing import Any
@@ -301,3 +302,65 @@ async def test_a_task_that_swallows_its_interruption_does_not_succeed(app: App) 
 
     await app.eventually(has_ended)
     assert (await handle.status()).state == "queued"
+
+
+@dataclass(frozen=True)
+class Overdrawn(RejectedError):
+    receipt: Receipt
+
+
+class NoVacancy(RejectedError): ...
+
+
+class NoTable(RejectedError, name="NoVacancy"): ...
+
+
+@pytest.mark.guarantee("background-tasks", "Steps")
+async def test_only_the_rejections_of_the_application_are_stored(app: App) -> None:
+    hotel = Service("hotel")
+    runs: list[str] = []
+    caught: dict[str, list[Any]] = {}
+    stored = {
+        "dataclass": lambda: Overdrawn(Receipt(cents=5)),
+        "namesake": lambda: NoTable("full", nights=[1, 2]),
+        "built-in": lambda: ConflictError("taken", reason="taken", nights=[1, 2]),
+        "group": lambda: ExceptionGroup("", [NoVacancy("full")]),
+    }
+
+    async def act(kind: str) -> None:
+        runs.append(kind)
+        if kind == "platform":
+            await microos.current_node().config.set("rooms", 1, if_version=99)
+        raise stored.get(kind, OSError)()
+
+    @hotel.rpc
+    async def reserve(kind: str) -> None:
+        await act(kind)
+
+    @hotel.task(backoff=0, attempts=2)
+    async def book() -> None:
+        task = microos.current_task()
+        for kind in (*stored, "platform", "bug"):
+            for name, function in ((kind, act), (f"remote {kind}", reserve)):
+                try:
+                    await task.step(name, function, kind)
+                except Exception as error:
+                    caught.setdefault(name, []).append(error)
+        if task.attempt == 1:
+            raise OSError("try again")
+
+    node = await app.open(hotel)
+    handle = await node.tasks.enqueue(book)
+    await handle.result(timeout=PATIENCE)
+
+    assert [runs.count(kind) for kind in (*stored, "platform", "bug")] == [2, 2, 2, 2, 4, 4]
+    for kind in ("dataclass", "namesake", "built-in"):
+        original: Any = stored[kind]()
+        for first, second in (caught[kind], caught[f"remote {kind}"]):
+            assert isinstance(first, type(original))
+            assert type(first) is type(second) is type(first.__cause__)
+            assert first.reason == second.reason == original.reason
+            assert first.error_fields == second.error_fields == original.error_fields
+    assert [each.facts for each in caught["built-in"]] == [{"nights": [1, 2]}] * 2
+    assert [type(each.exceptions[0]) for each in caught["group"]] == [NoVacancy] * 2
+    assert "ConflictError: taken" in [each.error for each in (await handle.details()).steps]

@@ -158,3 +158,22 @@ def crash_after_steps(folder: str) -> None:
     if pids != {os.getpid()}:
         note_run(folder, "resumed")
     os._exit(1)
+
+
+class NoSuite(microos.RejectedError):
+    pass
+
+
+def reserve_suite(folder: str) -> None:
+    note_run(folder, "suite")
+    raise NoSuite("sold out", floors=[1, 2])
+
+
+@service.task(backoff=0, raises=[NoSuite])
+def crash_after_rejection(folder: str) -> None:
+    task = microos.blocking.current_task()
+    try:
+        task.step("suite", reserve_suite, folder)
+    finally:
+        if task.attempt == 1:
+            os._exit(1)

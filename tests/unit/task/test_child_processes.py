@@ -411,3 +411,17 @@ def test_the_steps_and_compensations_of_a_child_survive_its_crash(tmp_path: Path
         node.tasks.get(compensation.id).result(timeout=PATIENCE)
 
     assert sorted((tmp_path / "runs").read_text().split()) == ["a", "b", "resumed", "undo"]
+
+
+def test_a_rejection_survives_the_crash_of_a_child_but_not_a_manual_retry(tmp_path: Path) -> None:
+    with worker() as node:
+        handle = node.tasks.enqueue(jobs.crash_after_rejection, str(tmp_path))
+        for runs in (1, 2):
+            if runs == 2:
+                assert handle.retry()
+            with pytest.raises(RemoteError, match="sold out"):
+                handle.result(timeout=PATIENCE)
+
+            assert handle.status().has_declared_error
+            assert handle.details().error_fields == {"floors": [1, 2]}
+            assert (tmp_path / "runs").read_text().split() == ["suite"] * runs

@@ -68,6 +68,8 @@ def _state(row: Any) -> str:
     state: str = row["state"]
     if row["compensates_id"]:
         return f"{state} (compensation)"
+    if row["has_declared_error"]:
+        state += " with a declared error"
     return f"{state} (compensations triggered)" if row["compensations_triggered"] else state
 
 
@@ -200,13 +202,14 @@ class ShownAttempt(Struct):
 
 
 class ShownStep(Struct):
-    """A step whose result is stored."""
+    """A step whose result or rejection is stored."""
 
     name: str
     attempt: int
     started: float
     finished: float
     result_json: str
+    error: str
 
 
 class ShownCompensation(Struct):
@@ -238,6 +241,7 @@ class ShownTask(Struct):
     progress: float | None
     progress_message: str
     progress_data: Any
+    has_declared_error: bool
     compensations_triggered: bool
     compensates_id: str
     compensates_name: str
@@ -272,7 +276,7 @@ _show_steps = table(
     step=lambda row: row["name"],
     started=_time("started"),
     seconds=_seconds,
-    result=lambda row: row["result_json"],
+    result=lambda row: row["error"] or row["result_json"],
 )
 _show_compensations = table(
     "compensation function id state started seconds error",
@@ -296,7 +300,7 @@ def _show_task(task: Any, given: Arguments) -> Output:
         fields["compensates"] = f"{task['compensates_id']} ({task['compensates_name']})"
     for name in (
         *("progress_message", "progress_data", "history", "traceback", "steps", "compensations"),
-        *("compensations_triggered", "compensates_id", "compensates_name"),
+        *("compensations_triggered", "compensates_id", "compensates_name", "has_declared_error"),
     ):
         del fields[name]
     yield properties({name: value for name, value in fields.items() if value not in ("", 0)})

@@ -10,7 +10,7 @@
 | saga.order | they are released one at a time, latest first |
 | saga.unfinished | every task succeeds and drops its compensations, or they all run |
 
-Step results and the arguments of compensations carry the `signature` of their attempt.
+Steps' results and rejections, and compensations' arguments, carry the `signature` of their attempt.
 """
 
 from __future__ import annotations
@@ -20,10 +20,13 @@ from contextlib import contextmanager
 
 from microos.raft.composite import ApplyResult, CompositeStateMachine
 from microos.task._record import TaskRecord, task_key
+from microos.task._rejections import holds_rejection
 from microos.task._state_machine import TasksChanged, TaskStateMachine
 from microos.testing._sim.simulation import Simulation
 
 SAGA = "shop.saga"
+OPTIONAL_STEPS = ("reserve",)
+"""The saga carries on if these are rejected, whereas any other rejection ends it."""
 
 
 def signature(fence: int) -> str:
@@ -70,6 +73,8 @@ class SagaChecker:
             self._check_released(id, task)
 
     def _check_stored(self, id: str, before: TaskRecord, task: TaskRecord) -> None:
+        if task.state == "failed" or task.serial != before.serial:
+            self._forget_ending_rejections(id, before, task)
         steps, compensations = len(before.steps), len(before.compensations)
         kept = task.steps[:steps], task.compensations[:compensations]
         if kept != (before.steps, before.compensations):
@@ -84,6 +89,13 @@ class SagaChecker:
         for data in added:
             if before.state != "running" or signature(before.fence).encode() not in data:
                 self._fail("stale", f"{id} has stored {data!r}, but was {before}")
+
+    def _forget_ending_rejections(self, id: str, before: TaskRecord, task: TaskRecord) -> None:
+        """Allow a task that has failed to lose the rejections that it doesn't catch."""
+        for step in set(before.steps) - set(task.steps):
+            if holds_rejection(step.data) and step.name not in OPTIONAL_STEPS:
+                before.steps = tuple(each for each in before.steps if each != step)
+                del self._authors[id, step.name]
 
     def _check_released(self, id: str, task: TaskRecord) -> None:
         compensations = self._compensations_of(task)

@@ -21,7 +21,7 @@ from microos.task._commands import RecordStep
 from microos.task._current import current_task, running_attempt
 from microos.testing._sim.simulation import SECOND, exponential
 from tests.support.simulator.application import ApplicationProcess
-from tests.support.simulator.checkers.sagas import SAGA, SagaChecker, signature
+from tests.support.simulator.checkers.sagas import OPTIONAL_STEPS, SAGA, SagaChecker, signature
 from tests.support.simulator.layer import Layer
 from tests.support.simulator.workloads.node_task import NEVER
 
@@ -62,20 +62,27 @@ class SagaUsers:
 
         async def step(name: str) -> str:
             self._checker.step_runs(id, name, fence)
-            await self._work()
+            await self._work(signature(fence))
             return signature(fence)
 
         for name in self._chance.sample(("price", "charge", "reserve", "ship"), 4):
             if name != "price":
                 await task.on_failure(name, UNDO, id, name, signature(fence))
                 self._checker.registered(id, name)
-            result = await task.step(name, step, name)
+            try:
+                result = await task.step(name, step, name)
+            except RejectedError as error:
+                if name not in OPTIONAL_STEPS or error.reason != "asked":
+                    raise
+                result = str(error)
             self._checker.step_returned(id, name, fence, result)
 
-    async def _work(self) -> None:
+    async def _work(self, message: str = "the task asks for it") -> None:
         await self._process.application.sleep(self._chance.choice((0.0, 0.05, 0.5)))
         if self._sim.now < self._stop and self._chance.random() < 0.2:
-            raise self._chance.choice((ConnectionError, RejectedError))("the task asks for it")
+            raise self._chance.choice(
+                (ConnectionError(message), RejectedError(message, reason="asked"))
+            )
 
     async def run(self, node: Node) -> None:
         """Start one user after each think time, until `stop_ns`."""

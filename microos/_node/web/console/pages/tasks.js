@@ -100,8 +100,11 @@ const warning = (text) => html`
 const link = (filters, text) => html`
   <a class="link break ${LEVELS[text] ?? ""}" href=${linkTo(filters)}>${text}</a>
 `;
-const stateOf = ({ state, compensations_triggered, compensates_id }) => html`
+const stateLabel = (state) => html`
   <span class=${LEVELS[state]}>${state.replace("_", " ")}</span>
+`;
+const stateOf = ({ state, has_declared_error, compensations_triggered, compensates_id }) => html`
+  ${stateLabel(has_declared_error ? "declared_error" : state)}
   ${compensates_id ? " (compensation)" : compensations_triggered && " (compensations triggered)"}
 `;
 
@@ -119,13 +122,17 @@ const SCHEDULE_COLUMNS = [
   ["Overlapped", "n mid", (row) => formatNumber(row.overlapped)],
 ];
 
+const countLink = ({ name }, state, count) =>
+  count ? link({ name, state }, formatNumber(count)) : 0;
+
 const COUNT_COLUMNS = [
   ["Task", "", ({ name }) => link({ name }, name)],
   ...STATES.map((state) => [
     capitalize(state),
     ["queued", "failed"].includes(state) ? "n" : "n mid",
-    (row) => (row[state] ? link({ name: row.name, state }, formatNumber(row[state])) : 0),
+    (row) => countLink(row, state, row[state] - (state === "failed" ? row.declared_errors : 0)),
   ]),
+  ["Declared errors", "n mid", (row) => countLink(row, "failed", row.declared_errors)],
 ];
 
 const ATTEMPT_COLUMNS = [
@@ -145,7 +152,7 @@ const STEP_COLUMNS = [
   ["Step", "", ({ name }) => name],
   ["Attempt", "n", ({ attempt }) => attempt],
   ...TIME_COLUMNS,
-  ["Result", "break mono", ({ result_json }) => result_json],
+  ["Result", "break mono", ({ error, result_json }) => error || result_json],
 ];
 
 // In the other states, the ID leads nowhere or to an unrelated task.
@@ -217,7 +224,7 @@ function TaskDialog({ id, name, onClose }) {
     ["Arguments", task.arguments_json, "mono"],
     ["Error fields", task.error_fields_json, "mono"],
     ["Result", task.result_json, "mono"],
-    ["Error", task.error, "mono error"],
+    ["Error", task.error, task.has_declared_error ? "mono" : "mono error"],
     ["Trace", task.trace && traceLink],
   ];
   const renderField = ([label, value, kind = ""]) => html`
