@@ -23,12 +23,12 @@ has been force-removed by an operator. If a slot's remaining current owners no l
 every quorum, writes that were stored only on the decommissioned owners are lost. The slot can still
 settle, but it is flagged as having possibly lost data.
 
-Such a slot normally copies what its last owner has. If that owner can't be reached, it is *fenced*:
-the slot settles without it, and starts empty. This can't split the slot in two, because the fenced
-owner will never find a quorum among the others. A slot that settles without any of its former
-owners has been *reset*, and the ring remembers when. A process that may still be running somewhere
-discards its entries as soon as it learns of the reset, and until then the others ignore what it
-sends (`replica.py`, `operation.py`).
+A slot with only one of its two or three owners left normally copies what that owner has. If the
+owner can't be reached, it is *fenced*: the slot settles without it, and starts empty. This can't
+split the slot in two, because the fenced owner will never find a quorum among the others. A slot
+that settles without any of its former owners has been *reset*, and the ring remembers when. A
+process that may still be running somewhere discards its entries as soon as it learns of the reset,
+and until then the others ignore what it sends (`replica.py`, `operation.py`).
 
 The state and the commands are immutable values, and `apply` is a pure function that is defined for
 every combination of state and command.
@@ -64,7 +64,7 @@ from microos.ring.diagnostics import (
     SlotsSettled,
 )
 from microos.ring.placement import PlacementCache, digest, placement_table
-from microos.ring.quorum import has_lost_majority
+from microos.ring.quorum import can_form_quorum
 from microos.ring.ring import (
     SLOT_SET_BYTES,
     SLOTS,
@@ -245,7 +245,7 @@ class FenceSlots(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
     slots: bytes
     """The slots, as a bit set. Those that `SettleSlots` would skip are skipped, and so is any slot
-    in which fewer than a majority of the current owners are decommissioned.
+    whose current owners could form a quorum without the decommissioned ones.
     """
     seen: Revision
     """The ring revision that the proposer based its decision on."""
@@ -518,7 +518,7 @@ def _fence(state: RingState, command: FenceSlots, revision: Revision) -> RingTra
     slots = [
         slot
         for slot in _joint_as_seen(state, command)
-        if has_lost_majority(state.current[slot], state.decommissioned)
+        if not can_form_quorum(state.current[slot], state.decommissioned)
     ]
     return _complete(state, revision, slots, lossy={*slots}, reset={*slots})
 

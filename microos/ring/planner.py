@@ -27,9 +27,14 @@ dead, because a node without a data directory never rejoins under its old ID. Th
 zone or host among three or more count as a minority however many they are, because machines may
 run different numbers of members.
 
-If most of a slot's owners are known to have exited, and the remaining one has been dead for as long
+If a slot's other owners are known to have exited, and the remaining one has been dead for as long
 as it takes to replace a member, the slot is fenced (`epochs.py`). That happens when only two of
 three machines return from a power cut. Owners that merely appear dead never count as having exited.
+
+A sole owner can never be fenced, because it may still be serving behind a partition. So while most
+voters are stopping, the ring doesn't shrink to one member, but keeps a stopping owner as its
+second. Otherwise, those voters could return and wait forever for the machine that stopped last.
+That machine still has every key, but can't serve any until another one is back.
 
 A slot settles (completes its migration) once all live owners in its next replica set have reported
 that they are in sync, provided that those owners form a quorum. The planner doesn't wait for an
@@ -67,7 +72,7 @@ from microos.ring.epochs import (
     is_valid_member,
 )
 from microos.ring.placement import digest
-from microos.ring.quorum import has_lost_majority, quorum_size
+from microos.ring.quorum import can_form_quorum, has_lost_majority, quorum_size
 from microos.ring.reports import InSyncReport, RingMemberTable, RingMemberView
 from microos.ring.ring import SLOT_SET_BYTES, ReplicaOwner, RingMember, has_slot, slot_set
 from microos.settings import RingSettings
@@ -134,6 +139,7 @@ class RingPlanner:
         self._health_score = 0
         """The leader's own health score. The higher it is, the less we trust its failure detection.
         """
+        self._is_majority_stopping = False
         self._missing: dict[NodeId, float] = {}
         """The time since which each member or owner has been absent from the member table."""
         self._owners: dict[ReplicaOwner, None] = {}
@@ -181,6 +187,7 @@ class RingPlanner:
             case RingMemberTable():
                 self._views = {view.node_id: view for view in message.members}
                 self._health_score = message.score
+                self._is_majority_stopping = message.is_majority_stopping
             case InSyncReport():
                 self._on_report(message)
             case RingCommandFinished():
@@ -316,11 +323,28 @@ class RingPlanner:
         if not members:
             # Processes on probation are better than none.
             members = self._next_members(due, now, honors_probation=False)
+        if len(members) == 1 and self._is_majority_stopping:
+            members = self._with_stopping_owner(members[0])
         departed = self._departed(members)
         is_unchanged = members == self._state.members and not departed
         if is_unchanged or not members:
             return None
         return _EpochPlan(members, departed)
+
+    def _with_stopping_owner(self, last: RingMember) -> tuple[RingMember, ...]:
+        """Return `last` and an owner that is still running, or no members if there is none."""
+        previous = {member.node_id: member for member in self._state.members}
+        running = []
+        for view in self._views.values():
+            member = _updated_member(view, previous.get(view.node_id))
+            is_other_owner = member.node_id != last.node_id and member.owner in self._owners
+            if is_other_owner and self._is_live(member.owner):
+                running.append(member)
+        if not running:
+            return ()
+        # Prefer a present member, because another choice would start the migration over.
+        second = min(running, key=lambda member: member.node_id not in previous)
+        return tuple(sorted((last, second), key=lambda member: member.node_id))
 
     def _replaces_only_member(self, plan: _EpochPlan) -> bool:
         """Return whether the only member has restarted, so that every operation is waiting."""
@@ -507,7 +531,7 @@ class RingPlanner:
         state = self._state
         current = state.current[slot]
         # If a majority might still be running, it could go on serving the slot behind a partition.
-        if not has_lost_majority(current, state.decommissioned):
+        if can_form_quorum(current, state.decommissioned):
             return False
         remaining = [owner for owner in current if owner not in state.decommissioned]
         if not remaining:

@@ -36,6 +36,12 @@ def has_lost_majority(replica_set: ReplicaSet, decommissioned: Container[Replica
     return sum(owner in decommissioned for owner in replica_set) >= quorum_size(len(replica_set))
 
 
+def can_form_quorum(replica_set: ReplicaSet, decommissioned: Container[ReplicaOwner]) -> bool:
+    """Return whether the owners that may still be running could serve a slot by themselves."""
+    remaining = sum(owner not in decommissioned for owner in replica_set)
+    return remaining >= quorum_size(len(replica_set))
+
+
 class QuorumTracker:
     """Tracks whether the responses to one operation form a quorum.
 

@@ -55,6 +55,8 @@ class RingMemberTable(msgspec.Struct, frozen=True):
     members: tuple[RingMemberView, ...]
     score: int
     """The leader's own health score, where 0 is healthy."""
+    is_majority_stopping: bool = False
+    """Whether most voters are stopping or down, and could later return without the others."""
 
 
 class InSyncReport(msgspec.Struct, frozen=True, array_like=True):

@@ -55,7 +55,7 @@ class RingOwnership:
             clock=local.runtime.clock,
             settings=local.settings.ring,
             state=lambda: self.state_machine.state,
-            member_table=members.adverts.table,
+            member_table=lambda: members.adverts.table(log.configuration.voters),
             leads=log.leads,
             submit=self._submit,
             observe=self.report_event,

@@ -24,6 +24,7 @@ from microos._kernel.membership.health import health_of
 from microos.errors import RemoteProtocolError
 from microos.gossip.members import OBSERVER, GossipMember, MemberState
 from microos.raft.health import MemberHealth
+from microos.raft.quorum import majority
 from microos.raft.sessions import CLUSTER_VERSION
 from microos.ring.reports import RingMemberTable, RingMemberView
 from microos.settings import RingSettings
@@ -75,6 +76,8 @@ class RingAdvert(msgspec.Struct, frozen=True, array_like=True):
     """Whether the node started with keys from its previous run, and hasn't discarded them."""
     is_replaceable: bool = False
     """Whether other processes use the node's directory, and will start an agent if it exits."""
+    is_last_run: bool = False
+    """Whether a stopping node won't return. Unlike `departure`, this is known while it drains."""
 
     @property
     def awaits_ring(self) -> bool:
@@ -130,9 +133,14 @@ class RingMembership:
         """Make the initial announcement, based on the settings."""
         self._announce(has_saved_keys=has_saved_keys)
 
-    def end(self, departure: Departure = "") -> None:
+    def end(self, departure: Departure = "", *, is_last_run: bool = False) -> None:
         """Announce that this node is releasing its ring slots, along with its departure mode."""
-        self._announce(participate=False, departure=departure, stage=self._own.stage or "working")
+        self._announce(
+            participate=False,
+            departure=departure,
+            stage=self._own.stage or "working",
+            is_last_run=is_last_run or departure == "leave",
+        )
 
     def set_stage(self, stage: ShutdownStage) -> None:
         """Announce how far this node's shutdown has come."""
@@ -234,9 +242,25 @@ class RingMembership:
             awaits_ring=advert.awaits_ring,
         )
 
-    def table(self) -> RingMemberTable:
+    def is_majority_stopping(self, voters: Sequence[NodeId]) -> bool:
+        """Return whether most voters are stopping or down, and could return without the others."""
+        if len(voters) == 1:
+            return False  # A sole voter passes its vote on when it stops.
+        away = set(voters)  # Gossip forgets a voter that has been down for long.
+        for member in self._membership.members:
+            if member.node_id in away:
+                advert = self._advert(member)
+                is_running = member.state <= MemberState.SUSPECT and advert is not NO_ADVERT
+                is_staying = is_running and not advert.stage
+                if is_staying or advert.is_last_run:
+                    away.remove(member.node_id)
+        return len(away) >= majority(len(voters))
+
+    def table(self, voters: Sequence[NodeId]) -> RingMemberTable:
         """Return the members and this node's own health score, for the ring planner."""
-        return RingMemberTable(self.views(), self._membership.core.score)
+        return RingMemberTable(
+            self.views(), self._membership.core.score, self.is_majority_stopping(voters)
+        )
 
     def views(self) -> tuple[RingMemberView, ...]:
         """Return the ring planner's view of all members."""

@@ -178,6 +178,10 @@ class ShutdownSequence:
     def _has_begun(self) -> bool:
         return self._members.shutdown_started_at < inf
 
+    def _is_permanent(self) -> bool:
+        is_last_run = self._settings.leave_on_stop or self._settings.data_dir is None
+        return self.is_leaving or (is_last_run and not self.has_successor)
+
     def _on_leave_completed(self, diagnostic: LeaveCompleted) -> None:
         self._is_departure_acknowledged = diagnostic.acknowledged > 0
         self._departure_spread.set()
@@ -194,9 +198,7 @@ class ShutdownSequence:
     async def _leave(self) -> None:
         await self._drain()
         self._members.is_departing = True
-        is_last_run = self._settings.leave_on_stop or self._settings.data_dir is None
-        is_permanent = self.is_leaving or (is_last_run and not self.has_successor)
-        await self._hand_over_vote(is_permanent=is_permanent)
+        await self._hand_over_vote(is_permanent=self._is_permanent())
         self._members.gossip.update(lambda gossip, now: gossip.leave(now))
         deadline = self._clock.now() + LEAVE_GOSSIP_TIMEOUT
         with self._clock.timeout_at(deadline), self._quorum_check.until_cluster_gone():
@@ -271,7 +273,7 @@ class ShutdownSequence:
 
         # Announce the shutdown, so that calls and ring slots start moving to other nodes.
         self._members.health.enter("draining")
-        self._members.adverts.end()
+        self._members.adverts.end(is_last_run=self._is_permanent())
 
         # Wait for application code, and then for the data, to which that code may have added.
         # Finally, save whatever no other node has taken.

@@ -196,8 +196,8 @@ class VoteHandover:
             running=[names.get(node_id, node_id) for node_id in running],
             advice=(
                 "config changes, locks and events are unavailable until a stopped voter is "
-                "restarted; to scale in, remove each node with `microos leave` or set "
-                "leave_on_stop"
+                "restarted, and so are in-memory buckets if only one member is left; to scale in, "
+                "remove each node with `microos leave` or set leave_on_stop"
             ),
         )
 

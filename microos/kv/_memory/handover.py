@@ -6,6 +6,9 @@ Raft leader commits each slot's handover once the new owners are in sync.
 
 If every node is stopping, none can take the slots. Each then keeps serving its replicas until the
 others' application code has finished too. A sole owner saves them (`saved_keys.py`).
+
+If most voters are stopping, the last member doesn't get the slots to itself (`ring/planner.py`).
+The handover then ends once it shares them with one stopping node, and therefore has every key.
 """
 
 from __future__ import annotations
@@ -184,7 +187,8 @@ def _backlog_of_own_slots(kernel: Kernel, core: StoreCore, slots: int) -> Handov
     description = f"{key_count} {noun} in {slots} slots"
 
     # If nobody can take the slots, keep serving them to the stopping nodes that may still use them.
-    working = [] if recipients_of(kernel) else _still_working(kernel)
+    is_final = _is_final_pair(kernel, core)
+    working = _still_working(kernel) if is_final or not recipients_of(kernel) else []
     if working:
         return HandoverBacklog(
             remaining=slots,
@@ -192,10 +196,26 @@ def _backlog_of_own_slots(kernel: Kernel, core: StoreCore, slots: int) -> Handov
             has_recipient=False,
             marker=working,
             obstacle=f"still finishing their work: {', '.join(map(core.name_of, working))}",
-            is_at_risk=store.has_application_data,
+            is_at_risk=store.has_application_data and not is_final,
             is_in_use=True,
         )
     return _transfer_backlog(kernel, core, slots, description)
+
+
+def _is_final_pair(kernel: Kernel, core: StoreCore) -> bool:
+    """Return whether the ring has settled on the last member and a stopping one, and stays so."""
+    ring = core.ring
+    if len(ring.holdings) != 2 or core.anti_entropy.foreign:
+        return False
+    if not kernel.members.adverts.is_majority_stopping(kernel.log.configuration.voters):
+        return False
+    recipients = recipients_of(kernel)
+    if len(recipients) != 1:
+        return False
+    (last,) = recipients
+    is_settled = all(len(replica_sets) == 1 for replica_sets in ring.replica_sets)
+    is_owner = ReplicaOwner(last.node_id, last.boot) in ring.holdings
+    return is_settled and is_owner and last.state == "alive"
 
 
 def _transfer_backlog(
@@ -210,13 +230,15 @@ def _transfer_backlog(
         return None
 
     down = [owner for owner in ring.holdings if not core.is_up(owner)]
+    # A stopping node may be filling replicas too, if the ring keeps it as its second member.
+    filled = [view.entries_filled for view in kernel.members.adverts.views() if view.entries_filled]
     return HandoverBacklog(
         remaining=remaining,
         description=description,
         has_recipient=bool(recipients),
         # Any change to the marker counts as progress. That includes detecting and replacing a dead
         # replica owner, even if no data is transferred.
-        marker=(ring.number, len(down), [view.entries_filled for view in recipients]),
+        marker=(ring.number, len(down), filled),
         obstacle=_obstacle(kernel, core, recipients, down),
         is_at_risk=store.has_application_data,  # Cached data can be recomputed.
     )
@@ -231,6 +253,8 @@ def _may_skip_handover(
     kernel: Kernel, core: StoreCore, recipients: Sequence[RingMemberView], *, has_keys: bool
 ) -> bool:
     """Return whether the ring can't change at present, and stopping anyway would lose nothing."""
+    if _is_final_pair(kernel, core):
+        return True  # Both of two owners store each write.
     if not has_keys and (core.ring.paused or not kernel.log.has_leader):
         return True
     if kernel.log.has_leader or kernel.log.staying_voters_have_quorum():

@@ -431,6 +431,15 @@ CANARIES = (
         violates=("safety rollout.handover",),
     ),
     Canary(
+        name="leaves-the-ring-to-the-last-machine",
+        breaks="After an orderly shutdown, in-memory buckets need the machine that stopped last.",
+        module="microos._kernel.membership.ring_membership",
+        text="return len(away) >= majority(len(voters))",
+        replacement="return False",
+        scenario="full_shutdown",
+        violates=("liveness shutdown.progress",),
+    ),
+    Canary(
         name="is-ready-without-its-replicas",
         breaks="The readiness endpoint passes while the node is still filling its replicas.",
         module="microos.kv._memory.handover",

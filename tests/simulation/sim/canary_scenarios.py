@@ -60,7 +60,15 @@ class Outcome(msgspec.Struct, frozen=True):
 def draw(seed: int, nodes: int, seconds: int, layer: str) -> tuple[Config, list[Fault]]:
     """Draw a run with no regions, events, logins, features, slow code or faulty members."""
     config, plan = swarms.draw(
-        seed, nodes, seconds, layer, regional=0.0, client_faults=False, sharing=0.0, releasing=0.0
+        seed,
+        nodes,
+        seconds,
+        layer,
+        regional=0.0,
+        client_faults=False,
+        sharing=0.0,
+        shutdowns=0.0,
+        releasing=0.0,
     )
     config.interventions_ns = 0  # Skips and forced releases could hide a planted bug.
     config.events, config.logins_ns, config.has_features = None, 0, False
@@ -108,6 +116,12 @@ def rollout(number: int) -> Outcome:
     config, _ = draw(number, 4, 16, "node")
     config.client_nodes, config.events = 0, None
     return _nodes(swarms.with_rollout(config, 80), [Fault(SECOND, "rollout", {"number": number})])
+
+
+def full_shutdown(number: int) -> Outcome:
+    """Stop three members gracefully, and start two of them again."""
+    config, _ = draw(number, 3, 16, "node")
+    return _nodes(swarms.with_shutdown(config), [Fault(SECOND, "shutdown", {"number": number})])
 
 
 def event_rollout(number: int) -> Outcome:

@@ -103,6 +103,18 @@ def test_a_rollout_gated_only_by_readiness_loses_nothing(seed: int) -> None:
 @pytest.mark.sim
 @pytest.mark.slow
 @pytest.mark.seeds(1)
+def test_a_majority_serves_the_store_after_all_machines_have_stopped(seed: int) -> None:
+    while not has_fault("shutdown", seed, 3, SECONDS, "node"):
+        seed += 1000
+    verdict = run_seed(seed, 3, SECONDS, "node")
+
+    assert verdict.failure is None, verdict
+    assert verdict.counts["shutdown.done"] == 1
+
+
+@pytest.mark.sim
+@pytest.mark.slow
+@pytest.mark.seeds(1)
 def test_streams_layer_passes_a_seeded_run(seed: int) -> None:
     verdict = run_seed(seed, 3, SECONDS, "streams")
 

@@ -193,6 +193,13 @@ class Layer:
             number: Seeds the order and manner of the replacements.
         """
 
+    def shut_down(self, number: int) -> None:
+        """Stop all nodes gracefully, and start all but one again (`node` layer only).
+
+        Args:
+            number: Seeds the order and spacing of the stops, and which node stays off.
+        """
+
     def change(self, node: int, number: int) -> None:
         """Change the Raft configuration. The `node` layer leaves this to the autopilot."""
 
@@ -316,6 +323,8 @@ class Layer:
                 self.operate(fault.number("number"))
             case "rollout":
                 self.roll_out(fault.number("number"))
+            case "shutdown":
+                self.shut_down(fault.number("number"))
             case "change":
                 self.change(node, fault.number("number"))
             case kind if kind in RELEASES:

@@ -47,7 +47,7 @@ from tests.support.simulator.checkers.workers import WorkerChecker
 from tests.support.simulator.disk_faults import crash_disk
 from tests.support.simulator.faulty_member import FaultyMember
 from tests.support.simulator.layer import RESTART_AFTER, Layer
-from tests.support.simulator.operator import Operator, Rollout
+from tests.support.simulator.operator import FullShutdown, Operator, Rollout
 from tests.support.simulator.swarm import FOLLOWED, RELEASES, Config, Fault
 from tests.support.simulator.workloads.impatience import Impatience
 from tests.support.simulator.workloads.node_auth import AuthUsers
@@ -97,6 +97,8 @@ class Member(NodeMachine):
         """Whether the process should leave the cluster rather than just stop."""
         self.has_left = False
         """Whether the node has left the cluster permanently and must not be restarted."""
+        self.stays_off = False
+        """Whether the operator keeps the machine from being restarted for now."""
         self.directory: SharedDirectory | None = None
         self.worker: SimulatedWorker | None = None
         """The current process, if it shares `directory`."""
@@ -307,7 +309,7 @@ class NodesSimulation(Layer):
 
     def _spawn(self, node: int) -> None:
         machine = self.machines[node]
-        if machine.running or machine.has_left:
+        if machine.running or machine.has_left or machine.stays_off:
             return
         if machine.is_client:
             machine.memory_disk = MemoryDisk()
@@ -631,6 +633,13 @@ class NodesSimulation(Layer):
         chance = self.sim.random(f"rollout {number}")
         rollout = Rollout(self, self.machines, chance, self.network.horizon, self.config.ballast)
         self._nursery.start_soon(rollout.run)
+
+    def shut_down(self, number: int) -> None:
+        chance = self.sim.random(f"shutdown {number}")
+        shutdown = FullShutdown(
+            self, self.machines, chance, self.network.horizon, self.config.ballast
+        )
+        self._nursery.start_soon(shutdown.run)
 
     def hang(self, node: int) -> Callable[[], None] | None:
         machine = self.machines[node]

@@ -1,11 +1,14 @@
-"""Two ways of operating a cluster, neither of which may lose data.
+"""Three ways of operating a cluster.
 
 The `Operator` restarts, moves, removes and adds nodes one at a time. Between steps it waits until
 `microos doctor --level critical` reports nothing, as the restart runbook recommends. No sequence
 of such steps may cost the cluster its Raft group, an acknowledged change or a stored value.
 
 A `Rollout` behaves like Kubernetes: it replaces every node and considers only the readiness
-endpoint. Its data can take minutes to transfer.
+endpoint. Its data can take minutes to transfer, and none of it may be lost.
+
+A `FullShutdown` stops every node gracefully. It may lose the in-memory keys, but the cluster has to
+work again while any one member is still off.
 """
 
 from __future__ import annotations
@@ -45,6 +48,7 @@ class Member(Protocol):
     node: Node | None
     is_client: bool
     has_left: bool
+    stays_off: bool
     end_requested: trio.Event
 
     @property
@@ -166,8 +170,8 @@ class Rollout(Operator):
         if lost := [key for key, value in self._values.items() if found.get(key) != value]:
             self._sim.fail("safety", "rollout.lost", f"{len(lost)} keys are lost: {lost[:5]}")
 
-    def _bucket(self) -> Bucket[bytes]:
-        node = self._machines[0].node
+    def _bucket(self, number: int = 0) -> Bucket[bytes]:
+        node = self._machines[number].node
         assert node is not None
         return node.kv.bucket(BALLAST, bytes)
 
@@ -213,8 +217,59 @@ class Rollout(Operator):
     async def _wait_for(self, condition: Callable[[], bool], what: str) -> None:
         while not condition():
             if self._sim.now >= self._until:
-                raise TimeoutError(f"the rollout is still waiting until {what}")
+                raise TimeoutError(f"the operator is still waiting until {what}")
             await self._pause(POLL_INTERVAL)
+
+
+class FullShutdown(Rollout):
+    """Stops all nodes in a random order and at random intervals, and starts all but one again."""
+
+    async def run(self) -> None:
+        """Shut the cluster down, and check that the returning majority serves the store."""
+        order = self._chance.sample(self._machines, len(self._machines))
+        members = [machine for machine in order if not machine.is_client]
+        # The member that stops last is the most likely one to have become indispensable.
+        absent = self._chance.choice((members[-1], self._chance.choice(members)))
+        returning = [machine for machine in order if machine is not absent]
+        try:
+            await self._wait_for(lambda: all(map(_is_ready, order)), "all nodes are ready")
+            await self._bucket().put_many(dict.fromkeys(self._values, b"old"), timeout=30.0)
+            await self._stop_all(order)
+            await self._switch_on(returning)
+            await self._write_eventually(returning[0])
+            await self._switch_on([absent])
+            found = await self._bucket(absent.number).get_many(list(self._values), timeout=30.0)
+        except (MicroosError, TimeoutError) as error:
+            self._sim.fail("liveness", "shutdown.progress", str(error))
+            return
+        self._sim.sometimes("shutdown.done")
+        if found != self._values:
+            self._sim.fail("safety", "shutdown.lost", f"n{absent.number} has undone later writes")
+
+    async def _stop_all(self, order: Sequence[Member]) -> None:
+        for machine in order:
+            machine.stays_off = True
+            self._cluster.stop(machine.number)
+            gap_max = self._chance.choice((1, SECOND, 6 * SECOND, 6 * SECOND))
+            await self._pause(self._chance.randrange(gap_max))
+        await self._wait_for(lambda: not any(m.running for m in order), "all nodes have stopped")
+
+    async def _switch_on(self, machines: Sequence[Member]) -> None:
+        for machine in machines:
+            machine.stays_off = False
+            self._cluster.start(machine.number)
+        await self._wait_for(lambda: all(map(_is_ready, machines)), "the returned nodes are ready")
+
+    async def _write_eventually(self, machine: Member) -> None:
+        while True:
+            try:
+                await self._bucket(machine.number).put_many(self._values)
+            except MicroosError:
+                if self._sim.now >= self._until:
+                    raise
+                await self._pause(POLL_INTERVAL)
+            else:
+                return
 
 
 def _is_ready(machine: Member) -> bool:

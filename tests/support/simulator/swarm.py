@@ -67,6 +67,9 @@ ROLLOUT_TRANSFER_RATE = 64 * 1024
 ROLLOUT_TAIL = 30
 """Seconds of quiet tail after a rollout."""
 
+SHUTDOWNS = 0.1
+"""Fraction of the remaining `node` runs in which all machines stop, and all but one return."""
+
 ONE_LINK = 0.3
 """Fraction of the remaining runs with clients in which one link breaks between healthy nodes."""
 
@@ -267,6 +270,7 @@ def draw(
     client_faults: bool = True,
     sharing: float = SHARING,
     releasing: float = RELEASING,
+    shutdowns: float = SHUTDOWNS,
 ) -> tuple[Config, list[Fault]]:
     """Deterministically derive a configuration and a fault plan from a seed.
 
@@ -275,6 +279,7 @@ def draw(
         client_faults: Whether `node` runs get extra clients, and faults that target them.
         sharing: See `SHARING`.
         releasing: See `RELEASING`.
+        shutdowns: See `SHUTDOWNS`.
     """
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/swarm")
     config = _config(chance, seed, nodes, seconds, layer)
@@ -328,6 +333,9 @@ def draw(
             move_ns = _log_uniform(chance, 3 * SECOND, 190 * SECOND)
             return with_rollout(config, move_ns // SECOND), [Fault(SECOND, "rollout", fault.what)]
         return _operated(config), [fault, *release]
+    if layer == "node" and nodes >= 3 and chance.random() < shutdowns:
+        fault = Fault(SECOND, "shutdown", {"number": chance.randrange(1 << 30)})
+        return with_shutdown(config), [fault]
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/client faults")
     if layer == "node" and client_faults and nodes > 3 and config.tail_ns > 4 * SECOND:
         config.client_nodes = min(nodes - 3, max(config.client_nodes, chance.choice((0, 1, 1, 2))))
@@ -476,6 +484,14 @@ def with_rollout(config: Config, move_seconds: int) -> Config:
             kv=KvSettings(transfer_rate=ROLLOUT_TRANSFER_RATE),
         ),
     )
+
+
+def with_shutdown(config: Config) -> Config:
+    """Adapt a configuration for a shutdown of all machines, which takes as long as a rollout."""
+    config = with_rollout(config, 2)
+    if config.raft.voters == 1:  # A sole voter can't be missing.
+        config.raft = msgspec.structs.replace(config.raft, voters=3)
+    return config
 
 
 def has_fault(kind: str, seed: int, nodes: int, seconds: int, layer: str) -> bool:

@@ -22,7 +22,8 @@ violation immediately, before any client reads. It requires the version to be in
 under every node's view of the ring, which rules out disjoint quorums.
 
 The store is in memory, so a slot may lose data if a write quorum of its owners crashes before being
-replaced. Operations that started before the slot recovered are exempt from the checks.
+replaced, or if one of two owners has exited and the other is fenced. Operations that started before
+the slot recovered are exempt from the checks.
 """
 
 from __future__ import annotations
@@ -111,9 +112,13 @@ class KvChecker:
             before, self.state = self.state, state
             for slot in self._slots:
                 has_settled = before.next[slot] and state.current[slot] == before.next[slot]
-                # A slot that has really lost its majority may be reset, and has nothing to copy.
+                # A slot that has really lost its quorum may be reset, and has nothing to copy.
                 is_reset = state.resets[slot] != before.resets[slot]
-                if has_settled and not (is_reset and self._lost_until.get(slot) == inf):
+                row = before.current[slot]
+                remaining = set(row) - self._gone(before)
+                if has_settled and is_reset and len(remaining) < quorum_size(len(row)):
+                    self._mark_lost(slot)
+                elif has_settled:
                     self._check_new_owners(slot)
             self._find_losses()
 
@@ -154,17 +159,23 @@ class KvChecker:
                         "all_clear", f"{core.me} in ring epoch {epoch}: {owner} lacks replicas"
                     )
 
+    def _gone(self, state: RingState) -> set[ReplicaOwner]:
+        return {*self._departed, *(state.decommissioned if self.has_faulty_member else ())}
+
+    def _mark_lost(self, slot: int) -> None:
+        self._lost_until[slot] = inf
+        for key in self._keys:
+            if place_of(key)[0] == slot:
+                self._ends[key].clear()
+                self._newest[key].clear()
+
     def _find_losses(self) -> None:
-        gone = {*self._departed, *(self.state.decommissioned if self.has_faulty_member else ())}
+        gone = self._gone(self.state)
         for slot in self._slots:
             row = self.state.current[slot]
             lost = bool(row) and sum(o in gone for o in row) >= quorum_size(len(row))
             if lost:
-                self._lost_until[slot] = inf
-                for key in self._keys:
-                    if place_of(key)[0] == slot:
-                        self._ends[key].clear()
-                        self._newest[key].clear()
+                self._mark_lost(slot)
             elif self._lost_until.get(slot) == inf:
                 self._lost_until[slot] = self._sim.now
                 self._sim.sometimes("kv.replicas_lost")

@@ -39,6 +39,29 @@ def test_two_of_three_machines_return_from_a_power_cut() -> None:
     site.cluster._run(scenario)  # type: ignore[arg-type]
 
 
+def test_two_of_three_machines_return_from_an_orderly_shutdown() -> None:
+    site = Site([0, 1, 2], Settings.lan())
+
+    async def scenario(cluster: Cluster) -> None:
+        await site.start(range(3))
+        await cluster.sleep(10.0)
+        await site.sessions().put_many(dict.fromkeys(KEYS, "old"))
+
+        for host, directory in site.directories.items():
+            began = cluster.now
+            directory.is_server_stopping = True
+            await site.stop(host)
+            assert cluster.now - began < 10.0
+        assert cluster.nodes == []
+        await site.start(range(2))
+        await cluster.sleep(cluster.settings.ring.replace_after + 5.0)
+
+        assert await site.sessions().get_many(KEYS) == {}
+        await site.sessions().put_many(dict.fromkeys(KEYS, "new"))
+
+    site.cluster._run(scenario)  # type: ignore[arg-type]
+
+
 @pytest.mark.parametrize("gap", [0.0, 0.4])
 def test_a_restarted_server_keeps_its_keys_without_a_warning(gap: float) -> None:
     site = Site([0] * 3, Settings.local())
