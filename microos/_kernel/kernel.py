@@ -29,6 +29,7 @@ from microos._base.telemetry.log_record import log_event
 from microos._base.types import NodeId
 from microos._kernel.access_control import AccessControl
 from microos._kernel.consensus.current_group import CurrentGroup
+from microos._kernel.consensus.feed.last_known import is_copy
 from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.consensus.member.leader_watch import LeaderWatch
 from microos._kernel.consensus.parts import GroupParts
@@ -160,7 +161,7 @@ class Kernel:
         )
         self.epochs = EpochMonitor(parts, self.log, self.finder, self.readiness)
         if local.never_holds_log:
-            self._role = RaftRole(parts, current, self.log)
+            self._role = RaftRole(parts, current, self.log, self.readiness)
         else:
             self._role = self._create_member_role(parts, current)
 
@@ -172,7 +173,7 @@ class Kernel:
             local.service,
             # Config reads are authorized in the caller's thread.
             self.tasks.portal.marshal(self.denials.report),
-            is_known=not is_encrypted or local.has_state,
+            is_known=not is_encrypted,
             has_account=bool(self.settings.auth.client_id),
         )
 
@@ -204,6 +205,9 @@ class Kernel:
         recovered = None
         if local.recovered_log is not None:
             recovered = await self._role.replay(local.recovered_log)
+            _, replayed = recovered
+            if is_copy(replayed, self.node_id):
+                self.access.is_known = True
         log_event(
             self.telemetry.emit,
             "info",
@@ -227,6 +231,7 @@ class Kernel:
         nursery.start_soon(self._role.run, recovered)
         nursery.start_soon(self.log.fail_commands_on_exit)
         nursery.start_soon(self.readiness.log_waiting)
+        nursery.start_soon(self.readiness.expect_state)
         nursery.start_soon(self.readiness.poll_conditions)
         self.tasks.start_registered()
 

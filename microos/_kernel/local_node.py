@@ -78,11 +78,6 @@ class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
         former = self.remembered.members if self.remembered else ()
         return bool(former) and all(is_remote_ip(member.address.host) for member in former)
 
-    @property
-    def has_state(self) -> bool:
-        """Whether this node restored its state from the data directory at startup."""
-        return self.recovered_log is not None and not self.files.quarantined
-
 
 async def open_local_node(
     runtime: Runtime,

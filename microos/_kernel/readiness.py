@@ -2,6 +2,9 @@
 
 no cluster yet ─▶ in the group and caught up ─▶ all readiness conditions met
                   `is_ready`, `wait_ready`      `missing_data`, `has_data`
+
+The application's code needs less than that, namely `has_state`: the config, the policy and the
+registered instances. Catching up provides them, and so does a member's last known copy.
 """
 
 from __future__ import annotations
@@ -32,6 +35,11 @@ POLL_INTERVAL = 0.05
 LOG_WAITING_AFTER = 10.0
 """Seconds after which a node logs why it isn't ready. Seed problems are logged immediately."""
 
+STATE_EXPECTED_WITHIN = 2.0
+"""Seconds after a node's start during which requests wait for its state, instead of failing."""
+
+AWAITING_STATE = "waiting for the cluster's config, policy and registered instances"
+
 CUT_OFF_AFTER = 5.0
 """Seconds without a quorum before a node reports an outage, unless elections take longer."""
 
@@ -49,7 +57,11 @@ class NodeReadiness:
     def __post_init__(self) -> None:
         self._clock = self._local.runtime.clock
         self._unmet: list[Callable[[], str]] = []
-        self._caught_up_callbacks: list[Callable[[], None]] = []
+        self._state_callbacks: list[Callable[[], None]] = []
+        self.has_state = trio.Event()
+        """Set once this node has a copy of the replicated state, even a stale one."""
+        self.state_due = trio.Event()
+        """Set with `has_state`, or after `STATE_EXPECTED_WITHIN` if that comes first."""
         self.has_data = trio.Event()
         """Set once every readiness condition has been met."""
         self.failed = trio.Event()
@@ -75,9 +87,44 @@ class NodeReadiness:
         """
         self._unmet.append(missing)
 
-    def on_caught_up(self, callback: Callable[[], None]) -> None:
-        """Call `callback` when the node has first caught up with the log. Register before start."""
-        self._caught_up_callbacks.append(callback)
+    def on_state(self, callback: Callable[[], None]) -> None:
+        """Call `callback` as soon as `has_state` is set, which may be now."""
+        if self.has_state.is_set():
+            callback()
+        else:
+            self._state_callbacks.append(callback)
+
+    def report_state(self) -> None:
+        """Record that this node has caught up, or has settled for a last known copy."""
+        if self.has_state.is_set():
+            return
+        self.has_state.set()
+        self.state_due.set()
+        for callback in self._state_callbacks:
+            callback()
+
+    async def expect_state(self) -> None:
+        """Set `state_due`, and log what this node is waiting for if the state is late."""
+        with self._clock.timeout_at(self._clock.now() + STATE_EXPECTED_WITHIN):
+            await self.has_state.wait()
+        self.state_due.set()
+        with self._clock.timeout_at(self._clock.now() + LOG_WAITING_AFTER):
+            await self.has_state.wait()
+        if reason := self.missing_state():
+            log_event(self._telemetry.emit, "info", "node.awaiting_data", reason=reason)
+
+    def missing_state(self) -> str:
+        """Explain why `has_state` isn't set, or return an empty string if it is."""
+        if self.has_state.is_set():
+            return ""
+        return f"node {self._local.name!r} is {AWAITING_STATE}: {self.reason()}"
+
+    async def require_state(self) -> None:
+        """Raise `NoQuorumError` if the state is missing, which would otherwise read as empty."""
+        if not self.state_due.is_set():
+            await self.state_due.wait()
+        if not self.has_state.is_set():
+            raise NoQuorumError(self.missing_state())
 
     def fail(self, reason: str) -> None:
         """Report that only a restart can help this node."""
@@ -198,8 +245,6 @@ class NodeReadiness:
     async def poll_conditions(self) -> None:
         """Poll the readiness conditions, so that they latch even if nobody asks for them."""
         await self.wait_ready()
-        for callback in self._caught_up_callbacks:
-            callback()
         report_at = self._clock.now() + LOG_WAITING_AFTER
         while reason := self.missing_data():
             if self._clock.now() >= report_at and self._members.health.phase == "ready":

@@ -28,7 +28,7 @@ class NodeTasks:
 
     @property
     def holds_application(self) -> bool:
-        """Whether the `on_serving` tasks are still waiting for the lifespan hooks."""
+        """Whether the `on_serving` tasks are still waiting for the state or the lifespan hooks."""
         return self._held is not None
 
     def attach(self, nursery: trio.Nursery) -> None:

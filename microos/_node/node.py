@@ -33,6 +33,7 @@ from microos._endpoints.remote import (
 )
 from microos._endpoints.stream import Stream
 from microos._kernel.execution import current_node as current
+from microos._kernel.execution.current_node import hosting_node
 from microos._kernel.execution.handle import any_thread, awaited, in_caller, in_node
 from microos._kernel.execution.portal.front_ends import (
     AdapterFactory,
@@ -459,6 +460,12 @@ class Node(NodeHandle):
         worker = None
         # The consumers and the worker start only after the lifespan hooks. If a hook has called
         # this method, waiting for them would therefore deadlock.
+        is_called_by_hook = hosting_node.get() is not None
+        if features.host.has_postponed_hooks and not is_called_by_hook:
+            with clock.timeout_at(deadline):
+                await features.host.serving.wait()
+            if not features.host.serving.is_set():
+                raise NoQuorumError(f"not ready after {timeout:g} s: a lifespan hook is starting")
         are_hooks_running = self._kernel.tasks.holds_application
         if not are_hooks_running:
             worker = features.task_worker

@@ -367,6 +367,8 @@ class _TaskProcess:
             features = features_of(node)
             kernel = features.kernel
             self._nodes.follow_agent(kernel)
+            if not await self._wait_serving(features.host.serving):
+                return
             functions_by_name = {task.endpoint.name: task for task in features.host.tasks()}
 
             # The parent needs the boot IDs of our nodes to free their locks if this process dies.
@@ -388,6 +390,20 @@ class _TaskProcess:
                 )
                 end = await attempt.run()
                 await self._report(end)
+
+    async def _wait_serving(self, serving: trio.Event) -> bool:
+        """Wait until the node may run tasks, or return False if the parent gives up first."""
+
+        async def watch_parent() -> None:
+            # The parent sends nothing before `ChildReady`, so this means that it has hung up.
+            await trio.lowlevel.wait_readable(self._parent.socket)
+            nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch_parent)
+            await serving.wait()
+            nursery.cancel_scope.cancel()
+        return serving.is_set()
 
     async def _report(self, end: AttemptEnd) -> None:
         """Tell the parent how an attempt ended, once nothing of it is left in a buffer."""

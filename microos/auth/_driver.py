@@ -45,6 +45,9 @@ class AccountAuthority(TokenAuthority):
     async def verify(self, token: str, recipient: TokenRecipient | None) -> Identity:
         return await self._issuer.verify(token, recipient)
 
+    async def require_state(self) -> None:
+        await self._kernel.readiness.require_state()
+
     async def load_policy(self, timeout: float) -> None:
         await self._kernel.log.barrier(timeout=timeout)
         self._kernel.access.is_known = True
@@ -85,8 +88,9 @@ class AuthDriver(Handle):
         # change.
         self._authority = AccountAuthority(kernel, self.issuer, self.own_token)
         kernel.access.register_authority(self._authority)
-        kernel.state_machines.register(self.log.state_machine, self._on_event)
+        kernel.state_machines.register(self.log.state_machine, self._on_event, needed_to_serve=True)
 
+        kernel.readiness.on_state(self._on_state)
         kernel.tasks.on_start(self._run)
 
     def _create_provider(self) -> ExternalProvider:
@@ -98,6 +102,9 @@ class AuthDriver(Handle):
     def new_secret(self) -> str:
         """Return a random 256-bit secret."""
         return tokens.base64url(self._kernel.runtime.entropy(32))
+
+    def _on_state(self) -> None:
+        self._access.is_known = True
 
     def _on_event(self, event: object) -> None:
         self._apply_changes()

@@ -100,6 +100,10 @@ class ServiceCatalog:
         self._callbacks: list[Callable[[str, tuple[Instance, ...]], None]] = []
         """The callbacks that were passed to `on_change`."""
 
+        self._is_withheld = False
+        """Whether `own` is kept from the cluster, because this node has no state to serve with."""
+
+        kernel.tasks.on_start(self._withhold_without_state)
         kernel.members.on_change(self._rebuild)
         kernel.telemetry.add_queues(self._queues)
 
@@ -126,8 +130,31 @@ class ServiceCatalog:
                 f"{limits.RECORD_MAX} bytes; announce fewer services or simplify their schemas"
             )
         self.own = own
+        if self._is_withheld:
+            return
         is_serving = any(own[name].endpoints or name.startswith("db.") for name in own)
         self._kernel.members.announce(data, is_serving=is_serving)
+
+    async def _withhold_without_state(self) -> None:
+        """Withdraw this node's services for as long as its state is overdue.
+
+        They are announced while the node joins, and `ServiceHost` holds their first calls.
+        Otherwise, its peers wouldn't know them yet when `open` returns.
+        """
+        readiness = self._kernel.readiness
+        await readiness.state_due.wait()
+        if readiness.has_state.is_set():
+            return
+        own = self.own
+        self.publish({name: record for name, record in own.items() if is_internal(name)})
+        self.own = own
+        self._is_withheld = True
+        readiness.on_state(self._stop_withholding)
+
+    def _stop_withholding(self) -> None:
+        self._is_withheld = False
+        if self._kernel.members.health.phase != "draining":
+            self.publish(self.own)
 
     def update_registered(self, changes: Mapping[RegistrationKey, Registration | None]) -> None:
         """List these registrations, and remove the instances whose value is None."""

@@ -20,6 +20,7 @@ from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import HEALTH, Health
 from microos._kernel.net.diagnostics import LinkUp
+from microos._kernel.readiness import AWAITING_STATE
 from microos.config._value import DeclaredValues
 from microos.discovery._discovery import Discovery
 from microos.discovery._registration import Registration
@@ -266,6 +267,8 @@ class HealthReports:
         if phase == "starting":
             reason = self._kernel.readiness.reason() or "not ready yet"
             summary = "the node is starting; `microos status` says what it is waiting for"
+            if not self._kernel.readiness.has_state.is_set():
+                summary = f"the node is starting, and {AWAITING_STATE}; `microos status` says why"
         elif phase == "draining":
             reason = "the node is stopping"
             summary = reason

@@ -283,6 +283,14 @@ class Raft:
 
     # Requests. These methods report failure through their return value instead of raising.
 
+    def save_commit(self) -> None:
+        """Write the commit index now, instead of with the next entries.
+
+        A member that restarts without a leader applies only what its disk says is committed. In a
+        quiet cluster, it would otherwise forget the latest change, however long ago that was made.
+        """
+        self._writes.commit_to_save = self.commit
+
     def propose(self, data: Sequence[bytes], now: float, *, leader_only: bool = False) -> Proposal:
         """Append encoded commands to the Raft log, or forward them to the leader.
 

@@ -123,6 +123,8 @@ class PersistBatch(msgspec.Struct, frozen=True):
 
     The driver reports `BatchPersisted` only after it has restored the state machines.
     """
+    saves_commit: bool = False
+    """Whether storage must write the hard state even if only its commit index has changed."""
 
 
 # Completion notifications, which the driver passes to `Raft.receive` like network messages.

@@ -7,7 +7,8 @@
 When a batch completes, all log entries that were appended before its submission are durable.
 Messages that depend on durable state (*promises*), such as votes, are held until the latest batch
 completes. The disk is considered stalled if a batch takes too long. A change to the commit index
-doesn't trigger a write by itself; the new value is piggybacked on the next batch.
+doesn't trigger a write by itself; the new value is piggybacked on the next batch, unless
+`Raft.save_commit` asks for one.
 
 Source: etcd-io/raft, raft.go (asynchronous storage writes).
 """
@@ -47,6 +48,8 @@ class PendingWrites:
         """Start from the durable `hard_state`, with no batches in flight."""
         self.submitted = hard_state
         """The hard state most recently submitted to storage."""
+        self.commit_to_save = Index(0)
+        """The commit index that must be written even if nothing else has changed."""
         self.batches: deque[InflightBatch] = deque()
         self.stall_reported = False
         """Whether the current stall has been reported."""
@@ -78,7 +81,8 @@ class PendingWrites:
         has_new_term_or_vote = (
             state.term != self.submitted.term or state.vote != self.submitted.vote
         )
-        if not entries and snapshot is None and not has_new_term_or_vote:
+        saves_commit = self.commit_to_save > self.submitted.commit
+        if not entries and snapshot is None and not has_new_term_or_vote and not saves_commit:
             return None
 
         # Since we have to write anyway, a new commit index is included too.
@@ -104,6 +108,7 @@ class PendingWrites:
             entries=entries,
             hard_state=hard_state,
             snapshot=snapshot,
+            saves_commit=saves_commit,
         )
 
     def hold(self, id: NodeId) -> list[tuple[NodeId, Message]]:

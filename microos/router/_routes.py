@@ -85,12 +85,11 @@ class Routes(Handle):
         self._routing = routing
         self._config = config
         self._eligibility = eligibility
-        self._has_caught_up = False
         self._value = config.value(DOCUMENT, TrafficSplits, namespace=NAMESPACE)
         routing.tags.sign_with(self._read_secret)
         kernel.calls.serve(TALLIES_ENDPOINT, self._serve_tallies)
         kernel.tasks.on_start(self._run)
-        kernel.readiness.on_caught_up(self._on_caught_up)
+        kernel.readiness.on_state(self._apply_splits)
 
     def all(self) -> TrafficSplits:
         """Return this node's copy of all splits, as `{service: {version or label: share}}`."""
@@ -172,14 +171,10 @@ class Routes(Handle):
         # late for a call that is made right after we return.
         self._apply_splits()
 
-    def _on_caught_up(self) -> None:
-        self._has_caught_up = True
-        self._apply_splits()
-
     def _apply_splits(self) -> None:
         self._routing.set_splits(self.all())
-        # Until this node has caught up, a missing document doesn't mean that there are no splits.
-        if self._has_caught_up:
+        # Until this node has its state, a missing document doesn't mean that there are no splits.
+        if self._kernel.readiness.has_state.is_set():
             self._eligibility.set_splits(self._routing.splits)
 
     async def _run(self) -> None:

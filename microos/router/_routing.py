@@ -338,7 +338,9 @@ class Routing:
         """
         endpoint = self._endpoints.get(name) or self._create_endpoint(name)
         if not endpoint.service.was_known:
-            endpoint.service.not_ready_reason = self._kernel.readiness.reason()
+            readiness = self._kernel.readiness
+            endpoint.service.not_ready_reason = readiness.reason()
+            endpoint.service.missing_state = readiness.missing_state()
         return endpoint
 
     def _create_endpoint(self, name: str) -> RoutedEndpoint:

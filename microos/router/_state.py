@@ -141,6 +141,8 @@ class RoutedService:
         """When a call last failed because the service had no instances."""
         self.known_services: Collection[str] = ()
         """The names of all services that this node has seen."""
+        self.missing_state = ""
+        """Why this node knows no registered instances and withholds its own, if it does."""
         self.not_ready_reason = ""
         """Why this node isn't ready, such as not having found a cluster yet."""
 
@@ -758,6 +760,12 @@ class RoutedEndpoint:
                 f"service {name!r} has only registered HTTP instances, which {problem}; "
                 f"run `microos health {name}`",
                 reason="none_usable",
+            )
+        if self.service.missing_state:
+            return NoMemberError(
+                f"no instance of service {self.service.name!r} is known yet, because "
+                f"{self.service.missing_state}",
+                reason="none_usable" if self.service.was_known else "unknown_service",
             )
         if self.service.was_known:
             return NoMemberError(

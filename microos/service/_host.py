@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from types import CodeType
 from typing import Any
 
-from microos._base.exceptions import origin_of
+import trio
+
+from microos._base.exceptions import mark_as_request_error, origin_of
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.span_recorder import RecordedSpan
 from microos._endpoints.endpoint import Endpoint
@@ -20,7 +22,7 @@ from microos._kernel.execution.portal.proxy import SameLoopAdapter, adapt_middle
 from microos._kernel.kernel import Kernel
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._discovery import Discovery, announce_record
-from microos.errors import RejectedError, SettingsError
+from microos.errors import RejectedError, SettingsError, UnavailableError
 from microos.event._messages.transient import MessageSubscriber
 from microos.event._record import Event
 from microos.event._topic import DurableSubscription
@@ -77,6 +79,11 @@ class ServiceHost:
         self._loop_runner = _open_loop_path(kernel, front_ends)
         """The runner for calls that the application's event loop receives itself, if it can."""
 
+        kernel.tasks.hold_application()
+        self.serving = trio.Event()
+        """Set once the node has its state and the hooks have started, so that handlers may run."""
+        self.has_postponed_hooks = False
+        """Whether `start` has returned without running the hooks, for lack of state."""
         self._lifespans: Lifespans | None = None
         resources = [resource for service in services for resource in service._resources]
         if resources:
@@ -117,11 +124,47 @@ class ServiceHost:
         return any(service._durable_subscribers for service in self.services)
 
     async def start(self) -> None:
-        """Start the lifespan hooks and announce the services. The kernel must be running."""
-        if self._lifespans is not None:
-            await self._lifespans.start()
+        """Serve as soon as the node has its state, without waiting long for that.
+
+        Until then, the application's code would mistake the missing config for an empty one, and
+        use its defaults. That includes the lifespan hooks. The kernel must be running.
+        """
+        readiness = self._kernel.readiness
+        if self._lifespans is None:
+            self._announce()
+            readiness.on_state(self._release)
+            return
+        await readiness.state_due.wait()
+        if readiness.has_state.is_set():
+            await self._start_hooks()
+        else:
+            self.has_postponed_hooks = True
+            self._kernel.tasks.spawn(self._start_postponed_hooks)
+
+    async def _start_hooks(self) -> None:
+        assert self._lifespans is not None
+        await self._lifespans.start()
+        self._release()
+        self._announce()
+
+    async def _start_postponed_hooks(self) -> None:
+        shutdown = self._kernel.shutdown
+        try:
+            with shutdown.leases.stopping.cancels():
+                await self._kernel.readiness.has_state.wait()
+                await self._start_hooks()
+        except Exception:
+            await shutdown.stop()  # This finishes the hooks that have started.
+            raise
+
+    def _announce(self) -> None:
         for record in service_records(self.services):
             announce_record(self._discovery, record)
+
+    def _release(self) -> None:
+        if not self._kernel.shutdown.leases.stopping.is_reached:
+            self.serving.set()
+            self._kernel.tasks.release_application()
 
     def serve_builtin(self, service: Service) -> None:
         """Start serving one of microos's own services on the running node."""
@@ -175,7 +218,9 @@ class ServiceHost:
             for endpoint in service._endpoints.values():
                 if endpoint.name not in handlers:
                     continue  # `is_served` has left it out.
-                handler = self._guarded_and_traced(service, endpoint, handlers[endpoint.name])
+                handler = self._guarded_and_traced(
+                    calls, service, endpoint, handlers[endpoint.name]
+                )
                 handlers[endpoint.name] = handler
                 # Subscribers and tasks aren't registered, so that no call can reach them.
                 if not endpoint.is_subscriber:
@@ -183,15 +228,45 @@ class ServiceHost:
         return handlers
 
     def _guarded_and_traced(
-        self, service: Service, endpoint: Endpoint, handler: Handler
+        self, calls: CallDriver, service: Service, endpoint: Endpoint, handler: Handler
     ) -> Handler:
-        """Wrap a handler in the guard of the lifespan hooks, and then in a span."""
+        """Wrap a handler in the guard against early calls, and then in a span."""
         # Built-in services don't wait for the hooks, which may themselves need them.
-        if self._lifespans is not None and not service._is_reserved:
-            handler = self._lifespans.guard(endpoint.name, handler)
+        if not service._is_reserved:
+            handler = self._guarded(calls, endpoint, handler)
         if endpoint.is_subscriber:
             return self._traced_subscriber(endpoint.name, handler)
         return self._traced(endpoint.name, handler)
+
+    def _guarded(self, calls: CallDriver, endpoint: Endpoint, handler: Handler) -> Handler:
+        """Wrap a handler so that it never runs before `serving` is set."""
+        is_serving = self.serving.is_set
+
+        async def run_once_serving(call: IncomingCall) -> bytes | HandlerResponse:
+            await calls.scheduler.in_node(self._require_serving(endpoint))
+            return await handler(call)
+
+        def run(call: IncomingCall) -> Awaitable[bytes | HandlerResponse]:
+            return handler(call) if is_serving() else run_once_serving(call)
+
+        return run
+
+    async def _require_serving(self, endpoint: Endpoint) -> None:
+        """Hold an early call while the node joins, or reject it so that it goes elsewhere."""
+        readiness = self._kernel.readiness
+        if endpoint.is_subscriber:
+            # The node has accepted the message, so nobody would send it again.
+            with self._kernel.shutdown.leases.stopping.cancels():
+                await self.serving.wait()
+        elif self._lifespans is None:
+            await readiness.state_due.wait()
+        if self.serving.is_set():
+            return
+        reason = "its instance is starting"
+        if not readiness.has_state.is_set():
+            reason += f" ({readiness.missing_state()})"
+        message = f"{endpoint.name} is not running, because {reason}; retry the call"
+        raise mark_as_request_error(UnavailableError(message))
 
     def _register(
         self, calls: CallDriver, service: Service, endpoint: Endpoint, handler: Handler

@@ -18,14 +18,11 @@ from typing import Any
 import trio
 
 from microos._base import limits
-from microos._base.exceptions import mark_as_request_error, unwrap_group
+from microos._base.exceptions import unwrap_group
 from microos._base.telemetry.log_record import log_event, safe_str
-from microos._kernel.calls.incoming import Handler, IncomingCall
 from microos._kernel.execution.current_node import hosting_node
 from microos._kernel.execution.portal.proxy import handle_of
 from microos._kernel.kernel import Kernel
-from microos.errors import UnavailableError
-from microos.rpc.messages import HandlerResponse
 from microos.service._current import Resource
 from microos.service._serving import HandlerRunner
 
@@ -34,7 +31,7 @@ SHUTDOWN_TIMEOUT_MIN = 5.0
 
 
 class Lifespans:
-    """Holds back a node's application code until its hooks have started, and finishes them last.
+    """Starts a node's hooks, and finishes them once it has drained.
 
     Args:
         application: The runner for `async def` hooks.
@@ -54,20 +51,7 @@ class Lifespans:
             runner = application if isasyncgenfunction(resource._function) else threads
             self._hooks.append(_RunningHook(kernel, resource, runner))
         self._started: list[_RunningHook] = []
-        self._is_serving = False
-        kernel.tasks.hold_application()
         kernel.shutdown.on_drained(self._finish)
-
-    def guard(self, name: str, handler: Handler) -> Handler:
-        """Reject early calls, which come from callers that remember the node's previous run."""
-
-        async def run(call: IncomingCall) -> bytes | HandlerResponse:
-            if not self._is_serving:
-                message = f"{name} is not running, because its instance is starting; retry the call"
-                raise mark_as_request_error(UnavailableError(message))
-            return await handler(call)
-
-        return run
 
     async def start(self) -> None:
         """Run each hook up to its `yield`, or raise the exception of the first one that fails."""
@@ -75,8 +59,6 @@ class Lifespans:
             # The hook is listed first, so that `_finish` also cancels one that is still starting.
             self._started.append(hook)
             await hook.start()
-        self._is_serving = True
-        self._kernel.tasks.release_application()
 
     async def _finish(self, deadline: float) -> None:
         clock = self._kernel.runtime.clock

@@ -868,6 +868,9 @@ class Service:
         start in the order of declaration and finish in reverse order, and they can use
         `current_node()` in both phases.
 
+        Hooks never run without the cluster's config. If the node can get no copy of it within two
+        seconds, `open` returns and the hooks run once it arrives. A failure then stops the node.
+
         If a hook raises before its `yield`, the hooks that have started are finished and `open`
         raises that exception. An aborted shutdown cancels the hook at its `yield`, so use `with` or
         `finally` for cleanup that must always run.

@@ -354,6 +354,9 @@ class TokenAuthority:
         """Verify a token and return its identity."""
         raise UnauthorizedError("this application cannot verify tokens", reason="unauthenticated")
 
+    async def require_state(self) -> None:
+        """Raise `NoQuorumError` unless the node has the replicated state, even a stale copy."""
+
     async def load_policy(self, timeout: float) -> None:
         """Fetch the latest policy, or raise `NoQuorumError`."""
 

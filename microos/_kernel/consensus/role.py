@@ -15,11 +15,13 @@ from microos._base.callbacks import do_nothing
 from microos._kernel.consensus.client.group import ClientGroup
 from microos._kernel.consensus.current_group import CurrentGroup
 from microos._kernel.consensus.disk.files import OpenLog, replay
+from microos._kernel.consensus.feed.last_known import ASK_INTERVAL, find_newest_copy
 from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.consensus.parts import GroupParts
 from microos._kernel.diagnostics import ClusterEstablished, NodeReady
 from microos._kernel.formation.join import cluster_tag
 from microos._kernel.net.wire import Channel
+from microos._kernel.readiness import NodeReadiness
 from microos.raft.composite import SYSTEM, CompositeStateMachine
 
 if TYPE_CHECKING:
@@ -41,7 +43,9 @@ Replayed = tuple[OpenLog, CompositeStateMachine]
 class RaftRole:
     """The role of a node that never holds the log, and what all roles have in common."""
 
-    def __init__(self, parts: GroupParts, current: CurrentGroup, log: ReplicatedLog) -> None:
+    def __init__(
+        self, parts: GroupParts, current: CurrentGroup, log: ReplicatedLog, readiness: NodeReadiness
+    ) -> None:
         self._parts = parts
         self._local = parts.local
         self._clock = parts.local.runtime.clock
@@ -49,6 +53,7 @@ class RaftRole:
         self._telemetry = parts.telemetry
         self._current = current
         self._log = log
+        self._readiness = readiness
         parts.state_machines.handlers[SYSTEM] = self._session_event
         parts.members.on_change(self._members_changed)
 
@@ -79,8 +84,21 @@ class RaftRole:
     async def _follow(self, group: ClientGroup) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._become_ready, group)
+            nursery.start_soon(self._fetch_last_known, group)
             await group.run()
             nursery.cancel_scope.cancel()
+
+    async def _fetch_last_known(self, group: ClientGroup) -> None:
+        """Start from a member's last known copy, if no member can confirm its state."""
+        while True:
+            await self._clock.sleep_until(self._clock.now() + ASK_INTERVAL)
+            if self._readiness.has_state.is_set():
+                return
+            newest = await find_newest_copy(self._parts)
+            if newest is None or not newest.is_stale:
+                continue
+            if await group.load_last_known(newest.member):
+                self._readiness.report_state()
 
     def _pin_cluster(self, cluster: bytes) -> None:
         """Accept only members of one cluster, or of any cluster if the ID is empty."""
@@ -101,6 +119,7 @@ class RaftRole:
         with self._clock.timeout_at(self._clock.now() + CATALOG_TIMEOUT):
             while self._members.gossip.core.is_fetching_records:
                 await self._clock.sleep_until(self._clock.now() + CATALOG_POLL_INTERVAL)
+        self._readiness.report_state()
         self._log.joined.set()
         self._log.caught_up.set()
         self._members.health.enter("ready")

@@ -22,6 +22,8 @@ class StateMachineRegistry:
         """The state machines, in the order of their registration."""
         self.members_only: dict[int, None] = {}
         """The numbers of the state machines that aren't replicated to clients and observers."""
+        self.needed_to_serve: dict[int, None] = {}
+        """The numbers of the state machines whose changes a restart must not forget."""
         self.handlers: dict[int, Callable[[object], None]] = {}
         """Maps each state machine's number to its event handler."""
         self.audit_trails: list[Callable[[], AuditTrail]] = []
@@ -51,6 +53,7 @@ class StateMachineRegistry:
         on_event: Callable[[object], None] = do_nothing,
         *,
         members_only: bool = False,
+        needed_to_serve: bool = False,
     ) -> None:
         """Add a replicated state machine.
 
@@ -58,7 +61,11 @@ class StateMachineRegistry:
             on_event: Called with the state machine's events on this node, in log order.
             members_only: If true, the state machine isn't replicated to clients and observers,
                 which read it through a `MemberQuery` instead.
+            needed_to_serve: If true, each change costs a second write (`Raft.save_commit`), so that
+                a member still has it after restarting without a quorum.
         """
+        if needed_to_serve:
+            self.needed_to_serve[state_machine.number] = None
         if members_only:
             self.members_only[state_machine.number] = None
         self.all.append(state_machine)

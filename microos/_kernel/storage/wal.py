@@ -220,7 +220,7 @@ class WriteAheadLog:
 
         Batches totaling up to `limits.WAL_BATCH_MAX` bytes are combined into a single write and
         fsync. If nothing but the commit index has changed, the new index is not persisted until the
-        next write.
+        next write, unless a batch has `saves_commit` set.
 
         Raises:
             StorageError: With reason `full` if the disk is full. Some of the batches may have been
@@ -237,7 +237,7 @@ class WriteAheadLog:
             with self._failing_on_error():
                 for group in _groups(batches):
                     records = records_of(group)
-                    if records:
+                    if records or any(batch.saves_commit for batch in group):
                         await self._write_records(group, records)
                     else:
                         await self._write_hard_state(group)

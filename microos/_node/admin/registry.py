@@ -327,7 +327,15 @@ class AdminCaller:
             for name in operation.includes:
                 included = DECLARED[name]
                 self.access.require_scope(included.resource, included.scope)
+        if scope in _STATE_SCOPES:
+            await self.access.authority.require_state()
         return who
+
+
+_STATE_SCOPES = tuple(
+    f"microos:{kind}:read" for kind in ("account", "config", "lock", "policy", "route", "service")
+)
+"""The scopes for reading a node's own replica, which has no answer until it has been loaded."""
 
 
 def operation(name: str, *, scope: str, **options: Any) -> Callable[[Function], Function]:

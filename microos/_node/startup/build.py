@@ -4,7 +4,7 @@
 2. `Kernel` builds membership, calls and the replicated log (`_kernel/kernel.py`).
 3. `Node` builds the front ends, and the features on top of the kernel (`_node/features.py`).
 4. `Kernel.start` starts the tasks that all of those have registered. Nothing ran until now.
-5. `ServiceHost.start` announces the services, unless they have lifespan hooks.
+5. `ServiceHost.start` serves the application, as soon as the node has the cluster's state.
 
 When the block exits, the graceful shutdown runs (`_kernel/shutdown/sequence.py`).
 """

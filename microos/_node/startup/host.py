@@ -365,6 +365,8 @@ async def _connect(features: Features, plan: NodePlan) -> None:
     except NoQuorumError as error:
         if not plan.must_connect:
             return  # A client with seeds keeps trying in the background.
+        if features.kernel.members.with_log():
+            return  # A member has responded, but has no quorum. That must not prevent a restart.
         remedy = "specify seed addresses with seeds=[...] or the MICROOS_SEEDS environment variable"
         if plan.settings.seeds == (DEFAULT_NODE,):
             remedy = (

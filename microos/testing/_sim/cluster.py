@@ -27,6 +27,7 @@ from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._node.startup.build import open_in_runtime
 from microos.errors import MicroosError
+from microos.gossip.members import MemberState
 from microos.log._recent import LogLine
 from microos.ring.ring import seed_of, slot_of
 from microos.service._service import Service
@@ -375,7 +376,14 @@ class Cluster(AccountAccess):
             statistics = machine.node.statistics()
             if statistics.members_alive != len(running) or not statistics.leader:
                 return False
-        return True
+        # A node that had to wait for its state has only just announced its services.
+        records = {
+            (member.node_id, member.record_hash)
+            for node in self.nodes
+            for member in node.members()
+            if member.state is MemberState.ALIVE
+        }
+        return len(records) == len(running)
 
     @property
     def seed(self) -> int:

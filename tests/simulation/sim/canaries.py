@@ -83,6 +83,24 @@ KV_VIOLATIONS = (
 
 CANARIES = (
     Canary(
+        name="serves-without-state",
+        breaks="A process runs its handlers before it has the config.",
+        module="microos.service._host",
+        text="readiness.on_state(self._release)",
+        replacement="self._release()",
+        scenario="nodes_with_a_client",
+        violates=("safety config.served",),
+    ),
+    Canary(
+        name="forgets-the-last-change",
+        breaks="A member that restarts without a quorum lacks the latest change to the config.",
+        module="microos.raft.core",
+        text="self._writes.commit_to_save = self.commit",
+        replacement="pass",
+        scenario="tests/simulation/acceptance/test_missing_state.py"
+        "::test_a_process_restarts_with_the_last_known_copy",
+    ),
+    Canary(
         name="acks-before-persisting",
         breaks="A follower acknowledges entries before they are durable.",
         module="microos.raft.core",

@@ -111,6 +111,13 @@ def nodes(number: int) -> Outcome:
     return _nodes(*draw(number, 3, 16, "node"))
 
 
+def nodes_with_a_client(number: int) -> Outcome:
+    """Run a random `node` simulation with three members and a client."""
+    config, plan = draw(number, 4, 16, "node")
+    config.client_nodes = 1
+    return _nodes(config, plan)
+
+
 def rollout(number: int) -> Outcome:
     """Replace four members in random order, with a store that takes 80 s to transfer."""
     config, _ = draw(number, 4, 16, "node")

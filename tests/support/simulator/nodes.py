@@ -42,6 +42,7 @@ from tests.support.simulator.checkers.near_cache import STALENESS
 from tests.support.simulator.checkers.nodes import NodesChecker, core_of, raft_of
 from tests.support.simulator.checkers.platform_events import PlatformEventChecker
 from tests.support.simulator.checkers.releases import Release
+from tests.support.simulator.checkers.served_config import ServedConfigChecker
 from tests.support.simulator.checkers.tasks import FINISH_WITHIN
 from tests.support.simulator.checkers.workers import WorkerChecker
 from tests.support.simulator.disk_faults import crash_disk
@@ -145,6 +146,7 @@ class NodesSimulation(Layer):
             machine.ip = self.machines[host].ip
         self._checker.kv = self.kv
         self._link_checker = LinkChecker(self.sim)
+        self._served_config = ServedConfigChecker(self.sim, config.keys)
         self._durable = DurableHistory(self.sim)
         self._updates = UpdateChecker(self.sim)
         self._abandoned: dict[FencingToken, str] = {}
@@ -240,6 +242,8 @@ class NodesSimulation(Layer):
                 machine.node._kernel.calls.check()
                 for path in machine.node._kernel.paths.open:
                     path.calls.check()
+        members = self._checker.oracle.configuration.members()
+        self._served_config.record_copies(members, self._nodes())
         self.sim.after(CHECK_EVERY * (16 if self.config.ballast else 1), self._check)
 
     def _final(self) -> None:
@@ -411,12 +415,15 @@ class NodesSimulation(Layer):
         if tasks is not None and self.config.sagas_ns:
             sagas = SagaUsers(self, process, self._checker.sagas)
             sagas.declare(shop)
+        check_config = self._served_config.declare(shop, process)
 
         def is_over() -> bool:
             return self.sim.now >= self.network.horizon or machine.end_requested.is_set()
 
         async def run(node: Node) -> None:
             async with trio.open_nursery() as nursery:
+                if service is shop:
+                    nursery.start_soon(check_config, node)
                 if self.config.has_one_broken_link:
                     nursery.start_soon(LinkUsers(node, process, self._link_checker, is_over).run)
                 if store is not None:

@@ -348,6 +348,7 @@ def draw(
             at = chance.randrange(config.tail_ns)
             plan.append(_broken_link(chance, config, at, 1 + chance.randrange(config.tail_ns - at)))
         plan += _client_restarts(chance, config)
+    plan += _restart_without_quorum(Random(f"{seed}/{nodes}/{seconds}/{layer}/outage"), config)
     plan += cuts
     plan += _dropped_connections(Random(f"{seed}/{nodes}/{seconds}/{layer}/forget"), config)
     plan += _departures(Random(f"{seed}/{nodes}/{seconds}/{layer}/leave"), config)
@@ -612,6 +613,21 @@ def _departures(chance: Random, config: Config) -> list[Fault]:
         at = chance.randrange(SECOND, config.tail_ns + 1)
         plan.append(Fault(at, chance.choice(kinds), {"node": node}))
     return plan
+
+
+def _restart_without_quorum(chance: Random, config: Config) -> list[Fault]:
+    """Return faults that take down most members, and meanwhile restart one of the other nodes."""
+    outage = 3 * SECOND
+    if config.layer != "node" or config.nodes < 3 or config.tail_ns <= 2 * outage:
+        return []
+    if chance.random() >= 0.25:
+        return []
+    members = config.nodes - config.client_nodes
+    down = chance.sample(range(members), members // 2 + 1)
+    restarted = chance.choice([node for node in range(config.nodes) if node not in down])
+    at = chance.randrange(outage, config.tail_ns - outage)
+    plan = [Fault(at, "crash", {"node": node, "for_ns": outage}) for node in down]
+    return [*plan, Fault(at, "crash", {"node": restarted, "for_ns": SECOND // 10})]
 
 
 def _broken_link(chance: Random, config: Config, at: int, duration: int) -> Fault:

@@ -164,6 +164,12 @@ class _IncomingSnapshot:
     size: int = 0
     started_at: float = inf
 
+    def add(self, data: bytes) -> None:
+        self.chunks.append(data)
+        self.size += len(data)
+        if self.size > limits.SNAPSHOT_MAX:
+            raise RemoteProtocolError("the snapshot exceeds the size limit")
+
 
 @dataclass
 class _OpenFeed:
@@ -270,8 +276,8 @@ class ClientGroup:
         """The error that caused the most recent failover."""
 
         # Waiting for progress.
-        self._has_state = trio.Event()
-        """Set once the first snapshot has been loaded."""
+        self._caught_up = trio.Event()
+        """Set once a member with a quorum has streamed what was committed before we asked."""
         self._applied_moved = trio.lowlevel.ParkingLot()
         """The tasks that wait for more entries to be applied."""
         self._members_changed = trio.Event()
@@ -394,13 +400,7 @@ class ClientGroup:
         reply = await self._calls.attempt(member, FRESHNESS, b"", checked_at + self.stream.timeout)
         read_index = decode_index(reply.body)
 
-        messages = ItemReceiver[FeedResponse](
-            FEED,
-            FeedResponse,
-            scheduler=self._calls.scheduler,
-            idle=self._parts.local.settings.rpc.idle,
-            at_caller=True,
-        )
+        messages = self._new_receiver()
         feed = _OpenFeed(member, messages, checked_at, read_index)
 
         # Ask the member to resume after our last entry, unless we need a snapshot. An observer that
@@ -418,6 +418,44 @@ class ClientGroup:
             is_lagging=self.stream.is_lagging,
         )
         await self._run_stream(feed, request)
+
+    def _new_receiver(self) -> ItemReceiver[FeedResponse]:
+        return ItemReceiver[FeedResponse](
+            FEED,
+            FeedResponse,
+            scheduler=self._calls.scheduler,
+            idle=self._parts.local.settings.rpc.idle,
+            at_caller=True,
+        )
+
+    async def load_last_known(self, member: NodeId) -> bool:
+        """Load a member's stale copy unless there is a state, and return whether there is now."""
+        feed = _OpenFeed(member, self._new_receiver(), checked_at=-inf, read_index=Index(0))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._request_feed, feed, FeedRequest(wants_last_known=True))
+            with suppress(MicroosError):
+                async for chunk in feed.messages:
+                    if not isinstance(chunk, FeedSnapshotChunk):
+                        break
+                    feed.snapshot.add(chunk.data)
+                    if chunk.is_last and self._may_load_last_known(chunk):
+                        self._load_snapshot(feed, chunk)
+            nursery.cancel_scope.cancel()
+        return not self._needs_snapshot
+
+    def _may_load_last_known(self, last_chunk: FeedSnapshotChunk) -> bool:
+        # The quorum may have returned during the transfer. A stream that has opened since then
+        # hasn't checked this copy's history, and must not continue from it.
+        if not self._needs_snapshot or self.stream.member is not None:
+            return False
+        if not self._origin.cluster:
+            return True
+        # A former member has a position. Only a majority may tell it to go back, or elsewhere.
+        return (
+            last_chunk.cluster == self._origin.cluster
+            and last_chunk.epoch == self.state_machines.epoch
+            and last_chunk.index >= self.state_machines.applied
+        )
 
     async def _run_stream(self, feed: _OpenFeed, request: FeedRequest) -> None:
         """Request a feed and apply its messages, while checking that they keep up."""
@@ -649,6 +687,7 @@ class ClientGroup:
         self._apply_entries(message.entries)
         if self.state_machines.applied >= feed.read_index:
             self.freshness.confirm(feed.checked_at)
+            self._caught_up.set()
         self._update_leader(message.leader or None)  # An empty ID means no leader.
 
     def _add_chunk(self, snapshot: _IncomingSnapshot, data: bytes) -> None:
@@ -659,10 +698,7 @@ class ClientGroup:
             # The transfer is so slow that the snapshot will be outdated by the time it is complete.
             self.stream.is_lagging = True
             self.leader = None
-        snapshot.chunks.append(data)
-        snapshot.size += len(data)
-        if snapshot.size > limits.SNAPSHOT_MAX:
-            raise RemoteProtocolError("the snapshot exceeds the size limit")
+        snapshot.add(data)
 
     def _check_full_snapshot(self, mark: SnapshotMark, chunks: list[bytes]) -> None:
         """Raise `RemoteProtocolError` unless this node can start its log from a snapshot."""
@@ -691,7 +727,6 @@ class ClientGroup:
 
         # Only now that the state is complete may waiters and features learn of it.
         self._origin.loaded(last_chunk.cluster)
-        self._has_state.set()
         for state_machine, event in self.state_machines.restored():
             self._registry.dispatch(state_machine, event)
 
@@ -743,8 +778,8 @@ class ClientGroup:
             )
 
     async def wait_caught_up(self) -> None:
-        """Wait until this client has received its first snapshot."""
-        await self._has_state.wait()
+        """Wait until this client has received a state that a majority has confirmed."""
+        await self._caught_up.wait()
 
     def members_changed(self) -> None:
         """Wake `run` if it is waiting for a member to follow."""

@@ -63,6 +63,8 @@ class FeedRequest(msgspec.Struct, frozen=True, array_like=True):
     """The tenure that `index` belongs to, which identifies the client's history."""
     needs_snapshot: bool = False
     """Whether the client's state is unusable. Its position then only identifies its history."""
+    wants_last_known: bool = False
+    """Whether to send only a snapshot, even without a quorum (`last_known.py`)."""
 
 
 def position_of(cluster: bytes, state_machines: CompositeStateMachine) -> FeedRequest:

@@ -43,6 +43,7 @@ from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.calls.peer import DeferredResponder
 from microos._kernel.calls.streams import ItemSender
+from microos._kernel.consensus.feed.last_known import LAST_KNOWN, KnownCopy, is_copy
 from microos._kernel.consensus.feed.protocol import (
     BARRIER,
     COMMIT,
@@ -182,6 +183,7 @@ class StateStreamer:
         calls.serve(FEED, self._feed, while_draining=True)
         calls.serve_inline(COMMIT, self._commit)
         calls.serve(IS_REPLACED, self._is_replaced)
+        calls.serve(LAST_KNOWN, self._describe_copy)
         calls.serve(VACANCY, self._vacancy)
         calls.serve(BARRIER, self._barrier, while_draining=True)
         calls.serve(FRESHNESS, self._serve_freshness, while_draining=True)
@@ -277,11 +279,31 @@ class StateStreamer:
         # Members have their own way into another epoch (`formation/epochs.py`).
         return encode(notice is not None and notice.epoch == follow.epoch)
 
+    def _require_copy(self) -> CompositeStateMachine:
+        state = self._log.require_member().state_machines
+        if not is_copy(state, self._local.node_id):
+            raise UnavailableError("this member has yet to receive the cluster's state")
+        return state
+
+    async def _describe_copy(self, call: IncomingCall) -> bytes:
+        state = self._require_copy()
+        group = tuple(state.configuration.members())
+        node_id = self._local.node_id
+        return encode(KnownCopy(node_id, state.epoch, state.applied, self._log.is_stale, group))
+
     async def _feed(self, call: IncomingCall) -> bytes:
         """Serve one follower's stream: decide where it starts, and then keep it going."""
         if call.streams is None:
             raise RejectedError(f"{FEED} returns a stream; declare it with yields=...")
         request = decode_feed_request(call.body)
+        results = call.streams.results
+
+        if request.wants_last_known:
+            state = self._require_copy()
+            with self._open_stream():
+                snapshot = self._snapshot_after(state.applied, state, NO_POSITION)
+                await _send_and_end(self._chunks(snapshot), results)
+            return b""
 
         group = await self._log.wait_member(self._clock.now() + self._failover_timeout)
         if request.needs_all:
@@ -289,7 +311,6 @@ class StateStreamer:
             await group.barrier(self._clock.now() + self._failover_timeout)
 
         notice = await self._check_history(group, request)
-        results = call.streams.results
         with self._open_stream():
             if notice is not None:
                 # The follower's history has been replaced, so it must start over.
@@ -297,17 +318,11 @@ class StateStreamer:
                 await self._keep_streaming(group, call.caller, results, NO_POSITION)
             elif request.needs_all:
                 # The leader replicates the rest of the log to a joining node.
-                await self._send_full_snapshot(group, results)
+                await _send_and_end(self._full_snapshot(group), results)
             else:
                 position = _resume_position(group.state_machines, request)
                 await self._keep_streaming(group, call.caller, results, position)
         return b""
-
-    async def _send_full_snapshot(self, group: MemberGroup, results: ItemSender) -> None:
-        for chunk in self._full_snapshot(group):
-            await results.send(encode(chunk))
-        results.end()
-        await results.wait_arrived()
 
     async def _keep_streaming(
         self, group: MemberGroup, follower: NodeId, results: ItemSender, position: Index
@@ -523,6 +538,13 @@ class StateStreamer:
             snapshot = _SharedSnapshot(state_machines, chunks)
             self._latest_snapshot = ref(snapshot)
         return snapshot
+
+
+async def _send_and_end(chunks: Iterator[FeedSnapshotChunk], results: ItemSender) -> None:
+    for chunk in chunks:
+        await results.send(encode(chunk))
+    results.end()
+    await results.wait_arrived()
 
 
 def _resume_position(state_machines: CompositeStateMachine, request: FeedRequest) -> Index:

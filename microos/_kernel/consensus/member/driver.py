@@ -249,6 +249,11 @@ class RaftDriver:
         self.raft.transfer(to, self._clock.now())
         self._schedule_turn()
 
+    def save_commit(self) -> None:
+        """See `Raft.save_commit`."""
+        self.raft.save_commit()
+        self._schedule_turn()
+
     async def end(self) -> None:
         """Wake all waiters and close the Raft log after `run` exits at the end of an epoch."""
         self.requests.wake_all()

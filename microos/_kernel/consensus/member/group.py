@@ -138,7 +138,7 @@ class MemberGroup:
             storage=storage,
             send=parts.transport.send_raft,
             send_snapshot=self.snapshots.send,
-            on_event=parts.state_machines.dispatch,
+            on_event=self._on_event,
             on_diagnostic=self._on_diagnostic,
             explain_unavailability=self._explain_unavailability,
         )
@@ -211,6 +211,7 @@ class MemberGroup:
                 # If this node was offline for a long time, the newly applied entries may have
                 # removed it from the Raft group.
                 if self._is_member():
+                    self.consensus.save_commit()
                     return
             else:
                 await self.consensus.wait_until(self._is_member)
@@ -282,6 +283,12 @@ class MemberGroup:
         yield from self.consensus.queues()
         yield self._reads.statistics()
         yield from self.snapshots.queues()
+
+    def _on_event(self, state_machine: int, event: object) -> None:
+        registry = self._parts.state_machines
+        if state_machine in registry.needed_to_serve:
+            self.consensus.save_commit()
+        registry.dispatch(state_machine, event)
 
     def _on_diagnostic(self, diagnostic: RaftDiagnostic) -> None:
         if isinstance(diagnostic, BecameLeader):

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from typing import Literal
 
 import trio
 
@@ -30,6 +31,7 @@ from microos._kernel.consensus.client.group import ClientGroup
 from microos._kernel.consensus.current_group import CurrentGroup
 from microos._kernel.consensus.disk.disk_retry import retry_while_full
 from microos._kernel.consensus.disk.files import NodeFiles, OpenLog
+from microos._kernel.consensus.feed.last_known import ASK_INTERVAL, find_newest_copy, is_copy
 from microos._kernel.consensus.feed.protocol import (
     IS_REPLACED,
     FeedRequest,
@@ -60,6 +62,9 @@ HAS_VACANCY = "microos.place"
 VACANCY_TIMEOUT = 2.0
 """Seconds to wait for a response from `HAS_VACANCY` or `IS_REPLACED`."""
 
+CATCH_UP_TIMEOUT = 10.0
+"""Seconds after which a restarted member uses its own copy, although others have a quorum."""
+
 _decode_bool: Decoder[bool] = Decoder(bool)
 
 
@@ -77,13 +82,12 @@ class MemberRole(RaftRole):
         readiness: NodeReadiness,
         shutdown: ShutdownSequence,
     ) -> None:
-        super().__init__(parts, current, log)
+        super().__init__(parts, current, log, readiness)
         self._calls = parts.transport.calls
         self._random = parts.local.runtime.random("place")
         self._ring = ring
         self._finder = finder
         self._epochs = epochs
-        self._readiness = readiness
 
         # Clients and observers follow this node until it begins to shut down.
         self._streamer = StateStreamer(parts, log, finder)
@@ -149,10 +153,17 @@ class MemberRole(RaftRole):
             observe_from = await self._wait_until_history_replaced(group)
             nursery.cancel_scope.cancel()
 
+        async def start_from_last_known() -> None:
+            nonlocal observe_from
+            if await self._choose_last_known(group) == "observe":
+                observe_from = position_of(self._local.cluster_id, group.state_machines)
+                nursery.cancel_scope.cancel()
+
         async with trio.open_nursery() as nursery:
             self._epochs.begin(nursery.cancel_scope)  # The end of the epoch cancels this block.
             nursery.start_soon(leave_if_no_vacancy)
             nursery.start_soon(leave_if_history_replaced)
+            nursery.start_soon(start_from_last_known)
             nursery.start_soon(self._ring.proposer.run)
             nursery.start_soon(self._become_ready, group)
             nursery.start_soon(self._epochs.follow, group)
@@ -201,6 +212,39 @@ class MemberRole(RaftRole):
         identity = self._local.files.identity
         self._members.gossip.update(announce_cluster(identity.cluster, identity.epoch))
         self._members.adverts.set_has_log(True)
+
+    async def _choose_last_known(self, group: MemberGroup) -> Literal["stay", "observe"]:
+        """Settle for this node's own copy if it can't catch up, or decide to fetch another's.
+
+        Only an observer can load another's copy. In a member, the next leader would replay the log
+        over it, and the services would see the config's whole history.
+        """
+        started = self._clock.now()
+        node_id = self._local.node_id
+        while True:
+            await self._clock.sleep_until(self._clock.now() + ASK_INTERVAL)
+            if self._readiness.has_state.is_set():
+                return "stay"
+            newest = await find_newest_copy(self._parts)
+            waited = self._clock.now() - started
+
+            has_quorum = group.leader is not None or (newest is not None and not newest.is_stale)
+            if has_quorum and waited < CATCH_UP_TIMEOUT:
+                continue  # The config may have changed while this node was down.
+
+            # A node that the group may need for an election must keep its log.
+            is_outside_group = (
+                newest is not None
+                and newest.epoch == group.state_machines.epoch
+                and newest.index > group.consensus.raft.log.last_index
+                and node_id not in newest.group
+            )
+            if is_outside_group and not has_quorum:
+                # An ordinary election isn't worth the detour.
+                if waited > 2 * self._local.settings.raft.election_timeout_max:
+                    return "observe"
+            elif is_copy(group.state_machines, node_id):
+                self._readiness.report_state()
 
     async def _wait_until_no_vacancy(self, group: MemberGroup) -> FeedRequest:
         """Poll once per second until the group has no vacancy, and return this node's position."""
