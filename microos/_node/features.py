@@ -148,6 +148,7 @@ def build_features(
 
     # Outgoing calls.
     catalog = ServiceCatalog(kernel)
+    kernel.tasks.on_start(catalog.withhold_without_state)
     discovery = Discovery(kernel, catalog)
     registry = Registry(kernel, catalog)
     routing = Routing(

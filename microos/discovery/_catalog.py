@@ -103,7 +103,6 @@ class ServiceCatalog:
         self._is_withheld = False
         """Whether `own` is kept from the cluster, because this node has no state to serve with."""
 
-        kernel.tasks.on_start(self._withhold_without_state)
         kernel.members.on_change(self._rebuild)
         kernel.telemetry.add_queues(self._queues)
 
@@ -135,7 +134,7 @@ class ServiceCatalog:
         is_serving = any(own[name].endpoints or name.startswith("db.") for name in own)
         self._kernel.members.announce(data, is_serving=is_serving)
 
-    async def _withhold_without_state(self) -> None:
+    async def withhold_without_state(self) -> None:
         """Withdraw this node's services for as long as its state is overdue.
 
         They are announced while the node joins, and `ServiceHost` holds their first calls.

@@ -336,11 +336,12 @@ class Routing:
         Raises:
             ValueError: If the name lacks a service or function part.
         """
-        endpoint = self._endpoints.get(name) or self._create_endpoint(name)
+        endpoint = self._endpoints.get(name)
+        if endpoint is None:
+            endpoint = self._create_endpoint(name)
+            endpoint.service.has_state = self._kernel.readiness.has_state.is_set
         if not endpoint.service.was_known:
-            readiness = self._kernel.readiness
-            endpoint.service.not_ready_reason = readiness.reason()
-            endpoint.service.missing_state = readiness.missing_state()
+            endpoint.service.not_ready_reason = self._kernel.readiness.reason()
         return endpoint
 
     def _create_endpoint(self, name: str) -> RoutedEndpoint:

@@ -28,6 +28,7 @@ from microos._base.telemetry.durations import FAILED, SpanDurations, is_mismatch
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import RecordedSpan
 from microos._base.types import NodeId, RandomSource, is_in_region
+from microos._kernel.readiness import AWAITING_STATE
 from microos.discovery._instance import Instance
 from microos.discovery._record import DEFAULT_OPTIONS, EndpointOptions
 from microos.errors import (
@@ -141,8 +142,8 @@ class RoutedService:
         """When a call last failed because the service had no instances."""
         self.known_services: Collection[str] = ()
         """The names of all services that this node has seen."""
-        self.missing_state = ""
-        """Why this node knows no registered instances and withholds its own, if it does."""
+        self.has_state: Callable[[], bool] = lambda: True
+        """Returns False while this node knows no registered instances, and withholds its own."""
         self.not_ready_reason = ""
         """Why this node isn't ready, such as not having found a cluster yet."""
 
@@ -761,10 +762,11 @@ class RoutedEndpoint:
                 f"run `microos health {name}`",
                 reason="none_usable",
             )
-        if self.service.missing_state:
+        if not self.service.has_state():
+            advice = self.service.not_ready_reason or "its log says why"
             return NoMemberError(
-                f"no instance of service {self.service.name!r} is known yet, because "
-                f"{self.service.missing_state}",
+                f"no instance of service {self.service.name!r} is known yet, because this node is "
+                f"{AWAITING_STATE}; {advice}",
                 reason="none_usable" if self.service.was_known else "unknown_service",
             )
         if self.service.was_known:
