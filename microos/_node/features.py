@@ -159,6 +159,7 @@ def build_features(
         zone=settings.ring.zone,
         always_spread=always_spread_endpoints(services),
         adapter=front_ends.application,
+        has_state=kernel.readiness.has_state.is_set,
     )
     catalog.on_change(routing.update_registered)
     router = Router(routing)
@@ -177,6 +178,9 @@ def build_features(
     leader_tasks = LeaderTasks(kernel, sync, eligibility)
     auth_driver = AuthDriver(kernel, settings.auth, kernel.name, service_names)
     auth = Auth(kernel, auth_driver)
+    kernel.state_machines.keep_last_known(
+        resolver.cluster.state_machine, auth_driver.log.state_machine, registry.state_machine
+    )
 
     # The application's handlers, health checks, leader tasks and lifespan hooks.
     checks = CheckRunner(kernel, kernel.name, eligibility)

@@ -88,7 +88,7 @@ class AuthDriver(Handle):
         # change.
         self._authority = AccountAuthority(kernel, self.issuer, self.own_token)
         kernel.access.register_authority(self._authority)
-        kernel.state_machines.register(self.log.state_machine, self._on_event, needed_to_serve=True)
+        kernel.state_machines.register(self.log.state_machine, self._on_event)
 
         kernel.readiness.on_state(self._on_state)
         kernel.tasks.on_start(self._run)

@@ -67,7 +67,7 @@ class ClusterDocuments:
         self._clock = kernel.runtime.clock
         self._hlc = HybridClock()
         self.state_machine = ConfigStateMachine()
-        kernel.state_machines.register(self.state_machine, on_event, needed_to_serve=True)
+        kernel.state_machines.register(self.state_machine, on_event)
         kernel.reencryption.register(self._reencrypt)
         kernel.shutdown.add_handover("config", self._unclaimed)
 

@@ -58,7 +58,7 @@ class Registry:
         self.registrations: dict[RegistrationKey, Registration] = {}
         """The registrations that the catalog and the callbacks have been told about."""
         self._callbacks: list[Callable[[Sequence[RegistrationKey]], None]] = []
-        kernel.state_machines.register(self.state_machine, self._on_event, needed_to_serve=True)
+        kernel.state_machines.register(self.state_machine, self._on_event)
         kernel.state_machines.add_audit_trail(lambda: self.state_machine.audit)
 
     def on_change(self, callback: Callable[[Sequence[RegistrationKey]], None]) -> None:

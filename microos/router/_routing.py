@@ -5,7 +5,7 @@ Applications configure and inspect it through `node.router` (`router/_router.py`
 
 from __future__ import annotations
 
-from collections.abc import Collection, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -58,8 +58,10 @@ class Routing:
         zone: str = "",
         always_spread: Collection[str] = (),
         adapter: Adapter = SameLoopAdapter(),  # noqa: B008 - it has no state
+        has_state: Callable[[], bool] = lambda: True,
     ) -> None:
         self._kernel = kernel
+        self._has_state = has_state
         self._discovery = discovery
         self.clock = kernel.runtime.clock
         self.random = kernel.runtime.random("router")
@@ -339,7 +341,7 @@ class Routing:
         endpoint = self._endpoints.get(name)
         if endpoint is None:
             endpoint = self._create_endpoint(name)
-            endpoint.service.has_state = self._kernel.readiness.has_state.is_set
+            endpoint.service.has_state = self._has_state
         if not endpoint.service.was_known:
             endpoint.service.not_ready_reason = self._kernel.readiness.reason()
         return endpoint

@@ -53,7 +53,6 @@ class StateMachineRegistry:
         on_event: Callable[[object], None] = do_nothing,
         *,
         members_only: bool = False,
-        needed_to_serve: bool = False,
     ) -> None:
         """Add a replicated state machine.
 
@@ -61,15 +60,15 @@ class StateMachineRegistry:
             on_event: Called with the state machine's events on this node, in log order.
             members_only: If true, the state machine isn't replicated to clients and observers,
                 which read it through a `MemberQuery` instead.
-            needed_to_serve: If true, each change costs a second write (`Raft.save_commit`), so that
-                a member still has it after restarting without a quorum.
         """
-        if needed_to_serve:
-            self.needed_to_serve[state_machine.number] = None
         if members_only:
             self.members_only[state_machine.number] = None
         self.all.append(state_machine)
         self.handlers[state_machine.number] = on_event
+
+    def keep_last_known(self, *state_machines: StateMachine) -> None:
+        """Make changes survive a restart without a quorum, at the cost of a second write each."""
+        self.needed_to_serve |= dict.fromkeys(each.number for each in state_machines)
 
     def is_on_every_node(self, state_machine: int) -> bool:
         """Return whether clients and observers have a state machine too. Thread-safe."""

@@ -61,11 +61,12 @@ def test_a_process_restarts_with_the_last_known_copy(role: str) -> None:
         if role == "observer":
             await cluster.ready()
             await cluster.open(4)
-        await cluster.sleep(20)
+        await cluster.sleep(5)
         await cluster.ask(0, "register", service="tax", url="http://10.0.9.9", ttl=3600)
         await cluster[0].auth.accounts.create("root", scopes=["microos:admin"])
         await cluster[0].auth.policy.allow("rate.quote", scope="")
         await cluster[0].auth.policy.set_mode("enforce")
+        await cluster.sleep(5)
         await cluster[0].config.set("markup", 30)  # No later entry says that this was committed.
         await cluster.sleep(0.2)
         for each in range(len(cluster.nodes)):
@@ -88,7 +89,7 @@ def test_a_process_restarts_with_the_last_known_copy(role: str) -> None:
         cluster.restart(2)
         await cluster.ready(60)
         await cluster[1].config.set("markup", 40)
-        await cluster.sleep(20)
+        await cluster.sleep(10)
         assert await node.call(QUOTE, node=node.name) == 40
         assert not node.config.read("markup").is_stale
         if role == "empty member":
