@@ -48,6 +48,7 @@ def rate_service(seen: list[object], *, has_hook: bool = False) -> microos.Servi
     return rate
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize("role", ["client", "voter", "learner", "observer", "empty member"])
 def test_a_process_restarts_with_the_last_known_copy(role: str) -> None:
     seen: list[object] = []
@@ -67,7 +68,7 @@ def test_a_process_restarts_with_the_last_known_copy(role: str) -> None:
         await cluster[0].auth.policy.allow("rate.quote", scope="")
         await cluster[0].auth.policy.set_mode("enforce")
         await cluster.sleep(5)
-        await cluster[0].config.set("markup", 30)  # No later entry says that this was committed.
+        await cluster[0].config.set("markup", 30)
         await cluster.sleep(0.2)
         for each in range(len(cluster.nodes)):
             cluster.crash(each)
@@ -101,6 +102,7 @@ def test_a_process_restarts_with_the_last_known_copy(role: str) -> None:
     run_cluster(scenario, 5, first=3, settings=settings, services=lambda _: [rate_service(seen)])
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize("has_hook", [False, True])
 @pytest.mark.parametrize("changes", [CLIENT, {}], ids=["client", "member"])
 def test_nothing_runs_without_a_copy(changes: dict[str, Any], has_hook: bool) -> None:
@@ -131,6 +133,7 @@ def test_nothing_runs_without_a_copy(changes: dict[str, Any], has_hook: bool) ->
     run_cluster(scenario, 4, first=3, services=lambda number: [rate] * (number == 3))
 
 
+@pytest.mark.slow
 def test_the_newest_copy_wins_and_is_never_replaced_by_an_older_one() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -155,6 +158,20 @@ def test_the_newest_copy_wins_and_is_never_replaced_by_an_older_one() -> None:
         assert cluster[4].config.get("markup") == 30
 
     run_cluster(scenario, 5, first=3)
+
+
+def test_a_member_remembers_a_change_that_no_other_entry_has_followed() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.sleep(10)
+        await cluster[0].config.set("markup", 30)
+        await cluster.sleep(0.2)
+        for number in range(3):
+            cluster.crash(number)
+        await cluster.open(0)
+        assert cluster[0].config.get("markup") == 30
+
+    run_cluster(scenario, 3)
 
 
 def test_a_restarted_member_catches_up_first_if_there_is_a_quorum() -> None:

@@ -98,7 +98,7 @@ CANARIES = (
         text="self._writes.commit_to_save = self.commit",
         replacement="pass",
         scenario="tests/simulation/acceptance/test_missing_state.py"
-        "::test_a_process_restarts_with_the_last_known_copy",
+        "::test_a_member_remembers_a_change_that_no_other_entry_has_followed",
     ),
     Canary(
         name="acks-before-persisting",
