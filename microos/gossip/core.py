@@ -432,6 +432,10 @@ class Gossip:
         """Return the nodes to which a leaf keeps links."""
         return self._state.table.anchors(leaf_id)
 
+    def may_seeds_have_moved(self) -> bool:
+        """Return whether the seeds' names should be resolved again without the usual delay."""
+        return self._state.may_seeds_have_moved()
+
     def seeds_missing(self) -> dict[Address, JoinOutcome]:
         """Map each seed address that has no live member to its last join outcome."""
         state = self._state
@@ -506,6 +510,8 @@ class Gossip:
         is_stranger = peer is None or not peer.is_live
         if is_joining or has_restarted or is_stranger:
             self._exchange.push_pull(node_id, needs_reply=True)
+            if result.address in state.seeds:
+                state.seeds[result.address].needs_exchange = False
 
     def _on_link_lost(self, lost: LinkClosed, now: float) -> None:
         if self._state.linked.get(lost.node_id) == lost.boot:

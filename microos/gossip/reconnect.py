@@ -42,6 +42,12 @@ class Seed(msgspec.Struct):
     vacant_since: float
     """When the address was added as a seed, or when the member there last died or left."""
     retries: int = 0
+    needs_exchange: bool = False
+    """Whether we haven't exchanged member tables with this address since its member went down.
+
+    Knowing of a successor isn't enough. It may have introduced itself in response to a ping for its
+    predecessor, and would then found a second cluster, because it still knows nothing about us.
+    """
 
     def reset(self, now: float) -> None:
         """Reset the backoff, because the member at this address has died or left."""

@@ -71,7 +71,11 @@ class Rejoiner:
         interval = self._state.settings.reconnect_interval
         if self._state.must_alert_seeds():
             interval = min(interval, EAGER_DELAY_MAX)
-        elif self._state.is_occupied(address):
+            if self._state.cluster:
+                # A dial to a host that is switched off hangs until it times out. If we waited for
+                # that, the seed could return and found a second cluster in the meantime.
+                self._state.stop_awaiting_join(address)
+        elif self._state.is_occupied(address) and not seed.needs_exchange:
             check_at = now + jittered(interval, JITTER, self._state.random)
             self._state.timers.set(("seed", address), ceil(check_at))  # Idle timers share a wakeup.
             return

@@ -447,6 +447,17 @@ class GossipState:
         """
         return CLIENT not in self.me.labels and all(map(self._seems_down, self.seeds))
 
+    def may_seeds_have_moved(self) -> bool:
+        """Return whether this member should look for the seeds at new addresses.
+
+        One suspicion is enough, because a lone survivor takes many seconds to suspect every seed.
+        """
+        if CLIENT in self.me.labels or not self.seeds:
+            return False
+        occupants = [entry for seed in self.seeds for entry in self.others_at(seed)]
+        is_any_suspect = any(entry.state is MemberState.SUSPECT for entry in occupants)
+        return is_any_suspect or self.must_alert_seeds()
+
     def _seems_down(self, seed: Address) -> bool:
         if occupants := list(self.others_at(seed)):
             return all(entry.state is MemberState.SUSPECT for entry in occupants)
@@ -472,6 +483,10 @@ class GossipState:
         if address != self.me.address:
             put_bounded(self.joining, address, None)
             self.dial(address, None, self.settings.exchange_timeout, "join", now)
+
+    def stop_awaiting_join(self, address: Address) -> None:
+        """Allow another dial to `address`, without cancelling one that may merely be slow."""
+        self.dialing.pop((address, "join"), None)
 
     def record_join_outcome(self, address: Address, outcome: JoinOutcome) -> None:
         """Record the outcome of a join attempt, reporting each rejection only once."""

@@ -218,21 +218,21 @@ class UpdateHandler:
         state.save_soon(now)
 
         if is_new_member:
-            self._report_join(entry)
+            self._report_join(entry, now)
         else:
-            self._report_changes(entry, former, content_changed=content_changed)
+            self._report_changes(entry, former, now, content_changed=content_changed)
             # A restart loses the member's table, and while it was dead, either side missed updates.
             may_have_diverged = entry.boot != former.boot or former.state is MemberState.DEAD
             if may_have_diverged and not state.involves_leaf(entry):
                 state.try_repair(entry.node_id, now)
 
     def _report_changes(
-        self, entry: MemberEntry, former: _FormerEntry, *, content_changed: bool
+        self, entry: MemberEntry, former: _FormerEntry, now: float, *, content_changed: bool
     ) -> None:
         """Report at most one change of state, and then any changes of address or content."""
         emit = self._state.out.emit
         if former.state is MemberState.LEFT:
-            self._report_join(entry)
+            self._report_join(entry, now)
         elif entry.boot != former.boot:
             emit(diagnostics.MemberRestarted(entry.node_id, former.boot, entry.boot))
         elif former.state is not MemberState.ALIVE:
@@ -243,12 +243,16 @@ class UpdateHandler:
         if content_changed:
             emit(diagnostics.MemberUpdated(entry.node_id))
 
-    def _report_join(self, entry: MemberEntry) -> None:
+    def _report_join(self, entry: MemberEntry, now: float) -> None:
         self._state.out.emit(diagnostics.MemberJoined(entry.node_id, entry.name, entry.address))
         namesake = self._state.table.with_name(entry.name, other_than=entry.node_id)
         if namesake is not None:
             first, second = sorted((entry.node_id, namesake.node_id))
             self._state.out.emit(diagnostics.NameConflict(entry.name, (first, second)))
+        # Declaring its predecessor dead can take longer than an empty seed waits for us.
+        is_successor = not entry.is_leaf and len(self._state.others_at(entry.address)) > 1
+        if is_successor:
+            self._redial_if_seed(entry.address, now)
 
     def _add_unknown(self, node_id: NodeId, now: float) -> MemberEntry | None:
         """Add a placeholder entry that any update overrides. Return None if the table is full."""
@@ -645,6 +649,7 @@ class UpdateHandler:
         seed = self._state.seeds.get(address)
         if seed is not None:
             seed.reset(now)
+            seed.needs_exchange = bool(self._state.cluster) and CLIENT not in self._state.me.labels
             self._state.timers.set(("seed", address), now + reconnect.FIRST_DELAY)
 
     def _revive(self, entry: MemberEntry) -> None:

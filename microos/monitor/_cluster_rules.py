@@ -11,7 +11,7 @@ from typing import NamedTuple
 from microos._base import limits
 from microos._base.telemetry.log_record import LogRecord
 from microos._base.types import is_loopback_host, region_of
-from microos.event._log.local import DISK_RESERVE, DISK_RESERVE_FRACTION
+from microos.event._log.local import disk_reserve
 from microos.monitor._findings import UNKNOWN_TIME, Finding, Level, format_names
 from microos.monitor._snapshot import ClusterSnapshot, NodeSnapshot
 from microos.monitor._task_rules import QUOTA_CRITICAL
@@ -82,7 +82,8 @@ def _last_resort(snapshot: ClusterSnapshot) -> str:
 def _check_quorum_at_risk(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report that the cluster still has a quorum, but can't afford to lose another voter."""
     own = snapshot.own
-    if not own.leader or own.voters_may_fail != 0:
+    behind = _voters_behind(snapshot)
+    if not own.leader or own.voters_may_fail > len(behind):
         return
     if len(own.voters) <= 2:
         return  # So few voters never tolerate a failure, which `_check_voter_count` reports.
@@ -94,6 +95,8 @@ def _check_quorum_at_risk(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     down = _voters_down(snapshot)
     if down:
         problem += f", because {format_names(down)} cannot be reached"
+    elif behind:
+        problem += f", because the log isn't up to date on {format_names(behind)}"
     advice = f"{_voter_remedy(snapshot)}, and don't stop any other voter"
     since = _last_death(down, snapshot)
     yield Finding(
@@ -112,18 +115,29 @@ def _voters_down(snapshot: ClusterSnapshot) -> list[str]:
     return [name for name in snapshot.own.voters if name not in alive]
 
 
+def _voters_behind(snapshot: ClusterSnapshot) -> list[str]:
+    """Return the voters that `voters_may_fail` counts on, although they haven't caught up."""
+    if not snapshot.own.leader:
+        return []  # Every replica is stale then.
+    able = [node for node in snapshot.nodes if node.state == "alive" and node.advert.writable]
+    stale = {node.name for node in able if node.symptoms.is_stale}
+    return [name for name in snapshot.own.voters if name in stale]
+
+
 def _last_death(names: list[str], snapshot: ClusterSnapshot) -> float:
     return max((node.since for node in snapshot.nodes if node.name in names), default=UNKNOWN_TIME)
 
 
 def _voter_remedy(snapshot: ClusterSnapshot) -> str:
-    """Return how to bring back the voters that are down or can't write to their disks."""
+    """Return how to bring back the voters that are down, can't write or have fallen behind."""
     remedies = []
     if down := _voters_down(snapshot):
         remedies.append(f"start {format_names(down)}")
     alive = {node.name: node for node in snapshot.nodes if node.state != "dead"}
     voters = [alive[name] for name in snapshot.own.voters if name in alive]
     remedies += [_disk_remedy(voter) for voter in voters if not voter.advert.writable]
+    if behind := _voters_behind(snapshot):
+        remedies.append(f"wait for {format_names(behind)} to catch up")
     return " and ".join(remedies) or "start the voters that are down"
 
 
@@ -519,7 +533,7 @@ def _disk_usage(node: NodeSnapshot) -> tuple[float, float]:
     """Return the free space on a node's disk and the required reserve, both in bytes."""
     if node.usage is None:
         return 0.0, 0.0
-    return node.usage.disk_free, min(DISK_RESERVE, node.usage.disk_size * DISK_RESERVE_FRACTION)
+    return node.usage.disk_free, disk_reserve(node.usage.disk_size)
 
 
 def _disk_remedy(node: NodeSnapshot) -> str:
@@ -571,21 +585,42 @@ def _fragility_level(snapshot: ClusterSnapshot) -> Level:
 
 
 def _check_voter_count(snapshot: ClusterSnapshot) -> Iterator[Finding]:
-    if snapshot.own.leader and len(snapshot.own.voters) < 3:
-        yield Finding(
-            "few_voters",
-            _fragility_level(snapshot),
-            kind="cluster",
-            subject="",
-            problem=(
-                "a single failure would make config changes and locks unavailable: only "
-                f"{format_names(snapshot.own.voters)} can vote"
-            ),
-            advice=(
-                "to survive one, run on three machines (see docs/operations/deployment.md), "
-                f"or add daemons until there are three voters: {snapshot.join_command}"
-            ),
+    if not snapshot.own.leader or len(snapshot.own.voters) >= 3:
+        return
+
+    level: Level
+    if _is_meant_to_survive_a_failure(snapshot):
+        level = "warning"
+        advice = (
+            "don't stop a voter until more nodes have been promoted, which takes some seconds once "
+            "they have caught up; if this lasts, check that three nodes have a data directory, and "
+            "that `raft.voters` isn't 1"
         )
+    else:
+        level = _fragility_level(snapshot)
+        advice = (
+            "to survive one, run on three machines (see docs/operations/deployment.md), "
+            f"or add daemons until there are three voters: {snapshot.join_command}"
+        )
+    yield Finding(
+        "few_voters",
+        level,
+        kind="cluster",
+        subject="",
+        problem=(
+            "a single failure would make config changes and locks unavailable: only "
+            f"{format_names(snapshot.own.voters)} can vote"
+        ),
+        advice=advice,
+    )
+
+
+def _is_meant_to_survive_a_failure(snapshot: ClusterSnapshot) -> bool:
+    """Return whether the nodes that may vote have three machines, or three data directories."""
+    candidates = [node for node in snapshot.nodes if node.may_hold_log and node.state != "dead"]
+    machines = {node.host for node in candidates}
+    durable = [node for node in candidates if node.advert.durable]
+    return len(machines) >= 3 or len(durable) >= 3
 
 
 def _check_diskless_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
@@ -622,16 +657,16 @@ def _check_diskless_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 
 class _Place(NamedTuple):
-    """A region or a zone, and the number of voters in it."""
+    """A region, a zone or a machine, and the number of voters in it."""
 
     kind: str
-    """`region` or `zone`."""
+    """`region`, `zone` or `machine`."""
     name: str
     voter_count: int
 
 
 def _check_voter_placement(snapshot: ClusterSnapshot) -> Iterator[Finding]:
-    """Report the region, or else the zone, that has a majority of the voters."""
+    """Report the region, zone or machine that has a majority of the voters."""
     voters = [node for node in snapshot.nodes if node.name in snapshot.own.voters]
     if len(voters) <= 2:
         return  # No placement would survive a failure, which `_check_voter_count` reports.
@@ -640,8 +675,10 @@ def _check_voter_placement(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     if place is None:
         return
 
-    # The join command is quoted in backticks. Put the zone's variable after the opening one.
-    command = snapshot.join_command.replace("`", "`MICROOS_RING__ZONE=OTHER ", 1)
+    command = snapshot.join_command
+    if place.kind != "machine":
+        # The command is quoted in backticks. Put the zone's variable after the opening one.
+        command = command.replace("`", "`MICROOS_RING__ZONE=OTHER ", 1)
     yield Finding(
         "voter_placement",
         "warning",
@@ -652,14 +689,14 @@ def _check_voter_placement(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             "it would make config changes, locks and events unavailable"
         ),
         advice=(
-            f"start nodes in at least three {place.kind}s; a single small node in the third "
+            f"spread nodes over at least three {place.kind}s; one small node for the third "
             f"{place.kind} is enough: {command}"
         ),
     )
 
 
 def _place_with_majority(voters: list[NodeSnapshot], snapshot: ClusterSnapshot) -> _Place | None:
-    """Return a region or a zone that has a majority of the voters, if there is one."""
+    """Return a region, zone or machine that has a majority of the voters, if there is one."""
     # A zone defaults to the node's host. A cluster on loopback isn't meant to outlive its machine.
     zones = [node.advert.zone for node in voters if not is_loopback_host(node.advert.zone)]
 
@@ -668,8 +705,11 @@ def _place_with_majority(voters: list[NodeSnapshot], snapshot: ClusterSnapshot) 
     if len({region_of(node.advert.zone) for node in snapshot.nodes}) == 1:
         regions = []  # A single-region cluster isn't expected to survive a regional outage.
 
+    # Nodes on one machine may have no zone, or even different ones.
+    machines = [node.host for node in voters if not is_loopback_host(node.host)]
+
     # Regions come first, because spreading the voters across them also spreads them across zones.
-    for kind, places in (("region", regions), ("zone", zones)):
+    for kind, places in (("region", regions), ("zone", zones), ("machine", machines)):
         for place, count in Counter(places).items():
             if place and 2 * count > len(voters):
                 return _Place(kind, place, count)

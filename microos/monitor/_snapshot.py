@@ -11,7 +11,7 @@ snapshot by that much and no more. Whatever couldn't be read is recorded, never 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from math import inf
 from typing import Any, Literal
 
@@ -46,6 +46,7 @@ from microos.monitor._recent_calls import RecentCalls, recent_calls
 from microos.monitor._reports import HealthReports, ServiceHealth
 from microos.monitor._symptoms import Symptoms, read_symptoms
 from microos.monitor._usage import ResourceUsage, UsageAndSymptoms
+from microos.ring.ring import SLOTS, Ring
 from microos.router._rollback import Rollback
 from microos.router._routes import rolled_back
 from microos.settings import MonitorSettings, SyncSettings
@@ -118,6 +119,11 @@ class NodeSnapshot(msgspec.Struct, frozen=True):
     """When the process became ready, as Unix time, or infinity while it starts or stops."""
     may_hold_log: bool = True
     """False for a client, and for a node with `raft.observer`."""
+
+    @property
+    def host(self) -> str:
+        """The IP address that identifies the member's machine, or empty if it is unknown."""
+        return self.address.rpartition(":")[0].strip("[]")
 
     @property
     def has_responded(self) -> bool:
@@ -370,9 +376,10 @@ class _SnapshotReader:
         ring, _ = self._kernel.ring.current()
         store = self._node.kv.statistics()
         owners = [owner.node_id for owner in ring.holdings if owner not in ring.decommissioned]
+        is_incomplete = _is_ring_incomplete(ring, self._kernel.members.all())
         return _RingStatus(
             owners=frozenset(owners),
-            under_replicated=store.under_replicated,
+            under_replicated=SLOTS if is_incomplete else store.under_replicated,
             is_paused=bool(ring.paused),
         )
 
@@ -440,6 +447,21 @@ class _SnapshotReader:
         if loss is not None and self._started_at - loss.time < DATA_LOSS_WINDOW:
             return loss
         return None
+
+
+def _is_ring_incomplete(ring: Ring, members: Sequence[GossipMember]) -> bool:
+    """Return whether the ring has yet to include a machine that every key needs a replica on.
+
+    A ring on one machine is in sync with itself, so it would look healthy just after two more
+    machines have joined the cluster.
+    """
+    included = {member.host for member in ring.members}
+    willing = {
+        member.address.host
+        for member in members
+        if member.state is MemberState.ALIVE and advert_of(member).participate
+    }
+    return len(included) < min(len(willing), limits.RING_REPLICAS)
 
 
 def _describe_lost_owners(

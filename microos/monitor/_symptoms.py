@@ -79,6 +79,8 @@ class Symptoms(msgspec.Struct, frozen=True):
     """Why this node can't read its own copy of one of them, or empty."""
     invalid_config: Annotated[tuple[str, ...], _Bounded] = ()
     """The config paths whose values don't have the type that the application declares."""
+    is_stale: bool = False
+    """Whether the node has fallen behind the Raft log, or hasn't caught up with it yet."""
 
 
 _decode: Decoder[Symptoms] = Decoder(Symptoms)
@@ -114,6 +116,7 @@ def collect_symptoms(
         unavailable_chunks=0 if events is None else len(events.unavailable()),
         chunk_read_error="" if events is None else events.read_error,
         invalid_config=config_values.invalid_paths()[:ITEMS_MAX],
+        is_stale=kernel.log.is_stale,
     )
 
 

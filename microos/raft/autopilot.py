@@ -3,8 +3,8 @@
 The leader calls `next_action` periodically, and no state is kept between calls. The first rule
 that applies wins:
 
-1. The leader transfers leadership if it is leaving, is no longer eligible, or can't reach a member
-   that gossip reports as alive.
+1. The leader transfers leadership if it is leaving, is no longer eligible, can't reach a member
+   that gossip reports as alive, or is low on disk space while another voter isn't.
 2. Live nodes outside the Raft group are added as learners until there are `log_replicas` log
    replicas. The remaining nodes are observers, which receive a stream of state updates from a
    replica. If nearly all replicas are shutting down, observers are promoted to learners even beyond
@@ -28,7 +28,8 @@ remains a voter. It is replaced only if the other voters can't form a quorum wit
 Nodes with a data directory are preferred as voters, because in-memory nodes lose their vote and
 their log when their process exits. As soon as any voter has a data directory, in-memory nodes are
 no longer eligible. Ties are broken in favor of nodes that aren't shutting down, then nodes that
-don't share a region, zone or host with the other voters, and finally nodes with the longest uptime.
+don't share a region, zone or host with the other voters, then nodes with enough disk space, and
+finally nodes with the longest uptime.
 
 Source: Ongaro, dissertation, §4.2.1 (catching up), §4.4; HashiCorp's raft-autopilot for
 dead server cleanup and the stabilization time.
@@ -65,6 +66,9 @@ STARTUP_RATIO = 1 / 10
 """How long a new cluster's leader waits for a member that it can't reach, as a fraction of
 `dead_after` (3 s by default).
 """
+
+PATIENCE_DOUBLINGS_MAX = 8
+"""Limits how long a leader that is low on disk space waits to hand over (43 minutes by default)."""
 
 
 class ReplicationStatus(msgspec.Struct, frozen=True):
@@ -106,6 +110,8 @@ class AutopilotInput(msgspec.Struct, frozen=True):
     """The desired number of Raft log replicas, including the voters."""
     leaders: float = inf
     """How many leaders the group has had, including this one."""
+    transfers_while_low: int = 0
+    """How often this node has tried to transfer leadership since it ran low on disk space."""
     durable_only: bool = False
     """Whether only nodes with a data directory may vote. Set by `next_action`."""
 
@@ -150,9 +156,24 @@ def _successors(view: AutopilotInput) -> list[NodeId]:
     is_leaving = not _is_healthy(view, view.me) or view.me not in voters
     if is_leaving or _is_isolated(view):
         return others
+    eligible = [node_id for node_id in others if _is_eligible(view, node_id)]
     if not _is_eligible(view, view.me):
-        return [node_id for node_id in others if _is_eligible(view, node_id)]
+        return eligible
+    if _should_yield_for_space(view):
+        staying = [node_id for node_id in eligible if not _is_stopping(view, node_id)]
+        return [node_id for node_id in staying if _has_space(view, node_id)]
     return []
+
+
+def _should_yield_for_space(view: AutopilotInput) -> bool:
+    """Return whether the leader should hand over before its disk fills up and stalls all writes.
+
+    Leadership may come back, for example because only this node can reach every member. It then
+    stays twice as long each time, or the two rules would keep passing it back and forth.
+    """
+    doublings = min(view.transfers_while_low, PATIENCE_DOUBLINGS_MAX)
+    patience = view.dead_after * STABILIZATION_RATIO * 2.0**doublings
+    return _is_low_on_space(view, view.me) and view.now - view.healthy_since >= patience
 
 
 def _best_successor(view: AutopilotInput, successors: Iterable[NodeId]) -> NodeId:
@@ -163,6 +184,7 @@ def _best_successor(view: AutopilotInput, successors: Iterable[NodeId]) -> NodeI
         return (
             _is_stopping(view, node_id),
             not _is_eligible(view, node_id),
+            not _has_space(view, node_id),
             regions.get(node_id) != regions.get(view.me),
             -view.progress[node_id].match,
             node_id < view.me,  # Prevents leadership from bouncing between two isolated nodes.
@@ -511,6 +533,17 @@ def _is_healthy(view: AutopilotInput, node_id: NodeId) -> bool:
     return member.state in ("alive", "suspect") and _is_caught_up(view, node_id)
 
 
+def _is_low_on_space(view: AutopilotInput, node_id: NodeId) -> bool:
+    member = view.members.get(node_id)
+    return member is not None and member.is_low_on_space
+
+
+def _has_space(view: AutopilotInput, node_id: NodeId) -> bool:
+    """Return whether the node is known to have a working disk that isn't nearly full."""
+    member = view.members.get(node_id)
+    return member is not None and member.writable and not member.is_low_on_space
+
+
 def _has_left(view: AutopilotInput, node_id: NodeId) -> bool:
     member = view.members.get(node_id)
     return member is not None and member.state == "left"
@@ -559,13 +592,13 @@ def _penalties(view: AutopilotInput, node_id: NodeId, voting: Iterable[NodeId]) 
     """Return the penalties for adding this node to the voter set `voting`. Lower is better."""
     member = view.members.get(node_id)
     if member is None:
-        return (0, 0, 0, 0)
+        return (0, 0, 0, 0, 0)
     others = [view.members[other] for other in voting if other in view.members]
     is_in_memory = member.durable is False
     same_region = _count_sharing(region_of(member.zone), [region_of(each.zone) for each in others])
     same_zone = _count_sharing(member.zone, [each.zone for each in others])
     same_host = _count_sharing(member.host, [each.host for each in others])
-    return (is_in_memory, same_region, same_zone, same_host)
+    return (is_in_memory, same_region, same_zone, same_host, member.is_low_on_space)
 
 
 def _count_sharing(domain: str, others: list[str]) -> int:

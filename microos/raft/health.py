@@ -29,3 +29,5 @@ class MemberHealth(msgspec.Struct, frozen=True):
     """Whether the node is shutting down. It participates in Raft until it has stopped or left."""
     awaits_ring: bool = False
     """Whether the node wants to own keys, but hasn't been in sync with any ring epoch yet."""
+    is_low_on_space: bool = False
+    """Whether the node's disk is nearly full."""

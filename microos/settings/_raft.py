@@ -92,8 +92,11 @@ class RaftSettings(Section, frozen=True, kw_only=True):
     `raft.election_timeout_max`.
     """
 
-    quiet: Delay = 2.0
-    """Seconds that a seed spends looking for an existing cluster before it bootstraps a new one."""
+    quiet: Delay = 5.0
+    """Seconds that a seed spends looking for an existing cluster before it bootstraps a new one.
+    If all seeds lose their disks, the remaining members must find them within this time, so raise
+    it if DNS takes longer to show their new addresses. A node without `seeds` waits at most 2 s.
+    """
 
     evidence: PresetOnly[bool] = True
     """Whether followers start an election immediately when there is evidence that the leader's

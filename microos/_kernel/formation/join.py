@@ -44,6 +44,9 @@ STATE_CLUSTER = 1
 POLL_INTERVAL = 0.1
 """Seconds between two looks for an existing cluster, on a node that would bootstrap alone."""
 
+QUIET_WITHOUT_SEEDS_MAX = 2.0
+"""Seconds for which a node without seeds listens at most, because it is usually the only one."""
+
 _decode_cluster: Decoder[InitialCluster] = Decoder(InitialCluster)
 
 
@@ -127,6 +130,8 @@ class ClusterFinder:
                 f"waiting for the seeds {seeds} to bootstrap a cluster; this node is not a seed, "
                 "so check that all nodes use the same seed list"
             )
+        if self.bootstrapper is not None and self.bootstrapper.census.acceptors and seeds_ok:
+            return f"waiting for the seeds {seeds}, which first listen for an existing cluster"
         return f"waiting for the seeds {seeds}"
 
     def _awaited(self) -> str:
@@ -206,7 +211,10 @@ class ClusterFinder:
         has_fixed_port = parse_port_range(settings.bind).first != 0
         may_have_peers = bool(settings.seeds) or (settings.secret is not None and has_fixed_port)
         clock = self._runtime.clock
-        self.listening_time = settings.raft.quiet if may_have_peers else 0.0
+        if settings.seeds:
+            self.listening_time = settings.raft.quiet
+        elif may_have_peers:
+            self.listening_time = min(settings.raft.quiet, QUIET_WITHOUT_SEEDS_MAX)
         quiet_until = clock.now() + self.listening_time
         heeds_witnesses = may_have_peers and settings.bootstrap == "seeds"
         while clock.now() < quiet_until or (heeds_witnesses and self._witnesses()):

@@ -78,6 +78,8 @@ class RingAdvert(msgspec.Struct, frozen=True, array_like=True):
     """Whether other processes use the node's directory, and will start an agent if it exits."""
     is_last_run: bool = False
     """Whether a stopping node won't return. Unlike `departure`, this is known while it drains."""
+    is_low_on_space: bool = False
+    """Whether the node's disk is nearly full."""
 
     @property
     def awaits_ring(self) -> bool:
@@ -162,6 +164,11 @@ class RingMembership:
         """Announce whether this node's disk accepts writes."""
         self._announce(writable=writable)
 
+    def set_low_on_space(self, is_low: bool) -> None:
+        """Announce whether this node's disk is nearly full."""
+        if is_low != self._own.is_low_on_space:
+            self._announce(is_low_on_space=is_low)
+
     def set_has_log(self, has_log: bool) -> None:
         """Announce whether this node stores a replica of the Raft log."""
         if has_log != self._own.has_log:
@@ -240,6 +247,7 @@ class RingMembership:
             linked=self._membership.links.is_linked(member.node_id),
             draining=health_of(member).phase == "draining",
             awaits_ring=advert.awaits_ring,
+            is_low_on_space=advert.is_low_on_space,
         )
 
     def is_majority_stopping(self, voters: Sequence[NodeId]) -> bool:

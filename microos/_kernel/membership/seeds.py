@@ -16,6 +16,7 @@ from math import inf
 
 import trio
 
+from microos._base.clock import next_second
 from microos._base.security.user_credential import ADMISSION_ADVICE
 from microos._base.types import Address, is_ip_address, is_loopback, is_remote_ip, parse_address
 from microos._kernel.local_node import LocalNode
@@ -70,7 +71,18 @@ class SeedResolver:
             else:
                 # It needs the seeds to join, so it retries as eagerly as gossip dials them.
                 delay = backoff.next_delay(now, interval, random)
-            await self._clock.sleep_until(now + delay)
+            await self._wait_for_next_lookup(now + delay)
+
+    async def _wait_for_next_lookup(self, due: float) -> None:
+        """Sleep until `due`, but for at most a second while the seeds seem to be down.
+
+        They may return empty at new addresses, and found a second cluster unless we reach them.
+        """
+        with self._clock.timeout_at(due):
+            while True:
+                await self._clock.sleep_until(next_second(self._clock.now()))
+                if self._local.cluster_id and self._members.gossip.core.may_seeds_have_moved():
+                    return
 
     async def _resolve(self, entry: str) -> None:
         """Look a name up once, and record its addresses or the failure."""

@@ -16,6 +16,7 @@ from functools import partial
 import trio
 
 from microos._base import limits
+from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.calls.incoming import IncomingCall
@@ -44,23 +45,30 @@ from microos.event._record import StoredEvent
 from microos.event._store import GAP, GAP_ADVICE, READ, EventPage, ReadEventsRequest
 from microos.gossip.members import listed_members
 from microos.raft.composite import StateMachineRestored
+from microos.raft.quorum import failure_tolerance
 
 DISK_RESERVE = 256 * limits.MIB
 DISK_RESERVE_FRACTION = 0.125
-"""Publishing is paused while the leader's free disk space is below both `DISK_RESERVE` and this
-fraction of the disk's size.
-"""
+"""A disk is low on space while less than `DISK_RESERVE` and less than this fraction is free."""
 
 DISK_POLL_INTERVAL = 1.0
 """Seconds between checks of the free disk space while events are arriving."""
 
-DISK_POLL_INTERVAL_PAUSED = 2.0
-"""Seconds between checks of the free disk space while publishing is paused."""
+DISK_POLL_INTERVAL_LOW = 2.0
+"""Seconds between checks of the free disk space while it is low, or publishing is paused."""
+
+DISK_POLL_INTERVAL_IDLE = 10.0
+"""Seconds after which the disk is checked without any events, because others may be filling it."""
 
 CHUNK_CACHE_SIZE = 8
 """The maximum number of decoded chunks that are cached for readers."""
 
 _decode_request: Decoder[ReadEventsRequest] = Decoder(ReadEventsRequest)
+
+
+def disk_reserve(size: float) -> float:
+    """Return the bytes that events should leave free on a disk of `size` bytes."""
+    return min(DISK_RESERVE, size * DISK_RESERVE_FRACTION)
 
 
 class _SearchResults:
@@ -367,23 +375,29 @@ class EventLog:
     async def _manage_disk_space(self) -> None:
         """Prevent events from using up the disk space needed for configuration and lock updates.
 
-        Every node retains the same events, so the leader decides on behalf of the whole cluster
-        when to pause publishing. On every node, this task also deletes the files of expired chunks,
-        because the next snapshot may not be taken for a long time.
+        Every node announces whether it is low on space, and the leader decides from that when to
+        pause publishing. On every node, this task also deletes the files of expired chunks, because
+        the next snapshot may not be taken for a long time.
         """
         while True:
-            if self.state_machine.is_paused:
-                await self._clock.sleep_until(self._clock.now() + DISK_POLL_INTERVAL_PAUSED)
-            else:
-                if not self._has_old_files:
-                    await self._changed.wait()
-                await self._clock.sleep_until(self._clock.now() + DISK_POLL_INTERVAL)
+            await self._wait_for_disk_check()
             try:
                 await self._remove_old_files()
+                free, size = await self._kernel.runtime.disk.space()
+                self._kernel.members.adverts.set_low_on_space(free < disk_reserve(size))
                 if self._kernel.log.leads():
                     await self._pause_or_resume()
             except (MicroosError, OSError):
                 self._has_old_files = True  # Retry in the next round.
+
+    async def _wait_for_disk_check(self) -> None:
+        if self.state_machine.is_paused or self._kernel.members.adverts.own.is_low_on_space:
+            await self._clock.sleep_until(self._clock.now() + DISK_POLL_INTERVAL_LOW)
+            return
+        with self._clock.timeout_at(next_second(self._clock.now() + DISK_POLL_INTERVAL_IDLE)):
+            if not self._has_old_files:
+                await self._changed.wait()
+            await self._clock.sleep_until(self._clock.now() + DISK_POLL_INTERVAL)
 
     async def _remove_old_files(self) -> None:
         # Unless the disk is nearly full, keep the files that expiry callbacks are still reading.
@@ -393,8 +407,16 @@ class EventLog:
             await self.chunk_store.remove_old()
 
     async def _pause_or_resume(self) -> None:
-        free, size = await self._kernel.runtime.disk.space()
-        is_short = free < min(DISK_RESERVE, size * DISK_RESERVE_FRACTION)
+        """Pause publishing while the voters that have space aren't a majority.
+
+        The cluster can do without a minority whose disks fill up. If more did, it could commit
+        nothing at all, not even the change of retention that would free their space.
+        """
+        configuration = self._kernel.log.configuration
+        group = self._kernel.members.adverts.group()
+        low = {node_id for node_id, health in group.items() if health.is_low_on_space}
+        with_space = set(configuration.members()) - low
+        is_short = bool(low) and failure_tolerance(configuration, with_space) < 0
         # Repeat the command while publishing is paused, because only commands enforce the
         # retention policy, which is what frees up space.
         if is_short or self.state_machine.is_paused:

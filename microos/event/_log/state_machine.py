@@ -98,7 +98,7 @@ class Retention(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PausePublishing(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Pause publishing because the leader's disk is nearly full, or resume it."""
+    """Pause publishing because most voters' disks are nearly full, or resume it."""
 
     is_paused: bool
 
@@ -167,7 +167,7 @@ class ChunkRemoved(msgspec.Struct, frozen=True):
 
 
 class PublishingPaused(msgspec.Struct, frozen=True):
-    """New events are being rejected because the leader's disk is nearly full."""
+    """New events are being rejected because most voters' disks are nearly full."""
 
     _logged_as = ("warning", "events_rejected")
 
@@ -230,7 +230,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             self._closed_topics.update(closed.topics)
         self._ids = IdWindow(state.ids)
         self.is_paused = state.is_paused
-        """Whether new events are rejected because the leader's disk is nearly full."""
+        """Whether new events are rejected because most voters' disks are nearly full."""
 
         # The chunks in memory aren't part of the snapshot, so drop those that it no longer lists.
         files = {closed.file for closed in self.closed}
@@ -306,9 +306,10 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         ]
         if new and self.is_paused:
             raise LimitError(
-                "cannot store new events: the leader's disk is nearly full and the remaining "
-                "space is reserved for configuration and locks; free up disk space or reduce "
-                "retention with `microos event retention --size`",
+                "cannot store new events: the disk is nearly full on a majority of the voters, and "
+                "the remaining space is reserved for configuration and locks; free up disk space "
+                "on the nodes that `microos doctor` names, or reduce retention with "
+                "`microos event retention --size`",
                 reason="quota",
             )
 

@@ -158,7 +158,10 @@ ZONES = (("a", "eu/1"), ("b", "eu/1"), ("c", "us/1"))
 def test_the_placement_of_voters_is_checked() -> None:
     zone = RingAdvert(participate=True, zone="x", durable=True)
 
-    alone = only_finding(own(voters=("a",), voters_may_fail=0))
+    alone = only_finding(
+        own(voters=("a",), voters_may_fail=0), lambda seen: replace(seen, nodes=seen.nodes[:1])
+    )
+    on_one_machine = only_finding(changed("b", address="host-a:2"))
     in_memory = only_finding(changed("b", advert=RingAdvert(participate=True)))
     together = only_finding(changed("a", advert=zone), changed("b", advert=zone))
     abroad = only_finding(*(changed(n, advert=replace(zone, zone=at)) for n, at in ZONES))
@@ -173,7 +176,7 @@ def test_the_placement_of_voters_is_checked() -> None:
 
     with_secret = only_finding(
         own(voters=("a",), voters_may_fail=0),
-        lambda seen: replace(seen, has_secret=True, cluster_label="shop"),
+        lambda seen: replace(seen, nodes=seen.nodes[:1], has_secret=True, cluster_label="shop"),
     )
 
     assert alone.problem.endswith("only a can vote")
@@ -184,6 +187,7 @@ def test_the_placement_of_voters_is_checked() -> None:
     assert "microos-node --join " in alone.advice
     assert "no data directory: b;" in in_memory.problem
     assert together.problem.startswith("zone x has 2 of 3 voters")
+    assert on_one_machine.problem.startswith("machine host-a has 2 of 3 voters")
     assert abroad.problem.startswith("region eu has 2 of 3 voters")
     assert "at least three regions" in abroad.advice
     assert not diagnose(in_one_region)

@@ -83,6 +83,17 @@ def test_no_change_is_due_during_another_one_or_before_the_leader_commits_an_ent
         assert next_action(blocked) is None
 
 
+def test_a_leader_that_is_low_on_space_hands_over_without_flapping() -> None:
+    low = MemberHealth("alive", LONG_AGO, is_low_on_space=True)
+    full = MemberHealth("alive", LONG_AGO, writable=False)
+    recent = msgspec.structs.replace(view("abc", a=low, b=low), healthy_since=NOW - 15.0)
+
+    assert next_action(recent) == LeadershipTransfer(NodeId("c"))
+    assert next_action(msgspec.structs.replace(recent, transfers_while_low=1)) is None
+    assert next_action(view("abc", a=low, b=low, c=full)) is None
+    assert next_action(view("abc", a=LEFT, b=low)) == LeadershipTransfer(NodeId("c"))
+
+
 def test_live_nodes_that_are_not_members_become_learners() -> None:
     assert next_action(view("a", e=ALIVE, d=ALIVE, f=DEAD, g=LEFT)) == change(learn="de")
 

@@ -44,6 +44,7 @@ class AutopilotDriver:
         self._notified = trio.Event()
         self._healthy_since: float | None = None
         """Since when a majority of the voters has been responding, or None if it isn't."""
+        self._transfers_while_low = 0
 
     def notify(self) -> None:
         """Run the autopilot now, because the leader or a member has changed."""
@@ -53,6 +54,8 @@ class AutopilotDriver:
         """Run the autopilot periodically on the leader, and more often during a reconfiguration."""
         while True:
             self._notified = trio.Event()
+            if self._transfers_while_low and not self._is_low_on_space():
+                self._transfers_while_low = 0
             if not self.consensus.requests.leads():
                 self._healthy_since = None
                 await self._notified.wait()
@@ -76,9 +79,15 @@ class AutopilotDriver:
                 self.consensus.change(change)
             case LeadershipTransfer(to):
                 self.consensus.transfer(to)
+                if self._is_low_on_space():
+                    self._transfers_while_low += 1
             case None:
                 self._propose_cluster_version(view)
         return view.pending or change is not None
+
+    def _is_low_on_space(self) -> bool:
+        own = self.members().get(self.node_id)
+        return own is not None and own.is_low_on_space
 
     def _propose_cluster_version(self, view: AutopilotInput) -> None:
         """Propose the highest cluster version that all members support, if that is an increase."""
@@ -141,4 +150,5 @@ class AutopilotDriver:
             desired=self.settings.voters,
             log_replicas=self.settings.log_replicas,
             leaders=self.count_leaders(),
+            transfers_while_low=self._transfers_while_low,
         )

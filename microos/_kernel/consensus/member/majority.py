@@ -40,8 +40,9 @@ def explain_unavailability(
         return f"leader {name} has not responded"
     if not configuration.voters:
         return (
-            "this node has not been added to the Raft group yet; if this persists, run `microos "
-            "status` on the other nodes to find the cause"
+            "this node has not been added to the Raft group yet; if this persists, the cluster "
+            "that it found may have lost its quorum, so run `microos status` on a node that still "
+            "has its data, which says whether `microos-node recover` is needed"
         )
     return _explain_missing_leader(configuration, members, health, directory)
 

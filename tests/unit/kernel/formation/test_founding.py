@@ -113,6 +113,44 @@ def test_seeds_that_all_return_empty_join_the_member_that_is_left(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("addresses", ["same", "new"])
+@pytest.mark.parametrize(("seeds", "survivors"), [(1, 2), (3, 1)])
+def test_seeds_that_return_empty_soon_after_a_power_cut_join_the_survivors(
+    seeds: int, survivors: int, addresses: str, seed: int
+) -> None:
+    size = seeds + survivors
+    machines = {f"n{number}": number for number in range(seeds)}
+    joining = {"seeds": tuple(f"{name}:{PORT}" for name in machines), "bootstrap_expect": seeds}
+
+    async def resolve(name: str) -> list[str]:
+        return [f"10.0.0.{machines[name] + 1}"]
+
+    async def scenario(cluster: Cluster) -> None:
+        cluster.hub.resolvers |= {f"n{number}": resolve for number in range(size + seeds)}
+        for number in range(size):
+            cluster.start(number, **joining)
+        await cluster.ready()
+        await cluster.sleep(3.0)
+        before = cluster_ids(cluster)
+
+        for number in range(seeds):
+            cluster.crash(number, silent=True)
+        await cluster.sleep(0.1 + seed % 10)
+        for name, number in machines.items():
+            if addresses == "same":
+                cluster.restart(number, disk=False)
+            else:
+                machines[name] = size + number
+                cluster.start(size + number, name=name, **joining)
+        await cluster.sleep(8.0)
+
+        assert cluster_ids(cluster) == before
+
+    settings = Settings.lan(gossip={"reconnect_interval": 30.0})
+    run_cluster(scenario, size + seeds, first=0, settings=settings)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [1, 2])
 def test_an_observer_of_a_lost_cluster_prevents_a_new_one_until_it_stops(seeds: int) -> None:
     async def scenario(cluster: Cluster) -> None:
