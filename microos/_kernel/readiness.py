@@ -292,7 +292,12 @@ class NodeReadiness:
             return False
         if is_starting and self._awaits_a_seed():
             return False  # The reason would say that the connection has timed out.
-        return self._is_kept_out_by_seeds() or duration > LOG_WAITING_AFTER
+        patience = LOG_WAITING_AFTER
+        if not self._current.caught_up.is_set():
+            # Even a healthy new cluster first listens for an existing one, then elects a leader.
+            raft = self._local.settings.raft
+            patience = max(patience, raft.quiet + 2 * raft.election_timeout_max)
+        return self._is_kept_out_by_seeds() or duration > patience
 
     def _has_own_event(self, reason: str) -> bool:
         """Return whether the cause has been logged elsewhere, so that `reason` is a symptom."""
