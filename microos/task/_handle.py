@@ -47,6 +47,7 @@ from microos.rpc.messages import FailureFrame
 from microos.task._commands import ChangeTask, RescheduleTask, TaskAction
 from microos.task._current import running_attempt
 from microos.task._record import (
+    DECLARED_ERROR,
     FINISHED,
     StoredStep,
     TaskAttempt,
@@ -421,11 +422,13 @@ def _raise_for(id: str, outcome: TaskOutcome) -> NoReturn:
     }[outcome.state]
     if outcome.error:
         message += f": {outcome.error}"
+    # The task's own declared error would have been stored, so this one is a dependency's.
+    reason = "dependency" if outcome.reason == DECLARED_ERROR else outcome.reason
     # A task whose record was dropped no longer knows how many attempts it had.
     may_have_run = outcome.attempts > 0 or outcome.reason == "dropped"
     if may_have_run:
-        raise RemoteError(message, reason=outcome.reason)
-    raise RejectedError(message, reason=outcome.reason)
+        raise RemoteError(message, reason=reason)
+    raise RejectedError(message, reason=reason)
 
 
 def _decode_error(data: bytes) -> MicroosError:

@@ -19,7 +19,7 @@ WAITING = ("scheduled", "blocked", "queued", "retrying")
 FINISHED = ("succeeded", "failed", "cancelled")
 
 DECLARED_ERROR = "declared_error"
-"""The `TaskRecord.reason` of a task that has ended with an error from its `raises`."""
+"""The `TaskRecord.reason` of a task that an error from its or a dependency's `raises` has ended."""
 
 TIME_MAX = 1 << 37
 """The latest Unix time that can be stored, which is in the year 6325."""
@@ -144,7 +144,7 @@ class TaskStatus:
     compensates_name: str = ""
     """The name of that task's function."""
     has_declared_error: bool = False
-    """Whether the task has failed with an error from its `raises`, which is an ordinary outcome."""
+    """Whether an error from its own or a dependency's `raises` has ended the task."""
 
 
 @dataclass(frozen=True)

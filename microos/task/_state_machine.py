@@ -405,12 +405,12 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 continue
             # Even a dependency that has failed counts as unmet, so that a retry waits for it.
             unmet.append(dependency_key)
-            if state in (None, "failed", "cancelled"):
+            if state in (None, "failed", "cancelled", DECLARED_ERROR):
                 problem = _dependency_problem(dependency_key, state)
         task.after = tuple(unmet)
 
         if problem is not None:
-            self._finish(key, task, "failed", problem, "dependency")
+            self._fail_dependent(key, task, problem)
         elif unmet:
             task.state = "blocked"
             self.dependencies.block(key, unmet)
@@ -419,10 +419,15 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             self._schedule(key, task)
         return "done"
 
-    def _state_of(self, key: str) -> TaskState | None:
+    def _state_of(self, key: str) -> str | None:
         self._work += self.tasks.work_to_read(key)
         task = self.tasks.recall(key)
-        return None if task is None else task.state
+        return None if task is None else _state_for_dependents(task)
+
+    def _fail_dependent(self, key: str, task: TaskRecord, problem: str) -> None:
+        # Every declined card would otherwise cause an alert for the receipt that wasn't sent.
+        reason = DECLARED_ERROR if problem.endswith(_DECLARED_FATE) else "dependency"
+        self._finish(key, task, "failed", problem, reason)
 
     def _schedule(self, key: str, task: TaskRecord) -> None:
         task.state = "queued" if task.due is None else "scheduled"
@@ -439,7 +444,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             key, problem = next(iter(decided.items()))
             task = self.tasks[key]
             if problem:
-                self._finish(key, task, "failed", problem, "dependency")
+                self._fail_dependent(key, task, problem)
                 continue
             task.after = self.dependencies.unblock(key)
             if task.due is None:
@@ -899,9 +904,9 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             self._settle_compensations(key, task)
         self.tasks.put(key, task)
         self._work += len(task.after)
-        self._announce_end(key, state)
+        self._announce_end(key, _state_for_dependents(task))
 
-    def _announce_end(self, key: str, state: TaskState | None) -> None:
+    def _announce_end(self, key: str, state: str | None) -> None:
         """Tell those who wait for a task that it has finished, or is gone if `state` is None."""
         self._finished.append(key)
         self._work += len(self.dependencies.dependents.get(key, ()))
@@ -1080,8 +1085,17 @@ def _undo_start(task: TaskRecord) -> None:
     task.started = None
 
 
-def _dependency_problem(key: str, state: TaskState | None) -> str:
-    if state == "failed":
+_DECLARED_FATE = "has ended with a declared error"
+
+
+def _state_for_dependents(task: TaskRecord) -> str:
+    return DECLARED_ERROR if task.has_declared_error else task.state
+
+
+def _dependency_problem(key: str, state: str | None) -> str:
+    if state == DECLARED_ERROR:
+        fate = _DECLARED_FATE
+    elif state == "failed":
         fate = "has failed"
     elif state == "cancelled":
         fate = "was cancelled"

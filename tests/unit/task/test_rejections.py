@@ -174,3 +174,35 @@ def test_a_declared_error_is_an_ordinary_outcome() -> None:
         assert (counts["trips.book", "failed"], counts["trips.book", "declared_error"]) == (2, 4)
 
     run_cluster(scenario, 1, services=lambda _: [trips])
+
+
+def test_the_tasks_that_wait_for_a_declared_error_are_ordinary_outcomes_too() -> None:
+    trips = Service("trips")
+
+    @trips.task(raises=[Unbookable])
+    async def book(is_declared: bool) -> None:
+        raise Unbookable if is_declared else RejectedError
+
+    @trips.task
+    async def confirm() -> None: ...
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        tasks = cluster[0].tasks
+        for is_declared in (True, False):
+            booking = await tasks.enqueue(book, is_declared, delay=5)
+            direct = await tasks.enqueue(confirm, after=[booking])
+            indirect = await tasks.enqueue(confirm, after=[direct])
+            await cluster.sleep(10)
+            late = await tasks.enqueue(confirm, after=[booking])
+            await cluster.sleep(30)
+
+            for handle in (direct, indirect, late):
+                with pytest.raises(RejectedError) as caught:
+                    await handle.result()
+                assert caught.value.reason == "dependency"
+                assert (await handle.status()).has_declared_error == is_declared
+            subjects = [each.subject for each in await cluster[0].monitor.findings()]
+            assert ("trips.confirm" in subjects) != is_declared
+
+    run_cluster(scenario, 1, services=lambda _: [trips])
