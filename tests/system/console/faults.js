@@ -1,4 +1,4 @@
-// Returns the page's layout defects: overlapping or covered text, and content wider than the window.
+// Returns the page's layout defects: overlapping or covered text, and content that is too wide.
 async () => {
   // After a resize, charts are redrawn in the next frame.
   for (let i = 0; i < 2; i++) await new Promise(requestAnimationFrame);
