@@ -49,7 +49,8 @@ class ApplicationFinder:
                     advice=(
                         "this process provides no services and hasn't joined an application's "
                         "cluster, so it leaves the rows for the application to relay; if it is "
-                        "the application, open its node with a Service"
+                        "the application, open its node with a Service, or give its web server "
+                        "a MICROOS_DATA_DIR"
                     ),
                 )
             await self._clock.sleep_until(self._clock.now() + RETRY_INTERVAL)

@@ -104,14 +104,18 @@ def _destination_of_script(settings: Settings) -> Destination:
     if settings.data_dir is not None and _can_only_be_joined(settings.data_dir):
         return Destination(settings.replace(client=True), _directory(settings))
 
-    # With a fixed port, other nodes may be about to join. A test often only checks what is queued.
-    bind, _ = port_ranges(settings)
-    expects_others = bind.first != 0 or settings.bootstrap != "seeds"
-    if expects_others or current_test_run() is not None:
+    # A test often only checks what is queued.
+    if _expects_others(settings) or current_test_run() is not None:
         return Destination(settings)
     # The path may be misspelled, or relative to the wrong directory, as under cron.
     directory = settings.data_dir and settings.data_dir.absolute()
     return Destination(settings, is_stray=lambda: not _has_been_served(directory))
+
+
+def _expects_others(settings: Settings) -> bool:
+    """Return whether other nodes may be about to join, as a fixed port suggests."""
+    bind, _ = port_ranges(settings)
+    return bind.first != 0 or settings.bootstrap != "seeds"
 
 
 def application_check(settings: Settings, *, is_script: bool) -> Callable[[], bool]:
@@ -122,6 +126,9 @@ def application_check(settings: Settings, *, is_script: bool) -> Callable[[], bo
     """
     if not is_script or current_test_run() is not None:
         return lambda: True
+    has_cluster = settings.data_dir or settings.seeds or settings.client
+    if not has_cluster and not _expects_others(settings):
+        return lambda: False  # Even under a web server, the rows would end with this process.
     # A client's data directory needn't be that of the cluster which it has joined.
     data_dir = None if settings.client else settings.data_dir
     directory = data_dir and data_dir.absolute()

@@ -78,6 +78,8 @@ def rows_left_by(folder: Path, kind: str, name: str, settings: str) -> Iterator[
     [
         ("service", "DATA_DIR=data", "", [0, 3]),
         ("service", "DATA_DIR=data", "DATA_DIR=data", [0, 0]),
+        ("web", "", "", [3, 3]),
+        ("web", "DATA_DIR=data", "", [0, 3]),
         ("web", "BIND={0}", "NODE={0}", [0, 0]),
         ("script", "DATA_DIR=data AGENT=true", "DATA_DIR=data", [3, 3]),
         ("script", "BIND={0} SEEDS={0}", "NODE={0}", [3, 3]),
