@@ -33,7 +33,7 @@ from microos.errors import MicroosError, NoQuorumError, RemoteProtocolError, Unc
 from microos.task._commands import ACCEPTED, EnqueueTask
 from microos.task._handle import TIMEOUT
 from microos.task._record import UnixTime
-from microos.task._store import TaskStore
+from microos.task._store import QuotaUsage, TaskStore
 from microos.task._table import RECORD_OVERHEAD
 from microos.task._tasks import enqueue_error
 
@@ -53,6 +53,9 @@ ID_PREFIX_LENGTH = 12
 
 PAGE_SIZE = 400
 """The number of tasks that the relay reads from a lane at a time."""
+
+TRICKLE = 1 / 16
+"""The part of its share that a lane gets even though other backlogs have reached its reserve."""
 
 ROOM_PATIENCE = 300.0
 """Seconds for which a function may have no room before that is reported."""
@@ -104,7 +107,23 @@ class _OutboxLane(NamedTuple):
 
     A direct `enqueue` gets more, as do cron ticks and steps, which have nowhere else to wait.
     """
+    reserve: float = 0
+    """The part of the quota that this lane of all functions together leaves to more urgent tasks.
+
+    Each further backlog would otherwise halve the free space, and soon the first function would
+    exceed even the share of a direct `enqueue`.
+    """
     is_due: bool = True
+
+    def room(self, usage: QuotaUsage) -> int:
+        """Return how many bytes of the lane's rows may move to the queue."""
+        room = (self.share * usage.free - usage.used) / (self.share + 1)
+        if not self.reserve:
+            return int(room)
+        room = min(room, usage.free - self.reserve * usage.quota)
+        # Next month's reminders must not keep today's tasks from the function's idle workers.
+        ahead = usage.used - usage.scheduled if self.is_due else usage.used
+        return int(max(room, TRICKLE * self.share * usage.free - ahead))
 
 
 def _lanes(band: int, now: float) -> list[_OutboxLane]:
@@ -113,8 +132,10 @@ def _lanes(band: int, now: float) -> list[_OutboxLane]:
         _OutboxLane(range(band + POSTPONED, band + int(now) + 1), share=2),
         _OutboxLane(range(band, band + ORDINARY), share=2),
         _OutboxLane(range(band + DELAYED, band + not_due), share=2),
-        _OutboxLane(range(band + ORDINARY, band + DELAYED), share=1),
-        _OutboxLane(range(band + not_due, band + POSTPONED), share=1 / 2, is_due=False),
+        _OutboxLane(range(band + ORDINARY, band + DELAYED), share=1, reserve=1 / 3),
+        _OutboxLane(
+            range(band + not_due, band + POSTPONED), share=1 / 2, reserve=1 / 2, is_due=False
+        ),
     ]
 
 
@@ -197,12 +218,11 @@ class TaskRelay:
                 continue
             (first,) = head.values()
             name = first.request.name
-            used, free = await self._tasks.room_for(name, self._clock.now() + TIMEOUT)
+            usage = await self._tasks.room_for(name, self._clock.now() + TIMEOUT)
             # The queue doesn't know yet about the rows that are on the page.
             size = _size_of(page)
-            used += size - size_of_others
-            free -= size
-            room = int((lane.share * free - used) / (lane.share + 1))
+            used = usage.used + size - size_of_others
+            room = lane.room(replace(usage, used=used, free=usage.free - size))
             if room > 0:
                 page |= await self._read(band, lane, PAGE_SIZE, min(room, limits.EVENT_BATCH_BYTES))
             elif lane.is_due:

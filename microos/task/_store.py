@@ -55,6 +55,16 @@ OUTBOX_BACKOFF = Backoff(0.05, 5.0)
 """The intervals at which to check whether a task has left an outbox."""
 
 
+class QuotaUsage(msgspec.Struct, frozen=True, array_like=True):
+    """What one function takes of `task.quota`, and what all of them leave free, in bytes."""
+
+    quota: int
+    free: int
+    used: int
+    scheduled: int
+    """The part of `used` whose tasks aren't due."""
+
+
 class TaskLookup(msgspec.Struct, frozen=True, array_like=True):
     task: TaskReference
     wants_record: bool = False
@@ -109,7 +119,7 @@ class TaskStore:
             kernel,
             "microos.task.room",
             Decoder[str](TaskName),
-            Decoder[tuple[int, int]](tuple[int, int]),
+            Decoder[QuotaUsage](QuotaUsage),
             self._measure_room,
         )
 
@@ -229,7 +239,7 @@ class TaskStore:
             "application, or open the node with client=True"
         )
 
-    async def room_for(self, name: str, deadline: float) -> tuple[int, int]:
+    async def room_for(self, name: str, deadline: float) -> QuotaUsage:
         """Return the bytes of the quota that a function's backlog takes, and those left free."""
         return await self._rooms.query(name, deadline)
 
@@ -332,9 +342,11 @@ class TaskStore:
         if self.kernel.log.leads():  # The timers have nothing to do on the other members.
             self.wake()
 
-    async def _measure_room(self, name: str) -> tuple[int, int]:
+    async def _measure_room(self, name: str) -> QuotaUsage:
         tasks = self.state_machine.tasks
-        return tasks.backlogs[name], tasks.state.limits.quota - tasks.backlog_size
+        quota = tasks.state.limits.quota
+        free = quota - tasks.backlog_size
+        return QuotaUsage(quota, free, tasks.backlogs[name], tasks.scheduled_backlogs[name])
 
     async def _look_up(self, lookup: TaskLookup) -> FoundTask | None:
         key = self._key_of(lookup.task)

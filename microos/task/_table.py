@@ -144,6 +144,8 @@ class TaskTable:
         """The part of `size` that belongs to unfinished tasks, and so can't be freed."""
         self.backlogs: Counter[str] = Counter()
         """`backlog_size`, broken down by function or topic."""
+        self.scheduled_backlogs: Counter[str] = Counter()
+        """The part of `backlogs` whose tasks are waiting for their time."""
         self._saga_backlogs: Counter[str] = Counter()
         """The part of `backlogs` whose tasks have stored a step or a compensation."""
         self.counts: Counter[tuple[str, str]] = Counter()
@@ -372,6 +374,8 @@ class TaskTable:
         if task.state not in FINISHED or task.is_failed_compensation:
             self.backlog_size += size
             add_to(self.backlogs, task.name, size)
+            if task.state == "scheduled":
+                add_to(self.scheduled_backlogs, task.name, size)
             if task.steps or task.compensations:
                 arguments = sum(each.size for each in task.compensations)
                 add_to(self._saga_backlogs, task.name, size + count * arguments)

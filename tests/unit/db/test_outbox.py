@@ -702,6 +702,36 @@ def test_a_task_from_the_outbox_behaves_like_a_direct_one(
 @pytest.mark.guarantee("databases", "Outboxes")
 @pytest.mark.usefixtures("in_virtual_time")
 @pytest.mark.sim
+@pytest.mark.parametrize(
+    ("delays", "priority"), [([None] * 5, 1), ([86_400] * 5, 0), ([86_400, None], 0)]
+)
+def test_the_backlogs_of_several_functions_let_more_urgent_tasks_pass(
+    engine: sa.Engine, delays: list[int | None], priority: int
+) -> None:
+    functions = [microos.remote(f"depot.job{each}", returns=None) for each in range(len(delays))]
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        tasks = cluster[0].tasks
+        outbox = await cluster[0].db.outbox(engine, OUTBOX)
+        for function, delay in zip(functions, delays, strict=True):
+            with engine.begin() as connection:
+                outbox.enqueue_many(connection, function, [(bytes(5000),)] * 120, delay=delay)
+            await cluster.sleep(2)
+
+        await tasks.enqueue(functions[0], b"")
+        with engine.begin() as connection:
+            urgent = outbox.enqueue(connection, functions[0], b"", priority=priority)
+            unrelated = outbox.enqueue(connection, ship, b"", delay=3600)
+        assert (await tasks.get(urgent).status()).state == "queued"
+        assert (await tasks.get(unrelated).status()).state == "scheduled"
+
+    run_cluster(scenario, 1, settings=microos.Settings.lan(task={"quota": limits.MIB}))
+
+
+@pytest.mark.guarantee("databases", "Outboxes")
+@pytest.mark.usefixtures("in_virtual_time")
+@pytest.mark.sim
 @pytest.mark.slow
 def test_a_backlog_waits_for_room_and_is_enqueued_once_although_relays_crash(
     engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
