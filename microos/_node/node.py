@@ -458,14 +458,16 @@ class Node(NodeHandle):
         features = self._features
         consumer_groups = None
         worker = None
-        # The consumers and the worker start only after the lifespan hooks. If a hook has called
-        # this method, waiting for them would therefore deadlock.
+        # If `open` has returned before the hooks, the caller may be about to use their resources.
         is_called_by_hook = hosting_node.get() is not None
         if features.host.has_postponed_hooks and not is_called_by_hook:
             with clock.timeout_at(deadline):
                 await features.host.serving.wait()
             if not features.host.serving.is_set():
                 raise NoQuorumError(f"not ready after {timeout:g} s: a lifespan hook is starting")
+
+        # The consumers and the worker start only after the lifespan hooks. If a hook has called
+        # this method, waiting for them would therefore deadlock.
         are_hooks_running = self._kernel.tasks.holds_application
         if not are_hooks_running:
             worker = features.task_worker

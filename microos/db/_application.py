@@ -1,9 +1,9 @@
 """Keeps a script from relaying an outbox into a cluster that isn't the application's.
 
 A relay deletes the rows that its cluster has accepted. A script that lacks the application's
-settings starts a cluster of its own, where nobody would ever see those events and tasks. Company
-proves nothing, because the other nodes may be scripts too. So a script asks them, and only relays
-once one of them belongs to an application.
+settings starts a cluster of its own, where nobody would ever see those events and tasks. Having
+peers isn't enough, because they may be scripts too. So a script asks them, and only relays once one
+of them belongs to an application.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class ApplicationFinder:
         kernel.calls.serve(ENDPOINT, self._respond)
 
     async def wait(self, table: str) -> None:
-        """Wait until this node may relay an outbox table, and say so if it has to."""
+        """Wait until this node may relay an outbox table, and log a warning if that takes long."""
         searches = 0
         while not await self._search():
             searches += 1
@@ -62,4 +62,5 @@ class ApplicationFinder:
         return any(responses.values())
 
     async def _respond(self, call: IncomingCall) -> bytes:
+        # Unlike in `_search`, None means no: a node that is still opening may be a script.
         return encode(self.is_application is not None and self.is_application())

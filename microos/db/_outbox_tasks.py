@@ -50,6 +50,7 @@ POSTPONED = 1 << 28
 """From here on, an offset is the Unix time until which the row is left alone."""
 
 ID_PREFIX_LENGTH = 12
+"""How many of the 32 digits of a row's ID come from its task's ID. The others are random."""
 
 PAGE_SIZE = 400
 """The number of tasks that the relay reads from a lane at a time."""
@@ -129,10 +130,15 @@ class _OutboxLane(NamedTuple):
 def _lanes(band: int, now: float) -> list[_OutboxLane]:
     not_due = _delayed_offset(now) + 1
     return [
+        # Postponed rows whose wait is over.
         _OutboxLane(range(band + POSTPONED, band + int(now) + 1), share=2),
+        # Positive priorities, and then tasks with `id` or `after`.
         _OutboxLane(range(band, band + ORDINARY), share=2),
+        # Delayed tasks that are due by the end of this minute.
         _OutboxLane(range(band + DELAYED, band + not_due), share=2),
+        # Priority 0, and then negative priorities.
         _OutboxLane(range(band + ORDINARY, band + DELAYED), share=1, reserve=1 / 3),
+        # The other delayed tasks.
         _OutboxLane(
             range(band + not_due, band + POSTPONED), share=1 / 2, reserve=1 / 2, is_due=False
         ),

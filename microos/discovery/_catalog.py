@@ -146,7 +146,7 @@ class ServiceCatalog:
             return
         own = self.own
         self.publish({name: record for name, record in own.items() if is_internal(name)})
-        self.own = own
+        self.own = own  # `publish` has replaced it, but we must announce all of it later.
         self._is_withheld = True
         readiness.on_state(self._stop_withholding)
 

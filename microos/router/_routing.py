@@ -338,10 +338,7 @@ class Routing:
         Raises:
             ValueError: If the name lacks a service or function part.
         """
-        endpoint = self._endpoints.get(name)
-        if endpoint is None:
-            endpoint = self._create_endpoint(name)
-            endpoint.service.has_state = self._has_state
+        endpoint = self._endpoints.get(name) or self._create_endpoint(name)
         if not endpoint.service.was_known:
             endpoint.service.not_ready_reason = self._kernel.readiness.reason()
         return endpoint
@@ -370,6 +367,7 @@ class Routing:
 
     def _create_service(self, name: str) -> RoutedService:
         service = RoutedService(name, self._kernel.node_id, self.random, self._attempt_durations)
+        service.has_state = self._has_state
         self._services[name] = service
         service.was_known = name in self._seen_services
         service.known_services = self._seen_services

@@ -139,7 +139,10 @@ class AttemptRejections:
 
 
 def _is_decision(error: BaseException) -> TypeGuard[MicroosError]:
-    """Our own rejections, as for a full quota, say nothing about what the next attempt will get."""
+    """Return whether an error is a rejection from the task's code or from a handler that it called.
+
+    Our own rejections, as for a full quota, say nothing about what the next attempt will get.
+    """
     if not (isinstance(error, MicroosError) and is_raised_as(error, RejectedError)):
         return False
     return origin_of(error) in ("application", "callee") or is_application_error(error)

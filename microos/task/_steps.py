@@ -164,7 +164,7 @@ class AttemptSteps:
         # could decide differently than the later ones.
         rejection = self.rejections.decode(name, data)
         self._final_errors += leaves_of(rejection)
-        raise rejection from outcome
+        raise rejection from outcome  # If the step has just run, the original has the traceback.
 
     async def _run_and_store(
         self, name: str, call: FunctionCall, codec: Codec[Any], subject: str
@@ -187,7 +187,7 @@ class AttemptSteps:
     async def _produce(
         self, name: str, call: FunctionCall, codec: Codec[Any], subject: str
     ) -> tuple[RecordStep, Any]:
-        """Run a step's function, and return the request that stores its outcome, and the latter."""
+        """Run a step's function, and return the request to commit, and the result or rejection."""
         task = self._assignment
         started = self._clock.wall()
         with self._inside(name):

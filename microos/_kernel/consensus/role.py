@@ -96,7 +96,7 @@ class RaftRole:
                 return
             newest = await find_newest_copy(self._parts)
             if newest is None or not newest.is_stale:
-                continue
+                continue  # A member that isn't stale has a quorum, and will stream its state.
             if await group.load_last_known(newest.member):
                 self._readiness.report_state()
 

@@ -86,6 +86,7 @@ class MemoryDisk:
         self.capacity = inf
         """Limit on the total size of all files, in bytes."""
         self.restore_attempts = 0
+        """The simulator's `TableDirectory.restore_attempts`."""
         self.tables: dict[str, object] = {}
         """The simulator's tables (`testing/_sim/tables.py`), which aren't made of bytes."""
         self.power_cuts = 0

@@ -48,6 +48,7 @@ from microos.settings import Settings
 T = TypeVar("T")
 
 SERVED = "served"
+"""Marks a directory as an application's, so that scripts may enqueue tasks and relay in it."""
 
 SPARES = 8
 SPARE_SIZE = 4096

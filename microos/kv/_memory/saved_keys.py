@@ -205,8 +205,9 @@ class SavedKeys:
         except RemoteProtocolError as error:  # A faulty peer has pushed them up to the limit.
             raise UnusableMirrorError(f"the keys' versions are too far ahead: {error}") from error
 
-        # On a tmpfs, a second file counts against the memory limit. Being without a file for a
-        # moment is a smaller risk than that. Not every limit is visible, so a death is a hint too.
+        # On a tmpfs, a second file counts against the memory limit. If it may not fit, remove the
+        # old one first, although a crash in between would lose the keys. We can't see every limit,
+        # so we also do that if the previous process has died with these keys.
         if self._tables.is_in_memory():
             file_size = 2 * store.size  # Half-empty pages can double the size.
             is_suspect = deaths > 0 and store.size > LARGE_STORE

@@ -211,6 +211,8 @@ class MemberGroup:
                 # If this node was offline for a long time, the newly applied entries may have
                 # removed it from the Raft group.
                 if self._is_member():
+                    # After a restart, our log only counts as a last known copy if the entry that
+                    # added us is known to be committed (`is_copy`).
                     self.consensus.save_commit()
                     return
             else:
