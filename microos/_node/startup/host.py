@@ -172,7 +172,7 @@ async def run_on_this_machine(plan: NodePlan, make_adapter: AdapterFactory) -> A
             if settings.client:
                 await _connect(features, plan)
             else:
-                await _join(kernel, plan.join_timeout)
+                await _join(kernel, plan)
             if plan.on_joined is not None:
                 await plan.on_joined(kernel)
 
@@ -379,16 +379,19 @@ async def _connect(features: Features, plan: NodePlan) -> None:
         ) from error
 
 
-async def _join(kernel: Kernel, timeout: float) -> None:
+async def _join(kernel: Kernel, plan: NodePlan) -> None:
     """Wait for a member to join its cluster.
 
     If no seed responds, return early, because this node may be the first one to start.
     """
     clock = kernel.runtime.clock
-    deadline = clock.now() + timeout
-    while not (
-        kernel.readiness.is_ready or kernel.readiness.seeds_exhausted or clock.now() > deadline
-    ):
+    deadline = clock.now() + plan.join_timeout
+    while not (kernel.readiness.is_ready or kernel.readiness.seeds_exhausted):
+        # A node that founds a cluster alone first listens for an existing one. That would use up
+        # the timeout, and `open` would always return just before the services can be called.
+        extension = kernel.finder.listening_time if plan.services else 0.0
+        if clock.now() > deadline + extension:
+            return
         await clock.sleep_until(clock.now() + JOIN_POLL_INTERVAL)
 
 

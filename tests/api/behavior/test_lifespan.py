@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import threading
 from collections.abc import AsyncIterator, Iterator
 from contextvars import ContextVar
@@ -161,6 +162,29 @@ def test_a_crashed_background_task_stops_the_node() -> None:
         asyncio.run(main())
 
     assert "connection lost" in repr(caught.value)
+
+
+def unused_address() -> str:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+@pytest.mark.slow
+def test_a_node_that_founds_a_cluster_alone_serves_as_soon_as_it_is_open() -> None:
+    shop = microos.Service("shop")
+
+    @shop.lifespan
+    def pool() -> Iterator[str]:
+        yield "pool"
+
+    @shop.rpc
+    def query() -> str:
+        return pool.get()
+
+    address = unused_address()
+    settings = SETTINGS.replace(bind=address, seeds=[address], raft={"quiet": 3.0})
+    with blocking.open(shop, settings=settings) as node:
+        assert pool.get() == node.call(query) == "pool"
 
 
 def test_a_hook_can_use_the_lazy_node_that_is_opening() -> None:
