@@ -29,7 +29,7 @@ from microos.event._topic import DurableSubscription
 from microos.monitor._checks import CheckRunner
 from microos.router._middleware import filter_middleware
 from microos.rpc.messages import HandlerResponse
-from microos.service._lifespans import Lifespans
+from microos.service._lifespans import Lifespans, stop_after_failure
 from microos.service._service import Service, service_records, task_context_of
 from microos.service._serving import (
     EndpointFilter,
@@ -154,7 +154,7 @@ class ServiceHost:
                 await self._kernel.readiness.has_state.wait()
                 await self._start_hooks()
         except Exception:
-            await shutdown.stop()  # This finishes the hooks that have started.
+            await stop_after_failure(self._kernel)
             raise
 
     def _announce(self) -> None:

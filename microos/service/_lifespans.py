@@ -30,6 +30,13 @@ SHUTDOWN_TIMEOUT_MIN = 5.0
 """Seconds that each hook gets to finish, even if the drain has used up the grace period."""
 
 
+async def stop_after_failure(kernel: Kernel) -> None:
+    """Stop an open node because of a failed hook, and finish the hooks that have started."""
+    await kernel.shutdown.stop()
+    # A web server would take this for an ordinary shutdown, and keep a worker that has no node.
+    kernel.readiness.fail("a lifespan hook has raised an exception")
+
+
 class Lifespans:
     """Starts a node's hooks, and finishes them once it has drained.
 
@@ -157,7 +164,7 @@ class _RunningHook:
         )
         if not self._kernel.shutdown.leases.stopping.is_reached:
             # A background task of the hook has crashed, and the handlers have lost their resource.
-            await self._kernel.shutdown.stop()
+            await stop_after_failure(self._kernel)
             raise error
 
     def _report(self, reason: str, traceback: str) -> None:
