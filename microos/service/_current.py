@@ -103,7 +103,9 @@ class Resource(Generic[T_co]):
             )
         raise RuntimeError(
             f"the resource {self._name} is not available; it exists only while a node is open with "
-            f"the service {self._service!r}, and a hook can only use the hooks declared before it"
+            f"the service {self._service!r}, and a hook can only use the hooks declared before "
+            "it; hooks also wait for the cluster's config, so outside a handler, call "
+            "`node.wait_ready()` first"
         )
 
     def __repr__(self) -> str:

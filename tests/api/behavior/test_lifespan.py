@@ -205,6 +205,8 @@ def test_a_web_worker_is_replaced_if_a_postponed_hook_fails(
 
     async def main() -> None:
         async with aio.open(shop, settings=settings, client=True) as node:
+            with pytest.raises(RuntimeError, match="wait for the cluster's config"):
+                pool.get()
             supervision.supervise(node, replaced.set)
             async with aio.open(settings=settings.replace(bind=seed)):
                 await asyncio.sleep(PATIENCE)
