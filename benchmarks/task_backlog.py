@@ -166,7 +166,10 @@ def main() -> None:
     for role in ("relay", "worker"):
         if final.peaks[role] > GROWTH_MAX * small.peaks[role]:
             sys.exit(f"the memory of the {role} depends on the backlog")
-    verdict = "Every task ran once. Neither the relay nor the worker grows with the backlog."
+    quota = microos.Settings().task.quota / 2**20
+    if early.peaks["member"] > small.peaks["member"] + 2 * quota:
+        sys.exit("the backlog takes more of the member's memory than its quota and a snapshot")
+    verdict = "Every task ran once. Only the member grows with the backlog, up to its quota."
     print(verdict)
     if options.save:
         lines += [str(small), str(early), str(final), "", verdict, ""]

@@ -43,8 +43,8 @@ def _name_of_caller(title: str) -> str:
     module, file = _calling_module()
     candidates = [*module.split("."), file.stem, "-".join(title.lower().split())]
 
-    # For `shop/app/main.py`, this finds `shop`. A directory with a digit in its name may be that
-    # of a release, which would rename the application with every deployment.
+    # The last of these holds the top-level package. A directory with a digit in its name may be
+    # that of a release, which would rename the application with every deployment.
     directories = [each.name for each in file.parents[: module.count(".") + 1]]
     candidates += [name for name in directories if not re.search(r"\d", name)]
 

@@ -201,6 +201,10 @@ class ApplicationOutbox:
         """See `TaskStore.outboxes`."""
         return await self._run(partial(self._select_any, task_ids))
 
+    async def with_older_rows(self, rows: Sequence[OutboxRow], topics: range) -> list[OutboxRow]:
+        """See `TaskOutbox`."""
+        return await self._run(partial(self._select_with_older, rows, topics))
+
     async def move(self, rows: Sequence[OutboxRow], topic: int) -> None:
         """See `TaskOutbox`."""
         await self._run(partial(self._update, rows, topic))
@@ -252,6 +256,20 @@ class ApplicationOutbox:
         query = sa.select(columns.position).where(sa.text(IS_TASK), is_wanted).limit(1)
         with self._connections.connect() as connection:
             return connection.execute(query).first() is not None
+
+    def _select_with_older(self, rows: Sequence[OutboxRow], topics: range) -> list[OutboxRow]:
+        columns = self._table.c
+        prefixes = {row: row.id[:ID_PREFIX_LENGTH] for row in rows}
+        query = sa.select(columns.id, columns.position).where(
+            sa.text(IS_TASK),
+            columns.topic.between(topics.start, topics.stop - 1),
+            sa.func.substr(columns.id, 1, ID_PREFIX_LENGTH).in_(list(prefixes.values())),
+            columns.position.not_in([row.position for row in rows]),
+        )
+        with self._connections.connect() as connection:
+            newest_first = connection.execute(query.order_by(columns.position.desc()))
+            oldest = {id[:ID_PREFIX_LENGTH]: position for id, position in newest_first}
+        return [row for row in rows if oldest.get(prefixes[row], row.position) < row.position]
 
     def _select_tasks(self, topics: range, count: int, size: int) -> list[OutboxRow]:
         columns = self._table.c

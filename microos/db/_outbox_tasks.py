@@ -108,7 +108,7 @@ class _OutboxLane(NamedTuple):
 
     A direct `enqueue` gets more, as do cron ticks and steps, which have nowhere else to wait.
     """
-    reserve: float = 0
+    reserve: float
     """The part of the quota that this lane of all functions together leaves to more urgent tasks.
 
     Each further backlog would otherwise halve the free space, and soon the first function would
@@ -119,8 +119,6 @@ class _OutboxLane(NamedTuple):
     def room(self, usage: QuotaUsage) -> int:
         """Return how many bytes of the lane's rows may move to the queue."""
         room = (self.share * usage.free - usage.used) / (self.share + 1)
-        if not self.reserve:
-            return int(room)
         room = min(room, usage.free - self.reserve * usage.quota)
         # Next month's reminders must not keep today's tasks from the function's idle workers.
         ahead = usage.used - usage.scheduled if self.is_due else usage.used
@@ -131,11 +129,11 @@ def _lanes(band: int, now: float) -> list[_OutboxLane]:
     not_due = _delayed_offset(now) + 1
     return [
         # Postponed rows whose wait is over.
-        _OutboxLane(range(band + POSTPONED, band + int(now) + 1), share=2),
+        _OutboxLane(range(band + POSTPONED, band + int(now) + 1), share=2, reserve=1 / 4),
         # Positive priorities, and then tasks with `id` or `after`.
-        _OutboxLane(range(band, band + ORDINARY), share=2),
+        _OutboxLane(range(band, band + ORDINARY), share=2, reserve=1 / 4),
         # Delayed tasks that are due by the end of this minute.
-        _OutboxLane(range(band + DELAYED, band + not_due), share=2),
+        _OutboxLane(range(band + DELAYED, band + not_due), share=2, reserve=1 / 4),
         # Priority 0, and then negative priorities.
         _OutboxLane(range(band + ORDINARY, band + DELAYED), share=1, reserve=1 / 3),
         # The other delayed tasks.
@@ -155,6 +153,9 @@ class TaskOutbox(Protocol):
 
     async def tasks(self, topics: range, count: int, size: int) -> list[OutboxRow]:
         """Return up to `count` rows: one, or as many as take `size` bytes in the queue."""
+
+    async def with_older_rows(self, rows: Sequence[OutboxRow], topics: range) -> list[OutboxRow]:
+        """Return those of `rows` for whose task `topics` has an older row that isn't among them."""
 
     async def move(self, rows: Sequence[OutboxRow], topic: int) -> None:
         """Change the `topic` of rows."""
@@ -190,9 +191,13 @@ class TaskRelay:
             # because its dependency is yet to come.
             rows = sorted(page, key=lambda row: row.position)
             accepted = 0
-            with self._pausing_on_error(map(_band_of_row, rows)):
-                for batch in in_batches(rows, lambda row: (row.record + row.id.encode(),)):
-                    accepted += await self._enqueue({row: page[row] for row in batch})
+            for batch in _batches({row: page[row] for row in rows}):
+                with self._pausing_on_error({_band_of_row(row) for row in batch}):
+                    await self._hold_back_overtakers(batch)
+                    if batch:
+                        accepted += await self._enqueue(batch)
+                    continue
+                break  # The remaining rows must not overtake the batch that has failed.
 
             if accepted < PAGE_SIZE:
                 interval = POLL_INTERVAL / 2 if page else POLL_INTERVAL
@@ -239,6 +244,20 @@ class TaskRelay:
             self._note_lack_of_room(band, blocked_name)
         else:
             self._full_since.pop(band, None)
+
+    async def _hold_back_overtakers(self, batch: dict[OutboxRow, OutboxTask]) -> None:
+        """Postpone the rows for whose task ID an older row has been postponed.
+
+        If they went first, the older one would replace them later, or count as their duplicate.
+        """
+        with_own_id = [row for row, task in batch.items() if task.request.has_own_id]
+        for band in sorted(set(map(_band_of_row, with_own_id))):
+            rows = [row for row in with_own_id if _band_of_row(row) == band]
+            postponed = range(band + POSTPONED, band + BAND_WIDTH)
+            if overtakers := await self._outbox.with_older_rows(rows, postponed):
+                await self._postpone(band, overtakers, seconds=1.0)
+            for row in overtakers:
+                del batch[row]
 
     async def _enqueue(self, batch: dict[OutboxRow, OutboxTask]) -> int:
         """Enqueue rows with one commit, and return how many the queue has accepted."""
@@ -313,6 +332,24 @@ class TaskRelay:
             table=self._outbox.table_name,
             reason=reason,
         )
+
+
+def _batches(page: dict[OutboxRow, OutboxTask]) -> Iterator[dict[OutboxRow, OutboxTask]]:
+    """Divide a page into commits, keeping its order."""
+    for rows in in_batches(list(page), lambda row: (row.record + row.id.encode(),)):
+        batch: dict[OutboxRow, OutboxTask] = {}
+        dependents: set[str] = set()
+        for row in rows:
+            request = page[row].request
+            # A dependent may have to be postponed, and then so does the next row with its ID.
+            if request.id in dependents:
+                yield batch
+                batch = {}
+                dependents = set()
+            batch[row] = page[row]
+            if request.after:
+                dependents.add(request.id)
+        yield batch
 
 
 def _band_of_row(row: OutboxRow) -> int:

@@ -49,6 +49,7 @@ EXEMPT = {
     "_node/startup/directory_client.py": ("*", "the real control socket of another process"),
     "ring/placement.py": ("_slot_names _slot_order", "caches constant tables"),
     "_base/platform.py": ("*", "the real operating system"),
+    "_base/app_name.py": ("declare_web_application", "the real web application"),
     "_base/app_server.py": ("*", "the real application server"),
     "_node/startup/supervision.py": ("*", "the real application server"),
     "_base/forks.py": ("*", "real processes"),
@@ -128,6 +129,10 @@ EXEMPT = {
     "task/_attempt.py": (
         "LocalAttempt",
         "a mutex, because a task may run steps in several threads",
+    ),
+    "task/_rejections.py": (
+        "AttemptRejections _chain",
+        "a mutex for steps in several threads; `id` only tests for identity",
     ),
     "task/_steps.py": (
         "AttemptSteps _asyncio_loop",

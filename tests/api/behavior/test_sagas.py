@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import uuid
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -320,7 +321,7 @@ async def test_only_the_rejections_of_the_application_are_stored(app: App) -> No
     hotel = Service("hotel")
     runs: list[str] = []
     caught: dict[str, list[Any]] = {}
-    stored = {
+    stored: dict[str, Callable[[], Exception]] = {
         "dataclass": lambda: Overdrawn(Receipt(cents=5)),
         "namesake": lambda: NoTable("full", nights=[1, 2]),
         "built-in": lambda: ConflictError("taken", reason="taken", nights=[1, 2]),

@@ -185,7 +185,7 @@ def test_a_restarted_member_catches_up_first_if_there_is_a_quorum() -> None:
     run_cluster(scenario, 3, services=lambda _: [rate_service([])])
 
 
-def test_a_postponed_hook_may_wait_for_its_node() -> None:
+def test_a_postponed_hook_may_wait_for_its_node(seed: int) -> None:
     patient = microos.Service("patient")
 
     @patient.lifespan
@@ -198,7 +198,7 @@ def test_a_postponed_hook_may_wait_for_its_node() -> None:
     async def quote() -> Any:
         return markup.get()
 
-    @testing.cluster(4, patient)
+    @testing.cluster(4, patient, seed=seed)
     async def scenario(nodes: testing.Cluster) -> None:
         await nodes.leave(3)
         await nodes[0].config.set("markup", 30)

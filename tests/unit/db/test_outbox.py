@@ -702,6 +702,30 @@ def test_a_task_from_the_outbox_behaves_like_a_direct_one(
 @pytest.mark.guarantee("databases", "Outboxes")
 @pytest.mark.usefixtures("in_virtual_time")
 @pytest.mark.sim
+@pytest.mark.parametrize("replace", [True, False])
+def test_requests_for_one_id_keep_their_order_while_the_first_awaits_its_dependency(
+    engine: sa.Engine, replace: bool
+) -> None:
+    pack = microos.remote("depot.pack", returns=None)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        outbox = await cluster[0].db.outbox(engine, OUTBOX)
+        with engine.begin() as connection:
+            *_, beyond_the_page = outbox.enqueue_many(connection, pack, [()] * 500)
+            options: dict[str, Any] = {"id": "x", "replace": replace}
+            outbox.enqueue(connection, ship, b"", priority=1, after=[beyond_the_page], **options)
+            outbox.enqueue(connection, ship, b"", priority=2, **options)
+        await cluster.sleep(10)
+
+        assert (await cluster[0].tasks.get("x").status()).priority == (2 if replace else 1)
+
+    run_cluster(scenario, 1)
+
+
+@pytest.mark.guarantee("databases", "Outboxes")
+@pytest.mark.usefixtures("in_virtual_time")
+@pytest.mark.sim
 @pytest.mark.parametrize(
     ("delays", "priority"), [([None] * 5, 1), ([86_400] * 5, 0), ([86_400, None], 0)]
 )
