@@ -269,6 +269,8 @@ class HealthReports:
             summary = "the node is starting; `microos status` says what it is waiting for"
             if not self._kernel.readiness.has_state.is_set():
                 summary = f"the node is starting, and {AWAITING_STATE}; `microos status` says why"
+            elif self._kernel.log.is_stale:
+                summary = "the node is starting, and uses a stale copy until there is a quorum"
         elif phase == "draining":
             reason = "the node is stopping"
             summary = reason

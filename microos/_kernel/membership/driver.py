@@ -132,9 +132,9 @@ class GossipDriver:
 
     async def run(self) -> None:
         """Persist the incarnation number, then gossip until cancelled."""
-        try:
-            async with trio.open_nursery() as nursery:
-                self._nursery = nursery
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            try:
                 effects = self.core.take()
                 if effects.persist is not None:
                     await self._write(effects.persist)
@@ -142,8 +142,11 @@ class GossipDriver:
                 nursery.start_soon(self._alarm.run)
                 nursery.start_soon(self._listen)
                 self.turn()
-        finally:
-            self._nursery = None  # Timers in other components may still call `update`.
+                await trio.Event().wait()
+            finally:
+                # Timers in other components may still call `update`. Forget the nursery before it
+                # closes, or a dial that is due just then would raise a `RuntimeError`.
+                self._nursery = None
 
     async def _listen(self) -> None:
         while True:
