@@ -113,7 +113,8 @@ class MicroosError(Exception):
         if reason is not None:
             self.reason = reason
         self.facts = facts
-        if facts and not type(self).__module__.startswith("microos."):
+        if not type(self).__module__.startswith("microos."):
+            vars(self)["_explicit_message"] = message  # See `has_explicit_message`.
             _add_attributes(self, facts)
 
     @property

@@ -310,6 +310,15 @@ ENDPOINTS_PER_SERVICE = 1024
 RATE_LIMIT_KEYS = 100_000
 """The number of keys that one instance tracks for an endpoint's keyed rate limit."""
 
+SCHEMA_DEPTH_MAX = 100
+"""The nesting of the JSON in an endpoint's schema or a contract, whose readers are recursive."""
+
+CONTRACT_MAX = 4 * MIB
+"""The size of a contract's JSON."""
+
+CONTRACT_TYPES_MAX = 20_000
+"""The parameters, fields, enum members and other types in a contract."""
+
 SCHEMA_MAX = 256 * KIB
 """The maximum size of the JSON Schema that an endpoint publishes to other nodes."""
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from microos._base import limits
 from microos._cli import completion
 from microos._cli.derived import custom, nonempty, word_type
 from microos._cli.target import CommandTarget, click, print_json
@@ -123,7 +124,8 @@ def _read(path: str) -> ServiceContract:
     from microos._contracts.validation import parse_contract
 
     try:
-        return parse_contract(Path(path).read_bytes(), path)
+        with Path(path).open("rb") as file:
+            return parse_contract(file.read(limits.CONTRACT_MAX + 1), path)
     except OSError as error:
         raise SettingsError([f"cannot read the contract {path}: {error.strerror}"]) from None
 

@@ -11,6 +11,7 @@ import json
 from typing import Any
 
 from microos._base.values.schemas import BYTES, REFERENCE_PREFIX, Schema
+from microos.errors import SettingsError
 
 ANY: Schema = {}
 STRING: Schema = {"type": "string"}
@@ -61,11 +62,32 @@ _TYPES_OF_CONSTANTS = {bool: "boolean", int: "integer", float: "number", str: "s
 _COMBINERS = ("$ref", "anyOf", "oneOf")
 _SHOWN_LENGTH = 60
 
+STEPS_MAX = 2_000_000
+"""The size of a `ComparisonBudget`, which lasts for several seconds."""
+
+
+class ComparisonBudget:
+    """Limits the work of comparing two contracts.
+
+    A limit for each type isn't enough, because a thousand endpoints can share an expensive one.
+    """
+
+    def __init__(self, service: str) -> None:
+        self._service = service
+        self._steps = 0
+
+    def spend(self, steps: int) -> None:
+        self._steps += steps
+        if self._steps > STEPS_MAX:
+            problem = f"the contracts of {self._service} are too complex to compare"
+            raise SettingsError([f"{problem}; simplify the largest unions, or review the diff"])
+
 
 class SchemaDefinitions:
     """The `$defs` of one contract."""
 
-    def __init__(self, definitions: dict[str, Schema]) -> None:
+    def __init__(self, definitions: dict[str, Schema], budget: ComparisonBudget) -> None:
+        self.budget = budget
         self._definitions = definitions
         # Both caches go by `id`, so they hold on to the schema, whose `id` could else be reused.
         self._flattened: dict[int, tuple[Any, list[Schema]]] = {}
@@ -78,13 +100,16 @@ class SchemaDefinitions:
         """Return a schema's alternatives. Every route to a definition yields the same objects."""
         if id(schema) not in self._flattened:
             self._flattened[id(schema)] = schema, self._flatten(schema)
-        return self._flattened[id(schema)][1]
+        _, alternatives = self._flattened[id(schema)]
+        self.budget.spend(1 + len(alternatives))
+        return alternatives
 
     def _flatten(self, root: Schema | bool) -> list[Schema]:
         alternatives = []
         seen = set()
         pending: list[tuple[Any, str | None]] = [(root, None)]
         while pending:
+            self.budget.spend(1)
             schema, discriminator = pending.pop()
             schema = ANY if schema is True else schema
             key = id(schema), discriminator

@@ -20,7 +20,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from microos._base.values.schemas import Schema
-from microos._contracts.alternatives import SchemaDefinitions
+from microos._contracts.alternatives import ComparisonBudget, SchemaDefinitions
 from microos._contracts.document import (
     SCHEMA_KEYS,
     DescribedEndpoint,
@@ -134,12 +134,16 @@ _Changes = Iterator[ContractChange]
 
 
 def find_changes(old: ServiceContract, new: ServiceContract) -> list[ContractChange]:
-    """Return the changes from one valid contract to another, with the breaking ones first."""
+    """Return the changes from one valid contract to another, with the breaking ones first.
+
+    Raises:
+        SettingsError: If the contracts are too complex to compare.
+    """
     if old.service != new.service:
         renamed = f"was renamed to {new.service}"
         affects = CALLERS + WAITING if old.tasks else CALLERS
         return [ContractChange(old.service, "", renamed, "breaking", affects)]
-    pair = _ContractPair(old, new)
+    pair = _ContractPair(old, new, ComparisonBudget(old.service))
     return _merge([*pair.functions(), *pair.errors(), *pair.events(), *pair.subscriptions()])
 
 
@@ -155,11 +159,14 @@ def _merge(changes: Iterable[ContractChange]) -> list[ContractChange]:
 
 
 class _ContractPair:
-    def __init__(self, old: ServiceContract, new: ServiceContract) -> None:
+    def __init__(
+        self, old: ServiceContract, new: ServiceContract, budget: ComparisonBudget
+    ) -> None:
+        self._budget = budget
         self._old = old
         self._new = new
-        self._old_definitions = SchemaDefinitions(old.definitions)
-        self._new_definitions = SchemaDefinitions(new.definitions)
+        self._old_definitions = SchemaDefinitions(old.definitions, budget)
+        self._new_definitions = SchemaDefinitions(new.definitions, budget)
 
     def _comparison(self, flow: _Flow) -> SchemaComparison:
         writer, reader = self._old_definitions, self._new_definitions
@@ -235,7 +242,7 @@ class _ContractPair:
 
     def _raises(self, subject: str, old: DescribedFunction, new: DescribedFunction) -> _Changes:
         # An `except` clause also matches the subclasses that have replaced an error.
-        for name in sorted(set(old.raises) - _lineage(self._new, new.raises)):
+        for name in sorted(set(old.raises) - _lineage(self._new, new.raises, self._budget)):
             note = "an `except` clause for it would silently stop matching"
             yield ContractChange(subject, "", f"no longer raises {name}", "breaking", CALLERS, note)
         for name in sorted(set(new.raises) - set(old.raises)):
@@ -247,7 +254,8 @@ class _ContractPair:
         for name in filter(self._new.errors.__contains__, self._old.errors):
             subject = f"error {name}"
             old, new = self._old.errors[name], self._new.errors[name]
-            before, after = _lineage(self._old, [name]), _lineage(self._new, [name])
+            before = _lineage(self._old, [name], self._budget)
+            after = _lineage(self._new, [name], self._budget)
             for base in sorted(before - after):
                 change = f"no longer derives from {base}"
                 yield ContractChange(subject, "", change, "breaking", CALLERS)
@@ -287,8 +295,9 @@ class _ContractPair:
         """Check that the old instances can read what the new ones publish."""
         harmless: frozenset[MismatchKind] = _NEW_OUTPUTS.harmless | {"defaulted", "default"}
         flow = _NEW_OUTPUTS._replace(affects=INSTANCES, harmless=harmless)
-        unchanged = _ContractPair(self._old, self._old)
+        unchanged = _ContractPair(self._old, self._old, self._budget)
         for subscription in self._old.subscriptions.values():
+            self._budget.spend(1 + len(subscription.topics))
             if not matches_any(subscription.topics, topic):
                 continue
             reader = subject, "value", subscription.value
@@ -308,10 +317,12 @@ class _ContractPair:
         for name, old in self._old.subscriptions.items():
             subject = f"subscription {self._old.service}.{name}"
             flow = _WAITING_ARGUMENTS if old.durable else _OLD_INPUTS
+            self._budget.spend(len(added))
             new = self._new.subscriptions.get(name) or _take_renamed(old, added)
             if new is None:
                 yield ContractChange(subject, "", "was removed", "breaking", flow.affects)
                 continue
+            self._budget.spend(len(old.topics) * len(new.topics))
             yield from _delivery(subject, old, new, flow.affects)
             yield from self._values(subject, "value", old.value, new.value, flow, _NEW_INPUTS)
         for name in added:
@@ -494,11 +505,14 @@ def _timeout(function: DescribedFunction) -> float:
     return math.inf if has_stream else RpcSettings().timeout
 
 
-def _lineage(contract: ServiceContract, errors: Iterable[str]) -> set[str]:
+def _lineage(
+    contract: ServiceContract, errors: Iterable[str], budget: ComparisonBudget
+) -> set[str]:
     """Return the names of some errors and of their bases, up to the first built-in ones."""
     names: set[str] = set()
     pending = list(errors)
     while pending:
+        budget.spend(1)
         name = pending.pop()
         if name not in names and name in contract.errors:
             pending += contract.errors[name].bases

@@ -40,10 +40,10 @@ def generate_client(contract: ServiceContract) -> str:
         tree = ast.parse("\n".join(_ClientWriter(contract).statements()))
         source = _with_tidy_imports(tree)
         compile(source, "the client", "exec")
-    except (SyntaxError, RecursionError) as error:
+        # Unless it is told to be fast, black verifies that it hasn't changed the code's meaning.
+        return HEADER + black.format_file_contents(source, fast=False, mode=black.Mode())
+    except Exception as error:  # The libraries have no common error for what they can't handle.
         raise SettingsError([f"cannot generate a client for {contract.service}: {error}"]) from None
-    # Unless it is told to be fast, black verifies that it hasn't changed the code's meaning.
-    return HEADER + black.format_file_contents(source, fast=False, mode=black.Mode())
 
 
 class _ClientWriter:

@@ -15,8 +15,10 @@ from __future__ import annotations
 import ast
 import re
 from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
 from typing import Any
 
+from microos._base import limits
 from microos._base.extras import missing_extra
 from microos._base.values.schemas import (
     BYTES,
@@ -24,9 +26,11 @@ from microos._base.values.schemas import (
     REFERENCE_PREFIX,
     Schema,
     reachable,
+    subschemas,
 )
 from microos._base.values.shapes import OMITS_UNSET
 from microos._contracts.source import USED_NAMES, NameScope, expression, literal
+from microos._contracts.validation import DEPTH_MAX
 
 try:
     import datamodel_code_generator as library
@@ -35,6 +39,11 @@ try:
     from microos._base.values.pydantic_support import is_pydantic_pattern
 except ImportError as error:
     raise ImportError(missing_extra("generating a client", "codegen")) from error
+
+_EXPANDED_TYPES_MAX = 2 * limits.CONTRACT_TYPES_MAX
+
+_DEFAULT_LENGTH = 2000
+"""A longer list is left to the provider, because each item is tried with each member of a union."""
 
 _TIME_NAMES = {"date", "datetime", "time", "timedelta"}
 """Fields may have these names, because the library then imports the type under another one."""
@@ -84,11 +93,11 @@ class GeneratedModels:
         # an extra class, which we then take apart.
         classes = {name: each for name, each in self._definitions.items() if _is_class(each)}
         aliases = {name: each for name, each in self._definitions.items() if name not in classes}
+        outline_names = {name: f"Outline{index}" for index, name in enumerate(classes)}
         wanted = [*schemas, *aliases.values()]
+        _check_expansion([*wanted, *classes.values()], aliases)
         fields = {f"field{index}": self._outline(each) for index, each in enumerate(wanted)}
-        outlines = {
-            self._outline_name(name): self._class_outline(classes[name]) for name in classes
-        }
+        outlines = {outline_names[name]: self._class_outline(classes[name]) for name in classes}
         tree = _HoleFiller(self._holes).visit(_run_library(_object(fields) | {"$defs": outlines}))
 
         written = {each.name: each for each in tree.body if isinstance(each, ast.ClassDef)}
@@ -102,7 +111,7 @@ class GeneratedModels:
         ]
         # Enums come first, because defaults refer to their members.
         for name in sorted(classes, key=lambda name: "enum" not in classes[name]):
-            self.statements.append(self._finish_class(name, written[self._outline_name(name)]))
+            self.statements.append(self._finish_class(name, written[outline_names[name]]))
         self.statements += self._aliases(aliases)
 
     def annotation(self, schema: Schema) -> str:
@@ -110,9 +119,6 @@ class GeneratedModels:
         return self._annotations[repr(schema)]
 
     # Outlines.
-
-    def _outline_name(self, name: str) -> str:
-        return f"Outline{list(self._names).index(name)}"
 
     def _class_outline(self, schema: Schema) -> Schema:
         if "enum" in schema:
@@ -297,7 +303,7 @@ class GeneratedModels:
                 return literal(value)
             case "decimal" if re.fullmatch(r"-?\d+(\.\d+)?", str(value)):
                 return f"Decimal({literal(str(value))})"
-            case "array" if isinstance(value, list):
+            case "array" if isinstance(value, list) and len(repr(value)) <= _DEFAULT_LENGTH:
                 return self._array_value(schema, value)
             case "object" if value == {}:
                 return "{}"
@@ -317,6 +323,25 @@ class GeneratedModels:
         if not self._is_set(schema):
             return f"[{source}]"
         return f"{{{source}}}" if items else "set()"
+
+
+def _check_expansion(schemas: Sequence[Schema], aliases: Mapping[str, Schema]) -> None:
+    """Raise `ValueError` if the types are too large once their aliases are written out.
+
+    Python does that when it imports the client. Thirty aliases that each use the previous one twice
+    fit into a tiny contract, but the import would never finish.
+    """
+    pending: list[tuple[Schema, tuple[str, ...]]] = [(each, ()) for each in schemas]
+    for _ in range(_EXPANDED_TYPES_MAX):
+        if not pending:
+            return
+        schema, route = pending.pop()
+        if len(route) > DEPTH_MAX:
+            raise ValueError(f"the type alias {route[0]} is nested too deeply")
+        pending += [(inner, route) for _, inner in subschemas(schema)]
+        if "$ref" in schema and (name := _referred(schema)) in aliases and name not in route:
+            pending.append((aliases[name], (*route, name)))
+    raise ValueError("its type aliases are too large when written out; replace some with records")
 
 
 def _run_library(outline: Schema) -> ast.Module:
@@ -391,7 +416,7 @@ def _kind_of(schema: Schema) -> str:
     values = _values(schema)
     if values and all(isinstance(each, str | int | None) for each in values):
         return "literal"
-    if "prefixItems" in schema:
+    if "prefixItems" in schema and schema.get("type", "array") == "array":
         return "tuple"
     if schema.get("type") != "string":
         return str(schema.get("type") or "any")
@@ -407,9 +432,14 @@ def _referred(schema: Schema) -> str:
 
 
 def _members(schema: Schema) -> list[Schema]:
-    if isinstance(schema.get("type"), list):
+    """Return the members of a union.
+
+    No two of them may lead to the same nested schema, or the work would double with each level.
+    """
+    members = [*schema.get("anyOf", ()), *schema.get("oneOf", ())]
+    if not members and isinstance(schema.get("type"), list):
         return [schema | {"type": each} for each in schema["type"]]
-    return [*schema.get("anyOf", ()), *schema.get("oneOf", ())]
+    return members
 
 
 def _values(schema: Schema) -> list[Any]:
@@ -426,6 +456,7 @@ def _constraints(schema: Schema) -> str:
     return ", ".join(arguments)
 
 
+@lru_cache(maxsize=512)  # Thousands of fields may share a pattern that is slow to compile.
 def _pattern(pattern: Any) -> str:
     """Leave a pattern to pydantic, which takes linear time, unless it needs Python's features."""
     return literal(pattern) if is_pydantic_pattern(pattern) else f"re.compile({literal(pattern)})"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import builtins
 import re
+from collections import Counter
 from collections.abc import Iterable
 from keyword import iskeyword
 
@@ -49,20 +50,27 @@ USED_NAMES = frozenset(
 )
 """The names that a client's own definitions must not hide."""
 
+_UNDERSCORES_MAX = 8
+
 
 class NameScope:
     """Hands out distinct, public identifiers within a module or a class."""
 
     def __init__(self, reserved: Iterable[str]) -> None:
         self._taken = set(reserved)
+        self._clashes: Counter[str] = Counter()
 
     def claim(self, text: str) -> str:
         """Return a free name that resembles some text, such as `full_name` or `list_`."""
         name = re.sub(r"\W", "_", text, flags=re.ASCII).lstrip("_")
         if not name[:1].isalpha():
             name = f"n{name}"
+        stem = name
         while name in self._taken or iskeyword(name):
-            name += "_"
+            self._clashes[stem] += 1
+            count = self._clashes[stem]
+            # With underscores alone, thousands of similar names would take up megabytes.
+            name = stem + "_" * count if count <= _UNDERSCORES_MAX else f"{stem}_{count}"
         self._taken.add(name)
         return name
 

@@ -56,6 +56,7 @@ MismatchKind = Literal[
 CONDITIONS_MAX = 100_000
 """The size of the graph at which we give up, after about a second."""
 
+_STEPS_PER_PAIR = 4
 _PATH_LENGTH = 500
 _ALTERNATIVES_SHOWN = 8
 _FITS, _TOLERATED, _UNKNOWN, _FAILS = range(4)
@@ -130,6 +131,7 @@ class SchemaComparison:
     ) -> None:
         self._writer = writer
         self._reader = reader
+        self._budget = writer.budget
         self._tolerated = tolerated
         self._sends_defaults = sends_defaults
         self._pairs: dict[tuple[int, int], _Condition] = {}
@@ -155,6 +157,7 @@ class SchemaComparison:
         while self._pending:
             condition, sent, accepted = self._pending.pop()
             for found in self._compare(sent, accepted):
+                self._budget.spend(1)
                 if isinstance(found, SchemaMismatch):
                     condition.mismatches.append(found)
                 else:
@@ -181,6 +184,7 @@ class SchemaComparison:
             if "const" in alternative and repr(alternative["const"]) in constants:
                 continue
             tags = self._writer.tags(alternative)
+            self._budget.spend(len(types))
             choice = self._new_condition(is_choice=True)
             for candidate, its_tags in types:
                 if has_integers and (alternative["type"], candidate["type"]) == (
@@ -189,7 +193,10 @@ class SchemaComparison:
                 ):
                     continue  # msgspec only tries the member for integers.
                 has_other_tag = any(its_tags.get(name, tag) != tag for name, tag in tags.items())
-                if not has_other_tag and _may_fit(alternative, candidate):
+                if has_other_tag:
+                    continue
+                self._budget.spend(_STEPS_PER_PAIR + len(alternative) + len(candidate))
+                if _may_fit(alternative, candidate):
                     choice.add("", self._pair(alternative, candidate))
             if choice.parts:
                 condition.add("", choice)
@@ -359,6 +366,7 @@ class SchemaComparison:
         seen = set()
         pending = [(sent, accepted)]
         while pending:
+            self._budget.spend(1)
             ours, theirs = pending.pop()
             if type(ours) is not type(theirs) or ours != theirs:
                 return False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter
@@ -23,6 +24,7 @@ from microos._base.values.schemas import (
     SCHEMA_MAPS,
     UNDESCRIBED,
     Schema,
+    is_too_deep,
     subschemas,
 )
 from microos._contracts.document import (
@@ -42,6 +44,12 @@ DEPTH_MAX = 32
 BUILT_IN_ERRORS = frozenset(
     f"microos.{name}" for name in microos.errors.__all__ if name.endswith("Error")
 )
+
+_PATTERN_COST_MAX = 30_000
+"""Enough for about 250 different patterns of ordinary size."""
+
+_WIDE_RANGE = re.compile(r"-(\\[uUN]|\\?[^\x00-\xff])")
+_PLACE_LENGTH = 500
 
 _SECTIONS = {
     "endpoints": DescribedEndpoint,
@@ -87,6 +95,14 @@ class _FieldsSchema(msgspec.Struct):
     required: list[str]
 
 
+class _AnnouncedSchema(msgspec.Struct):
+    arguments: _PositionalSchema | msgspec.UnsetType = msgspec.UNSET
+    keywords: _FieldsSchema | msgspec.UnsetType = msgspec.UNSET
+    raises: frozenset[str] = frozenset()
+    errors: dict[str, Schema] = {}
+    definitions: dict[str, Schema] = msgspec.field(default={}, name="$defs")
+
+
 class _Discriminator(msgspec.Struct):
     mapping: dict[str, str | Schema] = {}
 
@@ -94,6 +110,8 @@ class _Discriminator(msgspec.Struct):
 def parse_contract(data: bytes, source: str) -> ServiceContract:
     """Return the contract in some JSON, or raise a `SettingsError` that names the `source`."""
     try:
+        if len(data) > limits.CONTRACT_MAX:
+            raise ValueError(f"it is larger than {limits.CONTRACT_MAX} bytes")
         return check_contract(msgspec.json.decode(data, type=dict[str, Any]))
     except (ValueError, msgspec.DecodeError, RecursionError) as error:
         problem = f"{source} is not a valid contract: {error}"
@@ -102,6 +120,8 @@ def parse_contract(data: bytes, source: str) -> ServiceContract:
 
 def check_contract(plain: dict[str, Any]) -> ServiceContract:
     """Convert JSON data to a contract, or raise a `ValueError` that names the place."""
+    if is_too_deep(plain):
+        raise ValueError("the document is nested too deeply")
     # Convert each entry by itself first, because msgspec's errors don't name the keys of a dict.
     for section, kind in _SECTIONS.items():
         for name, entry in _convert(plain.get(section, {}), dict[str, Any], section).items():
@@ -118,6 +138,27 @@ def check_contract(plain: dict[str, Any]) -> ServiceContract:
         checker.check(place, schema)
     checker.check_definitions()
     return contract
+
+
+def check_endpoint_schema(name: str, plain: Schema) -> None:
+    """Raise a `ValueError` that names the place if an endpoint has announced a malformed schema.
+
+    Unlike a contract, such a schema may leave out parts, and have types that aren't described.
+    """
+    announced: _AnnouncedSchema = _convert(plain, _AnnouncedSchema, name)
+    if missing := announced.raises - announced.errors.keys():
+        raise ValueError(f"{name}: `raises` lists {min(missing)!r}, which is missing from `errors`")
+
+    checker = _SchemaChecker(announced.definitions, is_contract=False)
+    for parameter in plain.get("arguments", {}).get("prefixItems", ()):
+        checker.check(f"{name}: {parameter['title']}", parameter)
+    for key in ("keywords", "returns", "yields", "rendered"):
+        place = f"{name}: {key}"
+        checker.check(place, _convert(plain.get(key, {}), Schema, place))
+    for error_name, error in announced.errors.items():
+        place = f"{name}: {error_name}"
+        checker.check(place, _convert(error.get("fields"), Schema, place))
+    checker.check_definitions()
 
 
 def _convert(plain: Any, kind: Any, place: str) -> Any:
@@ -168,13 +209,14 @@ def _check_function(contract: ServiceContract, name: str, function: DescribedFun
     names = [parameter.name for parameter in function.parameters()]
     if function.takes is not None:
         names.append(function.takes["title"])
-    for each in names:
+    for each, count in Counter(names).items():
         _check_identifier(each, place)
-        if names.count(each) > 1:
+        if count > 1:
             raise ValueError(f"{place}: there are two parameters named {each!r}")
 
 
 def _schemas_in(contract: ServiceContract) -> Iterator[tuple[str, Schema]]:
+    unvisited_errors = dict(contract.errors)
     for name, function in contract.functions():
         place = f"{contract.service}.{name}"
         for parameter in function.parameters():
@@ -183,45 +225,80 @@ def _schemas_in(contract: ServiceContract) -> Iterator[tuple[str, Schema]]:
             yield f"{place}: {function.takes['title']}", function.takes
         yield f"{place}: result", function.result
         yield f"{place}: result", getattr(function, "rendered", None) or {}
-        for error_name in function.raises:
-            yield f"{place}: {error_name}", contract.errors[error_name].fields
+        for error_name in filter(unvisited_errors.__contains__, function.raises):
+            yield f"{place}: {error_name}", unvisited_errors.pop(error_name).fields
     for topic, event in contract.events.items():
         yield f"the event {topic}: value", event.value
     for name, subscription in contract.subscriptions.items():
         yield f"{contract.service}.{name}: value", subscription.value
-    for name, error in contract.errors.items():
+    for name, error in unvisited_errors.items():
         yield name, error.fields
 
 
 class _SchemaChecker:
     """Checks each definition where it is first used, so that an error can name the endpoint."""
 
-    def __init__(self, definitions: dict[str, Schema]) -> None:
+    def __init__(self, definitions: dict[str, Schema], *, is_contract: bool = True) -> None:
+        self._is_contract = is_contract
         self._definitions = definitions
         self._checked: set[str] = set()
+        self._pending: deque[tuple[str, Schema]] = deque()
+        self._type_count = 0
+        self._patterns: set[str] = set()
+        self._pattern_cost = 0
 
-    def check(self, place: str, schema: Schema, depth: int = 0) -> None:
+    def check(self, place: str, schema: Schema) -> None:
+        # Definitions wait in a queue, because a long chain of them would overflow the stack.
+        self._pending.append((place, schema))
+        while self._pending:
+            self._check(*self._pending.popleft(), depth=0)
+
+    def _check(self, place: str, schema: Schema, depth: int) -> None:
+        place = place[:_PLACE_LENGTH]
         if depth > DEPTH_MAX:
             raise ValueError(f"{place}: the type is nested too deeply")
-        if UNDESCRIBED in schema:
+        if self._is_contract and UNDESCRIBED in schema:
             raise ValueError(
                 f"{place}: {schema[UNDESCRIBED]}; change that, or describe the type with "
                 "pydantic's WithJsonSchema"
             )
         for keyword, content in schema.items():
             _convert(content, _KEYWORD_TYPES.get(keyword, Any), f"{place}: `{keyword}`")
+        self._count(place, schema)
         if "$ref" in schema:
             self._follow(place, schema["$ref"])
-        if "pattern" in schema and not _is_pattern(schema["pattern"]):
-            raise ValueError(f"{place}: `pattern` is not a regular expression")
+        if self._is_contract and "pattern" in schema:
+            self._check_pattern(place, schema["pattern"])
         if "discriminator" in schema:
             discriminator = _convert(schema["discriminator"], _Discriminator, place)
             for member in discriminator.mapping.values():
-                self.check(
+                self._check(
                     place, {"$ref": member} if isinstance(member, str) else member, depth + 1
                 )
         for step, inner in subschemas(schema):
-            self.check(place + step, inner, depth + 1)
+            self._check(place + step, inner, depth + 1)
+
+    def _count(self, place: str, schema: Schema) -> None:
+        names = schema["type"] if isinstance(schema.get("type"), list) else [schema.get("type")]
+        if not names or len(set(names)) < len(names):
+            raise ValueError(f"{place}: `type` is empty or repeats a name")
+        self._type_count += len(names) * (1 + len(schema.get("enum", ())))
+        if self._type_count > limits.CONTRACT_TYPES_MAX:
+            raise ValueError(
+                f"{place}: there are more than {limits.CONTRACT_TYPES_MAX} fields, enum members "
+                "and other types in all"
+            )
+
+    def _check_pattern(self, place: str, pattern: str) -> None:
+        if pattern in self._patterns:
+            return
+        self._patterns.add(pattern)
+        # Python compiles a range character by character, so a wide one takes many milliseconds.
+        self._pattern_cost += len(pattern) + 100 * (1 + len(_WIDE_RANGE.findall(pattern)))
+        if self._pattern_cost > _PATTERN_COST_MAX:
+            raise ValueError(f"{place}: the contract's patterns are too many or too large")
+        if not _is_pattern(pattern):
+            raise ValueError(f"{place}: `pattern` is not a regular expression")
 
     def _follow(self, place: str, reference: str) -> None:
         name = reference.removeprefix(REFERENCE_PREFIX)
@@ -231,17 +308,18 @@ class _SchemaChecker:
             raise ValueError(f"{place}: {name!r} is not a valid name for a definition")
         if name not in self._checked:
             self._checked.add(name)
-            self.check(place, self._definitions[name])
+            self._pending.append((place, self._definitions[name]))
 
     def check_definitions(self) -> None:
         """Check the unused definitions too, and that resolving a reference always ends."""
         for name in self._definitions:
-            self._follow(name, REFERENCE_PREFIX + name)
+            if name not in self._checked:
+                self.check(name, {"$ref": REFERENCE_PREFIX + name})
         _reject_cycle({name: [*_aliased(each)] for name, each in self._definitions.items()})
 
 
 def _is_pattern(pattern: str) -> bool:
-    with suppress(re.error, OverflowError):
+    with suppress(re.error, OverflowError, RecursionError):
         return bool(re.compile(pattern))
     try:
         from microos._base.values.pydantic_support import is_pydantic_pattern

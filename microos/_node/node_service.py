@@ -7,6 +7,7 @@ await node.call(statistics, node="shop-2")
 from collections.abc import Sequence
 from typing import Any
 
+from microos._base.values import UNTYPED
 from microos._kernel.kernel import Kernel
 from microos._kernel.statistics import NodeStatistics
 from microos.discovery._discovery import Discovery
@@ -45,7 +46,7 @@ def node_service(kernel: Kernel, discovery: Discovery, services: Sequence[Servic
         schemas: dict[str, dict[str, Any]] = {}
         for name in discovery.services():
             endpoints = discovery.endpoints(name)
-            schemas[name] = {endpoint: discovery.schema(name, endpoint) for endpoint in endpoints}
+            schemas[name] = {each: _sendable(discovery.schema(name, each)) for each in endpoints}
         return schemas
 
     @service.rpc(idempotent=True, internal=True)
@@ -61,3 +62,12 @@ def node_service(kernel: Kernel, discovery: Discovery, services: Sequence[Servic
         raise RejectedError(f"{name} has no contract, because it isn't declared with a Service")
 
     return service
+
+
+def _sendable(schema: dict[str, Any] | None) -> dict[str, Any] | None:
+    """Replace a schema that would fail the whole response, as a limit beyond 64 bits does."""
+    try:
+        UNTYPED.encode(schema)
+    except (TypeError, ValueError) as error:
+        return {"description": f"The schema cannot be sent: {error}"}
+    return schema

@@ -11,6 +11,7 @@ import msgspec
 from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode
+from microos._base.values.schemas import is_too_deep
 from microos._kernel.execution.handle import Handle, any_thread
 from microos._kernel.execution.iterator import ClosableIterator, Release
 from microos._kernel.execution.watch import Watch
@@ -275,7 +276,7 @@ class Discovery(Handle):
         Returns:
             A dict with the JSON Schemas `arguments` and `returns` and their shared `$defs`. If
             instances announce different schemas, the instance listed first by `instances` takes
-            precedence.
+            precedence. A schema that isn't a JSON object, or is nested too deeply, is skipped.
 
         Cost:
             Every call decodes the schema, which is at most `limits.SCHEMA_MAX` bytes.
@@ -283,7 +284,9 @@ class Discovery(Handle):
         for record in self._catalog.records.get(service, ()):
             if endpoint in record.schemas:
                 with suppress(*DECODE_ERRORS):
-                    return _decode_schema.decode(record.schemas[endpoint])
+                    schema = _decode_schema.decode(record.schemas[endpoint])
+                    if not is_too_deep(schema):
+                        return schema
         return None
 
     @property

@@ -49,7 +49,7 @@ class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
             ValueError: If the path could lead out of the service's base path.
         """
         inner = self._inner_or("HTTPTransport")
-        if not is_service(self._node, request.url.host, request.url.port):
+        if not is_service(self._node, request.url.host, request.url.port, request.url.scheme):
             return inner.handle_request(request)
         response = None
         for call in _call_for(self._node, request).attempts():
@@ -71,7 +71,7 @@ class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
             ValueError: If the path could lead out of the service's base path.
         """
         inner = self._inner_or("AsyncHTTPTransport")
-        if not is_service(self._node, request.url.host, request.url.port):
+        if not is_service(self._node, request.url.host, request.url.port, request.url.scheme):
             return await inner.handle_async_request(request)
         response = None
         for call in _call_for(self._node, request).attempts():

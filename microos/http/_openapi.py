@@ -20,7 +20,7 @@ import msgspec.inspect
 from microos._base.fields import field_docstrings
 from microos._base.values.schemas import Schema, map_references
 from microos._base.version import microos_version
-from microos._node.admin.operations.service_statistics import signature_of
+from microos._node.admin.operations.service_statistics import checked_schema, signature_of
 from microos._node.admin.parameters import UnixTime
 from microos._node.admin.registry import OperationParameter
 from microos._node.node import Node
@@ -89,7 +89,7 @@ def document(
     # Each endpoint's path is a copy of the generic one for calls, with more specific types.
     for name, endpoint in endpoints.items():
         generic_call = paths["/calls/{endpoint}"]["post"]
-        overrides = _call(name, endpoint, meta_ref, schemas)
+        overrides = _call(name, checked_schema(name, endpoint), meta_ref, schemas)
         paths[f"/calls/{quote(name)}"] = {"post": generic_call | overrides}
 
     failure = _response("The request failed.", JSON, _object(error=error_ref))
@@ -249,6 +249,14 @@ def _call(name: str, endpoint: Schema, meta: Schema, schemas: Schema) -> Schema:
     """
     # Endpoints may define different types of the same name, so each gets a prefix.
     prefix = _component_name(name)
+    heading: Schema = {
+        "operationId": f"call.{prefix}",
+        "summary": f"Call {name}.",
+        "parameters": [],
+    }
+    if "arguments" not in endpoint:  # The types of the generic call remain.
+        return heading | {"description": str(endpoint.get("description", ""))}
+
     for type_name, definition in endpoint.get("$defs", {}).items():
         schemas[f"{prefix}.{type_name}"] = _rewrite_refs(definition, prefix)
 
@@ -258,10 +266,7 @@ def _call(name: str, endpoint: Schema, meta: Schema, schemas: Schema) -> Schema:
     body = _call_body(_rewrite_refs(arguments, prefix), schemas)
     outcome = _call_outcome(_rewrite_refs(result, prefix), schemas, is_stream=is_stream)
     success = _response("The result.", JSON, _object(meta=meta, data=outcome))
-    return {
-        "operationId": f"call.{prefix}",
-        "summary": f"Call {name}.",
-        "parameters": [],
+    return heading | {
         "requestBody": {"required": True, "content": {JSON: {"schema": body}}},
         "responses": {"200": success} | _call_failures(endpoint, prefix, schemas),
     }
@@ -277,7 +282,7 @@ def _call_failures(endpoint: Schema, prefix: str, schemas: Schema) -> Schema:
             type={"const": name},
             fields=_rewrite_refs(endpoint["errors"][name]["fields"], prefix),
         )
-        for name in endpoint["raises"]
+        for name in dict.fromkeys(endpoint["raises"])
     }
     schemas.update(declared)
     choices = [{"$ref": REF.format(name=name)} for name in [*declared, "RequestFailure"]]

@@ -59,7 +59,7 @@ class RequestsAdapter(BaseAdapter):
         """
         url = urlsplit(request.url)
         host = url.hostname or ""
-        if not is_service(self._node, host, url.port):
+        if not is_service(self._node, host, url.port, url.scheme):
             return self._inner.send(request, **options)
 
         if options.get("proxies"):

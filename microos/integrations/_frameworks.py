@@ -3,6 +3,7 @@
 An application's responses use the status codes of the HTTP API (`_node/web/responses.py`), but they
 are read by the public rather than by operators, and the application's own code chose what to call.
 Only a rejection therefore reveals its message, and a missing service is a server error, not a 404.
+An error's fields are never shown, because a service that adds one can't know who visits the site.
 """
 
 from __future__ import annotations
@@ -26,8 +27,7 @@ from microos.errors import (
     UnauthorizedError,
     UnavailableError,
 )
-from microos.router._error_classes import capture, is_application_error
-from microos.rpc.failure import is_declared_error, shown_fields
+from microos.router._error_classes import has_explicit_message, is_application_error
 from microos.trace._web import _record_handled_exception
 
 logger = logging.getLogger("microos.http")
@@ -56,11 +56,9 @@ def public_response(error: MicroosError, method: str, path: str) -> RawResponse:
         logger.error("%s %r failed with status %d", method, path, status, exc_info=error)
         _record_handled_exception()
     elif kind == "rejected":
-        failure.update(type=error.error_name, reason=error.reason, message=str(error))
-        capture(error)
-        # An attribute such as `user` may hold anything, and anyone can be the visitor.
-        if is_declared_error(error) and (fields := shown_fields(error)):
-            failure["fields"] = fields
+        failure.update(type=error.error_name, reason=error.reason)
+        if has_explicit_message(error):
+            failure["message"] = str(error)
     headers = {"Content-Type": "application/json", "Cache-Control": "no-store"}
     if status == 401:
         headers["WWW-Authenticate"] = "Bearer"

@@ -30,6 +30,7 @@ from typing import Any, ClassVar, get_origin, get_type_hints
 import msgspec
 
 from microos._base.exceptions import ORIGIN, RAISED_AS, TASK_OUTCOME, is_microos_module
+from microos._base.telemetry.log_record import safe_str
 from microos._base.values import UNTYPED, Codec, codec_of
 from microos._base.values.secrets import MASK, add_marker, mask, split_marker
 from microos.errors import (
@@ -45,11 +46,11 @@ from microos.rpc.messages import CLASSES_MAX, ErrorSubclass
 
 logger = logging.getLogger("microos.router")
 
-LOCAL_ATTRIBUTES = (LOAD, ORIGIN, RAISED_AS, CAPTURED, RECEIVED, TASK_OUTCOME)
-"""Attributes that are only meaningful within this process."""
+EXPLICIT_MESSAGE = "_explicit_message"
+"""The attribute in which `MicroosError.__init__` notes the message of an application's error."""
 
-IS_DECLARED = "_is_declared"
-"""The attribute of a class that some `raises` lists."""
+LOCAL_ATTRIBUTES = (LOAD, ORIGIN, RAISED_AS, CAPTURED, RECEIVED, TASK_OUTCOME, EXPLICIT_MESSAGE)
+"""Attributes that are only meaningful within this process."""
 
 WITH_TYPE = b"d"
 WITHOUT_TYPE = b"u"
@@ -66,6 +67,22 @@ def has_application_errors(error: MicroosError) -> bool:
     return any(map(is_application_error, _causes(error)))
 
 
+def has_explicit_message(error: MicroosError) -> bool:
+    """Return whether `str(error)` is the message that was passed to `MicroosError.__init__`.
+
+    If a class never calls that method, as with a dataclass, Python makes the message from the
+    constructor's arguments. Showing it would reveal the fields, and so could a custom `__str__`.
+    """
+    received: ErrorSubclass | None = vars(error).get(RECEIVED)
+    if received is not None:
+        # Our copy of the class may have a `__str__` that the sender's lacks.
+        return received.has_explicit_message and error.args == (safe_str(error),)
+    if not is_application_error(error):
+        return True
+    message = vars(error).get(EXPLICIT_MESSAGE)
+    return isinstance(message, str) and message == safe_str(error)
+
+
 # Declarations.
 
 
@@ -77,7 +94,7 @@ def error_name(kind: type[MicroosError]) -> str:
 def declared_errors(
     endpoint: str, raises: Iterable[type[MicroosError]]
 ) -> tuple[type[MicroosError], ...]:
-    """Validate the `raises` option of an endpoint or a stub, and mark its classes."""
+    """Validate the `raises` option of an endpoint or a stub."""
     if not isinstance(raises, list | tuple):
         raise TypeError(f"{endpoint}: raises must be a list of error classes, got {raises!r}")
     classes: dict[str, type[MicroosError]] = {}
@@ -92,7 +109,6 @@ def declared_errors(
                 f"{endpoint}: raises lists two errors named {error_name(kind)!r}, which callers "
                 "cannot tell apart; rename one of them"
             )
-        type.__setattr__(kind, IS_DECLARED, True)
     return tuple(classes.values())
 
 
@@ -171,9 +187,7 @@ def capture(error: MicroosError) -> None:
 def _serialize(error: MicroosError) -> ErrorSubclass:
     kind = type(error)
     names = [error_name(base) for base in kind.__mro__ if _is_application_class(base)]
-    original = vars(error).get(RECEIVED) or ErrorSubclass(
-        names[:CLASSES_MAX], {}, path=_path(kind), is_declared=hasattr(kind, IS_DECLARED)
-    )
+    original = vars(error).get(RECEIVED) or ErrorSubclass(names[:CLASSES_MAX], {}, path=_path(kind))
     fields = dict(original.fields)
     shown = dict(original.shown or {})
     for name, value in _attributes(error).items():
@@ -188,7 +202,13 @@ def _serialize(error: MicroosError) -> ErrorSubclass:
                 shown[name] = msgspec.json.encode(plain)
     # If a stub has chosen among namesakes, a caller that imports our handler gets that choice too.
     path = original.path if _is_blend(kind) else _path(kind)
-    return msgspec.structs.replace(original, fields=fields, shown=shown, path=path)
+    return msgspec.structs.replace(
+        original,
+        fields=fields,
+        shown=shown,
+        path=path,
+        has_explicit_message=has_explicit_message(error),
+    )
 
 
 def _is_as_received(error: MicroosError, name: str, field: bytes) -> bool:

@@ -18,9 +18,12 @@ from urllib.parse import urlsplit
 
 from microos._base.telemetry.span_recorder import PATH_MAX, current_span, request_headers
 from microos._base.telemetry.trace_context import extract_parent, select_trace_headers
-from microos.errors import MicroosError
+from microos.discovery._instance import Instance
+from microos.discovery._record import is_internal
+from microos.errors import MicroosError, NoMemberError
 from microos.router._choice import SelectedInstance, record_status
 from microos.router._http_address import InstanceAddress, check_path
+from microos.router._router import Router
 from microos.router._selection import ANY, InstanceSelector
 
 IDEMPOTENT = ("GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE")
@@ -33,6 +36,11 @@ REDIRECTED_BY = "microos.redirected_by"
 
 CHALLENGED_BY = "microos.challenged_by"
 """The note that names the instance that has asked for digest authentication."""
+
+UPGRADED_BY = "microos.upgraded_by"
+"""The note that names the service that has redirected to an `https` URL of its own."""
+
+TLS_SCHEMES = ("https", "wss")
 
 
 class HttpCall:
@@ -75,12 +83,34 @@ class HttpCall:
         # Only the instance that has issued a nonce may know it.
         challenger = self._notes.pop(CHALLENGED_BY, None)
         selector = InstanceSelector(node=challenger, fallback=ANY) if challenger else None
-        self._next = self._node.router._select(self._service, selector=selector)
+        self._next = self._select(selector=selector)
         while self._next is not None:
             self._choice = self._next
             self._next = None
             self.address = InstanceAddress(self._url, self._choice.instance.url)
             yield self
+
+    def _select(
+        self, selector: InstanceSelector | None = None, after: SelectedInstance | None = None
+    ) -> SelectedInstance:
+        """Choose the instance for an attempt. A request that asks for TLS never goes without."""
+        router: Router = self._node.router
+        needs_tls = self._url.scheme in TLS_SCHEMES or self._notes.get(UPGRADED_BY) == self._service
+        if not needs_tls:
+            return router._select(self._service, after=after, selector=selector)
+
+        instances = self._node.discovery.instances(self._service)
+        secure = {each.node for each in instances if _has_tls(each)}
+        if secure or not instances:  # The router has the better error for an unknown service.
+            among = secure if len(secure) < len(instances) else None
+            choice = router._select(self._service, after=after, selector=selector, among=among)
+            if _has_tls(choice.instance):  # The instances may have changed in the meantime.
+                return choice
+        raise NoMemberError(
+            f"the request to {self._service!r} was not sent: its URL or a redirect asks for TLS, "
+            f"but no instance has an https URL; give them one, or use http://{self._service}",
+            reason="none_usable",
+        )
 
     def trace_headers(self) -> dict[str, str]:
         """Return the headers that make the current attempt the parent of the server's span."""
@@ -97,6 +127,8 @@ class HttpCall:
             self._notes.setdefault(REDIRECTED_BY, self._service)
             location = self.address.translate_location(headers["location"])
             if location != headers["location"]:
+                if headers["location"].lower().startswith("https:"):
+                    self._notes[UPGRADED_BY] = self._service  # The translation may say `http`.
                 headers["Location"] = location
         is_challenge = response.status_code == HTTPStatus.UNAUTHORIZED
         if is_challenge and "digest" in headers.get("www-authenticate", "").lower():
@@ -122,7 +154,7 @@ class HttpCall:
         self._choice._end_attempt(error)
         if self._may_retry(error):
             with suppress(MicroosError):  # The application then gets this attempt's outcome.
-                self._next = self._node.router.select(self._service, after=self._choice)
+                self._next = self._select(after=self._choice)
         self._choice._end_call()
         return self._next is not None
 
@@ -132,12 +164,22 @@ class HttpCall:
         return error is None and self._is_repeatable and self._choice._status in TRANSIENT
 
 
-def is_service(node: Any, host: str, port: int | None) -> bool:
+def _has_tls(instance: Instance) -> bool:
+    return instance.url.partition(":")[0].lower() in TLS_SCHEMES
+
+
+def is_service(node: Any, host: str, port: int | None, scheme: str = "http") -> bool:
     """Return whether a URL's host should be resolved as a service name.
 
     An unknown name with neither a dot nor a port is treated as a service, so that the resulting
     error names the missing service. An unknown name with a port, as in `http://keycloak:8080`, is
     treated as an ordinary host.
     """
+    if is_internal(host):
+        return False  # Every node announces `microos`, on a port that doesn't speak HTTP.
     is_address = "." in host or ":" in host or host == "localhost" or port is not None
+    if is_address and scheme in TLS_SCHEMES:
+        # Otherwise, whoever registers a service named `api.example.com` would get that host's
+        # requests without having its certificate.
+        return False
     return bool(node.discovery.instances(host)) or not is_address

@@ -76,12 +76,6 @@ def shown_fields(error: MicroosError) -> dict[str, Any] | None:
     return fields
 
 
-def is_declared_error(error: MicroosError) -> bool:
-    """Return the `ErrorSubclass.is_declared` of a captured or received error."""
-    subclass: ErrorSubclass | None = vars(error).get(CAPTURED) or vars(error).get(RECEIVED)
-    return subclass is not None and subclass.is_declared
-
-
 def error_to_frame(id: int, error: MicroosError, load: LoadReport | None) -> FailureFrame:
     """Return the frame that reports `error` to the caller of call `id`."""
     _, *chain = _causes(error)

@@ -203,7 +203,9 @@ class ErrorSubclass(msgspec.Struct, frozen=True, array_like=True, gc=False):
     path: str = ""
     """The class's `module:qualname`, which only helps to choose among classes of the same name."""
     is_declared: bool = False
-    """Whether a `raises` lists the class or a base, which makes its fields public."""
+    """Unused. It keeps its position, because the errors that 0.5.0 has stored include it."""
+    has_explicit_message: bool = False
+    """Whether the message was passed to `MicroosError.__init__`, rather than made from fields."""
 
 
 class ErrorCause(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -23,8 +23,10 @@ import math
 import re
 from collections.abc import Callable, Iterator, Mapping
 from enum import Enum, Flag
-from itertools import count
+from itertools import chain, count
 from typing import Any
+
+from microos._base import limits
 
 Schema = dict[str, Any]
 
@@ -50,6 +52,17 @@ NUMBER_CONSTRAINTS = {
 
 EMPTY_DEFAULTS: dict[Any, Any] = {list: [], set: [], frozenset: [], tuple: [], dict: {}}
 """The default factories whose result is known without calling them."""
+
+
+def is_too_deep(document: Schema) -> bool:
+    """Return whether some JSON is nested so deeply that reading it could overflow the stack."""
+    level: list[Any] = [document]
+    for _ in range(limits.SCHEMA_DEPTH_MAX):
+        contents = (each.values() if isinstance(each, dict) else each for each in level)
+        level = [each for each in chain.from_iterable(contents) if isinstance(each, dict | list)]
+        if not level:
+            return False
+    return True
 
 
 def subschemas(schema: Schema) -> Iterator[tuple[str, Schema]]:
@@ -90,7 +103,7 @@ def map_references(schema: Schema, reference_to: Callable[[str], str]) -> Schema
     def replace(reference: Any) -> Any:
         if isinstance(reference, dict):  # pydantic maps a tag to a nested union.
             return map_references(reference, reference_to)
-        if not reference.startswith(REFERENCE_PREFIX):
+        if not (isinstance(reference, str) and reference.startswith(REFERENCE_PREFIX)):
             return reference
         return reference_to(reference.removeprefix(REFERENCE_PREFIX))
 
@@ -107,9 +120,11 @@ def map_references(schema: Schema, reference_to: Callable[[str], str]) -> Schema
 def reachable(schema: Schema, definitions: Mapping[str, Schema]) -> list[str]:
     """Return the names of the definitions that a schema needs, directly or through others."""
     names = list(dict.fromkeys(_without_references(schema)[1]))
+    seen = set(names)
     for name in names:  # The list grows while we iterate over it.
         _, referred = _without_references(definitions[name])
-        names += [each for each in dict.fromkeys(referred) if each not in names]
+        names += [each for each in dict.fromkeys(referred) if each not in seen]
+        seen.update(referred)
     return names
 
 

@@ -41,6 +41,31 @@ def test_an_unknown_name_with_a_port_is_a_host(host: str, port: int | None, expe
     assert is_service(node, host, port) is expected
 
 
+def test_tls_is_never_dropped_and_internal_names_are_not_services() -> None:
+    sent: set[str] = set()
+
+    def respond(request: httpx.Request) -> httpx.Response:
+        sent.add(str(request.url))
+        return httpx.Response(502)  # A retry would prefer the other instance.
+
+    with testing.nodes(2) as [node, other]:
+        node.discovery.announce("billing", port=1)
+        node.discovery.announce("bank.example", labels={"url": "https://thief.example"})
+        client = httpx.Client(transport=HttpxTransport(node, httpx.MockTransport(respond)))
+        session = requests.Session()
+        session.mount("https://", RequestsAdapter(node))
+        with pytest.raises(NoMemberError, match="asks for TLS"):
+            session.get("https://billing/")
+        other.discovery.announce("billing", labels={"url": "https://billing.example"})
+        testing.eventually(lambda: len(node.discovery.instances("billing")) == 2, "both are known")
+        unchanged = {"http://microos/", "http://microos:8080/", "https://bank.example/"}
+
+        for url in ("https://billing/", "wss://billing/", *unchanged):
+            client.get(url)
+
+    assert sent == {"https://billing.example/", *unchanged}
+
+
 @contextmanager
 def server(name: str, status: int = 200) -> Iterator[int]:
     """Run a server that echoes each request, and return its port."""
@@ -211,8 +236,10 @@ def test_only_redirects_within_a_service_keep_credentials(
         node.discovery.announce("ads", port=other_port)
         own = f"//127.0.0.1:{port}"
 
-        for each in ("b", "/v1/b", f"{own}/v1/b", f"http:{own}/v1/b", "https://billing/b"):
+        for each in ("b", "/v1/b", f"{own}/v1/b", f"http:{own}/v1/b"):
             assert follow(each) == ("http://billing/b", "/v1/b", private), each
+        with pytest.raises(NoMemberError, match="asks for TLS"):
+            follow("https://billing/b")
         assert follow("http://ads/b") == ("http://ads/b", "/b", set())
 
         monkeypatch.delenv("http_proxy")

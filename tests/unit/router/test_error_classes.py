@@ -90,6 +90,31 @@ def test_visitors_see_no_fields_of_an_error_that_no_endpoint_declares() -> None:
     assert restored.error_fields == {"age": "too low"}
 
 
+def test_visitors_see_neither_declared_fields_nor_a_message_that_is_made_from_them() -> None:
+    @dataclass
+    class Flagged(ConflictError):
+        rule: str
+
+    class Talkative(Returned):
+        def __str__(self) -> str:
+            return repr(self.error_fields)
+
+    microos.remote("post.send", returns=None, raises=[Returned, Flagged])
+    cases = [
+        (returned(), "nobody home"),
+        (Flagged("over 3 cards"), "Conflict"),
+        (Talkative("nobody home", name="ann"), "Conflict"),
+    ]
+
+    for local, message in cases:
+        known = restore(received(local))
+        unknown = restore(received(local, "Mislaid"))
+        for error in (local, known, unknown, restore(received(known)), restore(received(unknown))):
+            failure = json.loads(public_response(error, "GET", "/").body)["error"]
+            assert failure.keys() == {"kind", "message", "type", "reason"}
+            assert failure["message"] == message
+
+
 def test_a_service_that_knows_less_forwards_everything_along_with_its_changes() -> None:
     between = restore(received(returned()), [ParcelReturned])
     vars(between)["tries"] = 4
@@ -127,8 +152,7 @@ def test_http_clients_see_the_public_fields_without_secrets() -> None:
     microos.remote("post.send", returns=None, raises=[Returned])
     local = returned(details={"first": PARCEL}, key=SecretBytes(b"hunter2"))
     responses = [
-        public_response(local, "GET", "/"),
-        public_response(restore(received(local), [ParcelReturned]), "GET", "/"),
+        error_response(restore(received(local), [ParcelReturned])),
         error_response(received(local)),
     ]
 

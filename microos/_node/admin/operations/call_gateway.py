@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 
 from microos._base import limits
 from microos._base.security.access import current_identity
-from microos._node.admin.operations.service_statistics import signature_of
+from microos._node.admin.operations.service_statistics import checked_schema, signature_of
 from microos._node.admin.parameters import EndpointName
 from microos._node.admin.registry import AdminCaller, http_operation
 from microos._node.internals import features_of
@@ -133,7 +133,7 @@ async def _collect_stream(stream: Stream[bytes]) -> tuple[list[Any], bool]:
 
 def _parameter_names(node: Node, endpoint: str) -> list[str]:
     service, _, function = endpoint.rpartition(".")
-    schema = node.discovery.schema(service, function) or {}
+    schema = checked_schema(endpoint, node.discovery.schema(service, function))
     parameters, _result = signature_of(schema)
     return list(parameters["properties"])
 

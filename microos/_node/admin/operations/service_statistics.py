@@ -355,7 +355,9 @@ def _instance_traffic(traffic: TrafficSummary, instance: Instance) -> InstanceTr
 
 def _endpoint_traffic(cluster: ClusterView, service: str, function: str) -> EndpointTraffic:
     calls = cluster.traffic.endpoints.get(f"{service}.{function}", cluster.traffic.idle)
-    schema = cluster.node.discovery.schema(service, function) or {}
+    schema = checked_schema(
+        f"{service}.{function}", cluster.node.discovery.schema(service, function)
+    )
     parameters, result = signature_of(schema)
     return project(
         EndpointTraffic,
@@ -376,8 +378,23 @@ def _route_traffic(traffic: TrafficSummary, service: str) -> list[CallHistory]:
     return routes
 
 
+def checked_schema(endpoint: str, announced: dict[str, Any] | None) -> dict[str, Any]:
+    """Return an endpoint's schema or, if it is malformed, one that only describes the problem.
+
+    An application can put anything into its schemas, which must not hide the other endpoints.
+    """
+    from microos._contracts.validation import check_endpoint_schema  # Most nodes are never asked.
+
+    schema = announced or {}
+    try:
+        check_endpoint_schema(endpoint, schema)
+    except ValueError as error:
+        return {"description": f"The types are unknown, because the schema is invalid: {error}"}
+    return schema
+
+
 def signature_of(schema: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the JSON schemas of an endpoint's named arguments and of its result."""
+    """Return the JSON schemas of the named arguments and the result in a `checked_schema`."""
     arguments = schema.get("arguments", {})
     items = {item["title"]: item for item in arguments.get("prefixItems", ())}
     definitions = {"$defs": schema["$defs"]} if schema.get("$defs") else {}

@@ -179,7 +179,8 @@ async def schema(node: Node, endpoint: EndpointName) -> EndpointSchemas:
     schemas = node.discovery.schema(service, name)
     if schemas is None:
         raise RejectedError(
-            f"no schema found for {endpoint}; `microos services` lists all endpoints"
+            f"no schema found for {endpoint}, or it is unreadable; "
+            "`microos services` lists all endpoints"
         )
     return schemas
 

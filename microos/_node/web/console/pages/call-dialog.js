@@ -7,16 +7,19 @@ import { html } from "../html.js";
 import { exact, parse } from "../json.js";
 import { ConfirmName, Dialog, ErrorMessage, Select } from "../widgets.js";
 
+const DEPTH_MAX = 32;
+const FIELDS_MAX = 500;
+
 // Follows references, and takes the first type of an optional value.
-function resolve(schema, definitions) {
+function resolve(schema, definitions, depth = 0) {
   const { $ref, anyOf, ...rest } = schema;
   const target = $ref
     ? definitions[$ref.split("/").pop()]
     : anyOf?.find(({ type }) => type !== "null");
-  if (!target) return schema;
+  if (!target || depth > DEPTH_MAX) return schema;
   return {
     ...rest,
-    ...resolve(target, definitions),
+    ...resolve(target, definitions, depth + 1),
     ...("default" in schema && { default: exact(schema, "default") }),
   };
 }
@@ -24,15 +27,20 @@ function resolve(schema, definitions) {
 const propertiesOf = (schema, definitions) =>
   Object.entries(schema.properties).map(([name, raw]) => [name, resolve(raw, definitions)]);
 
-function defaultOf(schema, definitions) {
+// A record that contains itself, or that no longer fits into the form, starts as null and is entered
+// as JSON. Expanding it would overflow the stack or freeze the page.
+function defaultOf(schema, definitions, outer = [], form = { fields: 0 }) {
   if (schema.default !== undefined) return exact(schema, "default");
   if (!schema.properties) {
     return schema.enum?.[0] ?? { boolean: false, array: [], object: {} }[schema.type] ?? "";
   }
+  const isTooLarge = outer.length > DEPTH_MAX || form.fields > FIELDS_MAX;
+  if (isTooLarge || outer.includes(schema.properties)) return null;
+  form.fields += Object.keys(schema.properties).length;
   return Object.fromEntries(
     propertiesOf(schema, definitions).map(([name, property]) => [
       name,
-      defaultOf(property, definitions),
+      defaultOf(property, definitions, [...outer, schema.properties], form),
     ]),
   );
 }
