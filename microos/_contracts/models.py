@@ -15,7 +15,7 @@ from __future__ import annotations
 import ast
 import re
 from collections.abc import Callable, Mapping, Sequence
-from functools import lru_cache
+from functools import cache
 from typing import Any
 
 from microos._base import limits
@@ -88,6 +88,8 @@ class GeneratedModels:
         self._names = {name: module.claim(name) for name in needed}
         self._holes: list[Callable[..., str]] = []
         self._enum_members: dict[str, list[str]] = {}
+        # Thousands of fields may share a pattern that is slow to compile.
+        self._write_pattern = cache(_pattern)
 
         # The library only writes classes. To get the other annotations, we make them the fields of
         # an extra class, which we then take apart.
@@ -142,7 +144,7 @@ class GeneratedModels:
         if isinstance(schema, bool):
             return {}
         outline = self._unconstrained_outline(schema)
-        if arguments := _constraints(schema):
+        if arguments := _constraints(schema, self._write_pattern):
             return self._hole(lambda inner: f"Annotated[{inner}, Field({arguments})]", outline)
         return outline
 
@@ -446,17 +448,16 @@ def _values(schema: Schema) -> list[Any]:
     return [schema["const"]] if "const" in schema else [*schema.get("enum", ())]
 
 
-def _constraints(schema: Schema) -> str:
+def _constraints(schema: Schema, write_pattern: Callable[[Any], str]) -> str:
     """Return the arguments of the `Field` that enforces a schema's constraints."""
     arguments = []
     for name, keyword in _CONSTRAINTS.get(_kind_of(schema), {}).items():
         if keyword in schema:
-            write = _pattern if keyword == "pattern" else literal
+            write = write_pattern if keyword == "pattern" else literal
             arguments.append(f"{name}={write(schema[keyword])}")
     return ", ".join(arguments)
 
 
-@lru_cache(maxsize=512)  # Thousands of fields may share a pattern that is slow to compile.
 def _pattern(pattern: Any) -> str:
     """Leave a pattern to pydantic, which takes linear time, unless it needs Python's features."""
     return literal(pattern) if is_pydantic_pattern(pattern) else f"re.compile({literal(pattern)})"

@@ -41,6 +41,9 @@ from microos.errors import SettingsError
 DEPTH_MAX = 32
 """How deeply schemas may be nested without a reference."""
 
+WIDTH_MAX = 1000
+"""The fields of one record, or the members of one union or tuple."""
+
 BUILT_IN_ERRORS = frozenset(
     f"microos.{name}" for name in microos.errors.__all__ if name.endswith("Error")
 )
@@ -98,7 +101,7 @@ class _FieldsSchema(msgspec.Struct):
 class _AnnouncedSchema(msgspec.Struct):
     arguments: _PositionalSchema | msgspec.UnsetType = msgspec.UNSET
     keywords: _FieldsSchema | msgspec.UnsetType = msgspec.UNSET
-    raises: frozenset[str] = frozenset()
+    raises: list[str] = []
     errors: dict[str, Schema] = {}
     definitions: dict[str, Schema] = msgspec.field(default={}, name="$defs")
 
@@ -146,7 +149,7 @@ def check_endpoint_schema(name: str, plain: Schema) -> None:
     Unlike a contract, such a schema may leave out parts, and have types that aren't described.
     """
     announced: _AnnouncedSchema = _convert(plain, _AnnouncedSchema, name)
-    if missing := announced.raises - announced.errors.keys():
+    if missing := set(announced.raises) - announced.errors.keys():
         raise ValueError(f"{name}: `raises` lists {min(missing)!r}, which is missing from `errors`")
 
     checker = _SchemaChecker(announced.definitions, is_contract=False)
@@ -282,6 +285,8 @@ class _SchemaChecker:
         names = schema["type"] if isinstance(schema.get("type"), list) else [schema.get("type")]
         if not names or len(set(names)) < len(names):
             raise ValueError(f"{place}: `type` is empty or repeats a name")
+        if self._is_contract and sum(1 for _ in subschemas(schema)) > WIDTH_MAX:
+            raise ValueError(f"{place}: the type has more than {WIDTH_MAX} fields or members")
         self._type_count += len(names) * (1 + len(schema.get("enum", ())))
         if self._type_count > limits.CONTRACT_TYPES_MAX:
             raise ValueError(

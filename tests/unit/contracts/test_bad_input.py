@@ -43,6 +43,7 @@ def contract_of(*definitions: Any, endpoints: int = 1) -> ServiceContract:
         ([nested(lambda inner: {"type": ["array", "array"], "items": inner})], "repeats a name"),
         ([{"default": nested(lambda inner: [inner], 200)}], "nested too deeply"),
         ([{"enum": list(range(30_000))}], "more than 20000"),
+        ([{"anyOf": [INTEGER] * 2000}], "more than 1000"),
         ([{"description": "a" * 5_000_000}], "larger than"),
         ([{"pattern": "(?i)" + "[a-\uffff]" * 1000}], "patterns are too"),
         (
