@@ -99,6 +99,7 @@ class CallStarter:
             timeout: Seconds to wait for a unary result.
             stream_timeout: The maximum duration of a stream, in seconds.
         """
+        self._kernel.access.protect_internal("call", endpoint)
         service, _, function = endpoint.rpartition(".")
         yields = "yields" in (self._discovery.schema(service, function) or {})
         contract = JsonContract(endpoint, idempotent, yields, keywords=dict(keywords or {}))

@@ -176,7 +176,9 @@ def build_features(
     lease_ages = LeaseAges(kernel, locks)
     sync = Sync(kernel, settings.sync, kernel.name, locks, lease_ages)
     leader_tasks = LeaderTasks(kernel, sync, eligibility)
-    auth_driver = AuthDriver(kernel, settings.auth, kernel.name, service_names)
+    auth_driver = AuthDriver(
+        kernel, settings.auth, kernel.name, service_names, registry.deregister_owner
+    )
     auth = Auth(kernel, auth_driver)
     kernel.state_machines.keep_last_known(
         resolver.cluster.state_machine, auth_driver.log.state_machine, registry.state_machine
@@ -190,7 +192,8 @@ def build_features(
     )
 
     # Registered HTTP services.
-    RegistrationKeeper(kernel, registry).register()
+    auth_state = auth_driver.log.state_machine
+    RegistrationKeeper(kernel, registry, lambda name: name in auth_state.accounts).register()
     for server in external_servers(services):
         DeclaredInstance(kernel, registry, server).register(catalog)
 
@@ -215,7 +218,6 @@ def build_features(
         kernel, catalog, eligibility, host.message_subscribers(), event_codecs(services)
     )
     event_parts, events = _build_events(kernel, host, messages, task_store, eligibility)
-    auth_state = auth_driver.log.state_machine
     HttpSubscriptions(kernel, registry, event_parts, router, auth_state).register()
 
     # Tables in external databases.

@@ -9,6 +9,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.arguments import require_str
+from microos._base.exceptions import MultiStepChange
 from microos._base.security.access import ADMIN, SCOPE, SIGN_UP, check_scope_name
 from microos._kernel.execution.handle import Handle, any_thread
 from microos._kernel.kernel import Kernel
@@ -224,7 +225,7 @@ class Accounts(Handle):
         await self._log.submit(command, timeout)
 
     async def delete(self, name: str, *, timeout: float = TIMEOUT) -> None:
-        """Delete an account and invalidate its tokens.
+        """Delete an account, invalidate its tokens, and remove the instances that it registered.
 
         Args:
             name: The account's name.
@@ -238,6 +239,10 @@ class Accounts(Handle):
         name = require_name(name)
         self._require_other_admin(name)
         await self._log.submit(DeleteAccount(self._log.audit_context(), name), timeout)
+        with MultiStepChange(
+            f"account {name!r} was deleted, but its instances may still need `microos deregister`"
+        ):
+            await self._driver.deregister_owner(name, timeout)
 
     async def authenticate(
         self, name: str, secret: str, *, address: str | None = None, user: bool | None = None

@@ -7,7 +7,7 @@ a `TokenAuthority` and the service account's token.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -67,14 +67,21 @@ class AuthDriver(Handle):
     Args:
         name: The node's name.
         services: The names of this process's services.
+        deregister_owner: Removes an account's registered instances, within a timeout.
     """
 
     def __init__(
-        self, kernel: Kernel, settings: AuthSettings, name: str, services: Sequence[str]
+        self,
+        kernel: Kernel,
+        settings: AuthSettings,
+        name: str,
+        services: Sequence[str],
+        deregister_owner: Callable[[str, float], Awaitable[None]],
     ) -> None:
         self._kernel = kernel
         self._settings = settings
         self._access = kernel.access
+        self.deregister_owner = deregister_owner
 
         self.log = AuthLog(kernel, name)
         self.secrets = SecretChecker(kernel, self.log)

@@ -7,7 +7,7 @@ aren't replicated, so a new keeper starts them afresh: that can delay an expiry,
 A loopback URL means something else on every machine, so a node on its own machine checks it.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import xxh3
+from microos._base.security.access import EXTERNAL_PREFIX
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import INTERNAL
 from microos._base.types import NodeId
@@ -75,10 +76,13 @@ class _KeptInstance:
 class RegistrationKeeper:
     """Does this node's share of the work. It runs no task while that share is empty."""
 
-    def __init__(self, kernel: Kernel, registry: Registry) -> None:
+    def __init__(
+        self, kernel: Kernel, registry: Registry, has_account: Callable[[str], bool]
+    ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._registry = registry
+        self._has_account = has_account
         self._registrations = registry.registrations
         self._keepers: list[NodeId] = []
         self._kept: dict[RegistrationKey, _KeptInstance] = {}
@@ -204,7 +208,7 @@ class RegistrationKeeper:
                 timeout /= len(ips) - index  # A silent address must leave time for the others.
             try:
                 status = await self._registry.http.request(
-                    "GET", url, allowed=allowed, timeout=round(timeout, 2)
+                    "GET", url, allowed=allowed, timeout=round(timeout, 2), party=registration.party
                 )
             except HttpRequestError as error:
                 problems.append(str(error))
@@ -289,6 +293,11 @@ class RegistrationKeeper:
     def _due_change(
         self, registration: Registration, kept: _KeptInstance, now: float
     ) -> _Change | None:
+        if self._has_lost_owner(registration):
+            context = self._registry.audit_context("")
+            return RemoveOrphan(
+                registration.key, registration.revision, context, has_lost_owner=True
+            )
         age = now - kept.renewed_at
         if stopped := self._stopped_declarers(registration, age):
             # A web server keeps its socket while it replaces all of the workers that declare it.
@@ -311,6 +320,13 @@ class RegistrationKeeper:
             problem = f"no node on {registration.machine} can check its loopback URL"
             return self._verdict(registration, problem)
         return None
+
+    def _has_lost_owner(self, registration: Registration) -> bool:
+        """Deleting an account misses a registration that is still on its way to the log."""
+        owner = registration.owner
+        # Whoever counts as an administrator may never have had an account.
+        needs_account = not (registration.is_admin or owner.startswith(EXTERNAL_PREFIX))
+        return needs_account and not self._has_account(owner)
 
     def _stopped_declarers(self, registration: Registration, age: float) -> tuple[Declarer, ...]:
         if not registration.declarers:

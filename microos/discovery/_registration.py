@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.codec import encode
+from microos._base.security.access import RESERVED_PREFIXES
 from microos._base.types import Address, BootId, NodeId, is_loopback_host
 from microos._base.urls import redact_url
 from microos.errors import ConflictError, LimitError
@@ -95,6 +96,11 @@ class Registration(msgspec.Struct, frozen=True, omit_defaults=True):
     def node(self) -> str:
         """The `Instance.node` of this instance."""
         return NODE_PREFIX + sha256(encode(self.key)).hexdigest()[:27]
+
+    @property
+    def party(self) -> str:
+        """Whose share of the DNS lookups this instance uses (see `Network.resolve`)."""
+        return f"{self.service}/{self.owner}"
 
     @property
     def address(self) -> Address:
@@ -216,6 +222,10 @@ def _check_subscriptions(request: Registration) -> None:
         signing_key(request.secret)
     for each in request.subscriptions:
         check_name("a group name", each.group)
+        if each.group.startswith(RESERVED_PREFIXES):
+            raise ValueError(
+                f"the group name {each.group!r} is reserved for internal use; choose another name"
+            )
         if not _PATH.fullmatch(each.path):
             raise ValueError("subscriptions: expected a percent-encoded path such as /events")
     if len({each.group for each in request.subscriptions}) < len(request.subscriptions):

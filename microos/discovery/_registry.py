@@ -17,6 +17,7 @@ from microos._base.security.access import ADMIN, REGISTER_PREFIX, AuditContext
 from microos._base.types import NodeId, is_loopback_host
 from microos._kernel.kernel import Kernel
 from microos.discovery._catalog import ServiceCatalog
+from microos.discovery._publication import Publication
 from microos.discovery._registration import (
     Registration,
     RegistrationKey,
@@ -26,6 +27,7 @@ from microos.discovery._registration import (
 )
 from microos.discovery._state_machine import (
     Deregister,
+    DeregisterOwner,
     Register,
     RegistrationChanged,
     RegistryStateMachine,
@@ -57,6 +59,7 @@ class Registry:
         self.state_machine = RegistryStateMachine()
         self.registrations: dict[RegistrationKey, Registration] = {}
         """The registrations that the catalog and the callbacks have been told about."""
+        self.publication = Publication(kernel, self.registrations)
         self._callbacks: list[Callable[[Sequence[RegistrationKey]], None]] = []
         kernel.state_machines.register(self.state_machine, self._on_event)
         kernel.state_machines.add_audit_trail(lambda: self.state_machine.audit)
@@ -68,16 +71,19 @@ class Registry:
     def _on_event(self, event: object) -> None:
         known = self.registrations
         current = self.state_machine.registrations
-        # Any other event means that a snapshot has replaced the whole state.
+        # After any other event, such as a snapshot, any of them may have changed.
         keys = [event.key] if isinstance(event, RegistrationChanged) else [*(known | current)]
         changes = {key: current.get(key) for key in keys if current.get(key) != known.get(key)}
         if not changes:
             return
         for key, registration in changes.items():
+            if key in known:
+                self.publication.remove(known[key])
             if registration is None:
                 del known[key]
             else:
                 known[key] = registration
+                self.publication.add(registration)
         self._catalog.update_registered(changes)
         for callback in self._callbacks:
             callback(list(changes))
@@ -111,6 +117,12 @@ class Registry:
         command = Deregister(key, access.has_scope("deregister", ADMIN), context)
         return await self._kernel.log.execute(RegistryStateMachine, command, timeout=timeout)
 
+    async def deregister_owner(self, account: str, timeout: float) -> None:
+        """Remove the registrations of an account that the current actor has just deleted."""
+        if any(each.owner == account for each in self.registrations.values()):
+            command = DeregisterOwner(account, self.audit_context(self._kernel.access.actor()))
+            await self._kernel.log.execute(RegistryStateMachine, command, timeout=timeout)
+
     def locate(self, request: Registration) -> Registration:
         """Return the request with this node's machine filled in, if it has a loopback URL."""
         machine = machine_at(self._kernel.local.address)
@@ -121,7 +133,7 @@ class Registry:
         """Resolve the host, and return its IP addresses, starting with the one in use.
 
         Raises:
-            UnauthorizedError: If any of them is outside the allowed networks.
+            UnauthorizedError: If any of them is outside the allowed networks, or all are taken.
             UnavailableError: If the name can't be resolved in time.
         """
         from microos._kernel.net.http_client import ForbiddenTargetError, HttpRequestError
@@ -130,15 +142,25 @@ class Registry:
         in_use = self.registrations.get(registration.key, registration).verified_ip
         with self._clock.timeout_at(deadline):
             try:
-                addresses = await self.http.resolve(registration.url, allowed)
+                addresses = await self.http.resolve(registration.url, allowed, registration.party)
             except ForbiddenTargetError as error:
                 raise UnauthorizedError(str(error)) from None
             except HttpRequestError as error:
                 raise UnavailableError(str(error)) from None
             ips = [each.host for each in addresses]
             ips.sort(key=lambda ip: (ip != in_use, ":" in ip))
-            return ips[:ADDRESSES_MAX]
+            return self._without_taken(registration, ips[:ADDRESSES_MAX])
         raise UnavailableError(f"can't resolve the host name {registration.address.host!r} in time")
+
+    def _without_taken(self, registration: Registration, ips: list[str]) -> list[str]:
+        is_taken = self.publication.is_taken
+        free = [ip for ip in ips if not is_taken(replace(registration, verified_ip=ip))]
+        if not free:
+            raise UnauthorizedError(
+                f"{registration.address} is registered for another service, and Traefik would "
+                "serve one under the other's name; use another address, or ask an administrator"
+            )
+        return free
 
     @cached_property
     def http(self) -> "HttpClient":

@@ -54,6 +54,8 @@ class RemoveOrphan(msgspec.Struct, frozen=True, array_like=True, tag=4):
     key: RegistrationKey
     revision: int
     context: AuditContext
+    has_lost_owner: bool = False
+    """Whether its account is gone, in which case its health doesn't matter."""
 
 
 class DropDeclarers(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -64,10 +66,23 @@ class DropDeclarers(msgspec.Struct, frozen=True, array_like=True, tag=5):
     context: AuditContext
 
 
+class DeregisterOwner(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    """Removes the registrations of an account that has been deleted."""
+
+    owner: str
+    context: AuditContext
+
+
 class RegistrationChanged(msgspec.Struct, frozen=True):
     """A registration was added, changed or removed. Observers see this, so it has only the key."""
 
     key: RegistrationKey
+
+
+class OwnerDeregistered(msgspec.Struct, frozen=True):
+    """All of an account's registrations were removed."""
+
+    owner: str
 
 
 class _RegistrationsState(msgspec.Struct, frozen=True, array_like=True):
@@ -75,7 +90,7 @@ class _RegistrationsState(msgspec.Struct, frozen=True, array_like=True):
     audit: AuditSnapshot | None = None
 
 
-Command = Register | Deregister | HealthVerdict | RemoveOrphan | DropDeclarers
+Command = Register | Deregister | HealthVerdict | RemoveOrphan | DropDeclarers | DeregisterOwner
 
 
 class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistrationsState]):
@@ -102,6 +117,13 @@ class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistrationsState]
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> bool:
         position = pack_position(stamp.epoch, stamp.index)
+        if isinstance(command, DeregisterOwner):
+            owned = [each for each in self.registrations.values() if each.owner == command.owner]
+            for each in owned:
+                self._remove(each, command.context, position, "its account was deleted")
+            events.append(OwnerDeregistered(command.owner))
+            return bool(owned)
+
         key = command.registration.key if isinstance(command, Register) else command.key
         old = self.registrations.get(key)
         if isinstance(command, Register):
@@ -118,6 +140,8 @@ class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistrationsState]
             return False
         elif isinstance(command, HealthVerdict):
             self.registrations[key] = _judged(old, command)
+        elif isinstance(command, RemoveOrphan) and command.has_lost_owner:
+            self._remove(old, command.context, position, "its account was deleted")
         elif isinstance(command, RemoveOrphan) and old.state == "critical":
             self._remove(old, command.context, position, "it stayed critical")
         events.append(RegistrationChanged(key))

@@ -155,6 +155,7 @@ class Routes(Handle):
         require_str("service", service)
         self._kernel.access.require_scope("route", "microos:route:write")
 
+        self._kernel.access.protect_internal("route", service.partition("@")[0])
         _check_conditions(service)
         new_shares = {version: float(share) for version, share in shares.items()}
         _check_shares(service, new_shares)

@@ -179,6 +179,7 @@ class WebhookForwarder:
                     headers={**_trace_headers(), **signature, "content-type": EVENT},
                     body=body,
                     keep_alive=True,
+                    party=registration.party,
                 )
                 record_status(choice, status, {})
                 is_acknowledged = 200 <= status < 300

@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from microos._base import limits
+from microos._base.security.access import Text
 from microos.discovery._eligibility import Standing
 from microos.task._record import (
     Number,
@@ -50,6 +51,8 @@ class EnqueueTask(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The ID of the outbox row that the request comes from, which is accepted only once."""
     has_expired: bool = False
     """Whether `expires` passed while that row was in the outbox."""
+    account: Text = ""
+    """The account that sent the request through the HTTP API or a command, if any."""
 
 
 class DelayEvent(msgspec.Struct, frozen=True, array_like=True, tag=2):

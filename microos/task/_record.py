@@ -427,8 +427,8 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     was_handed_back: bool = False
     """Whether a worker has failed to start a child process for the next attempt."""
     routing: TaskRouting = _NO_ROUTING
-    reserved: str = ""
-    """Unused. It keeps the later fields at their positions in stored data."""
+    account: str = ""
+    """The account whose share of the quota the task counts toward, besides its function's."""
 
     # Sagas (`_sagas.py`).
     steps: tuple[StoredStep, ...] = ()

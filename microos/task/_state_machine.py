@@ -346,6 +346,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             expires=request.expires,
             after=tuple(dependency_keys),
             routing=TaskRouting(request.region),
+            account=request.account,
         )
         return self._admit(key, task)
 
@@ -541,6 +542,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             attempts=task.attempts,
             history=task.history,
             routing=task.routing,
+            account=task.account,
             steps=task.steps,
             compensates=task.compensates,
             retried_origin=task.origin,

@@ -144,6 +144,8 @@ class TaskTable:
         """The part of `size` that belongs to unfinished tasks, and so can't be freed."""
         self.backlogs: Counter[str] = Counter()
         """`backlog_size`, broken down by function or topic."""
+        self._account_backlogs: Counter[str] = Counter()
+        """The part of `backlog_size` that each account has enqueued."""
         self.scheduled_backlogs: Counter[str] = Counter()
         """The part of `backlogs` whose tasks are waiting for their time."""
         self._saga_backlogs: Counter[str] = Counter()
@@ -278,7 +280,9 @@ class TaskTable:
             if before.state not in FINISHED:
                 growth -= _cost(key, before, data)
         share = factor * (self.state.limits.quota - self.backlog_size - growth)
-        return growth > max(0, share - self.backlogs[task.name])
+        # An account chooses its tasks' names, and would otherwise get a new share with each one.
+        used = max(self.backlogs[task.name], self._account_backlogs[task.account])
+        return growth > max(0, share - used)
 
     def may_run_steps(self, task: TaskRecord) -> bool:
         if task.is_saga or task.compensates is not None:
@@ -374,6 +378,8 @@ class TaskTable:
         if task.state not in FINISHED or task.is_failed_compensation:
             self.backlog_size += size
             add_to(self.backlogs, task.name, size)
+            if task.account:
+                add_to(self._account_backlogs, task.account, size)
             if task.state == "scheduled":
                 add_to(self.scheduled_backlogs, task.name, size)
             if task.steps or task.compensations:

@@ -26,6 +26,7 @@ from microos._base import limits
 from microos._base.arguments import require_bool, require_count, require_seconds, require_str
 from microos._base.codec import encode
 from microos._base.exceptions import MultiStepChange
+from microos._base.security.access import RESERVED_PREFIXES, actor
 from microos._base.values.secrets import UNKNOWN_SECRET, add_marker, without_marker
 from microos._base.values.times import Duration, Instant
 from microos._endpoints.endpoint import Endpoint, TypedContract
@@ -656,6 +657,7 @@ def _template(
     if is_delayed and expiry is not None and expiry <= due:
         raise ValueError("the task would expire before it is due; raise `expires`")
 
+    caller = actor.get()
     return EnqueueTask(
         id=id,
         name=contract.name,
@@ -667,6 +669,7 @@ def _template(
         after=dependencies,
         replace=replace,
         region=store.region,
+        account="" if caller is None or caller.identity is None else caller.identity.name,
     )
 
 
@@ -723,6 +726,8 @@ def _complete(
 ) -> Iterator[EnqueueTask]:
     """Authorize and trace requests, given each one's encoded arguments and its ID, if any."""
     kernel = store.kernel
+    if contract.name.startswith(RESERVED_PREFIXES):
+        kernel.access.reject(f"task.write/{contract.name}", "it is internal to microos")
     kernel.access.require("task.write", contract.name)
     for own_id, body in bodies:
         _check_arguments(contract, body)

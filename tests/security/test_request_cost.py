@@ -325,6 +325,7 @@ def many_registrations(log: Log, n: int) -> list[Any]:
 def full_tables(log: Log, n: int) -> list[Any]:
     """These small commands may make one pass over a table whose size has a limit of its own."""
     many_accounts(log, n)
+    many_registrations(log, n)
     log.fill(schedule(f"{name}.job") for name in names(n))
     log.fill(group.JoinGroup("crowd", number, 0) for number in range(n))
     log.fill(AcquireLock("", "shared", owner, True, limit=1000) for owner in range(n))
@@ -333,6 +334,7 @@ def full_tables(log: Log, n: int) -> list[Any]:
     return [
         auth.UpdateAccount(BY, auth.StoredAccount("n0000", version=1), ends_tokens=True),
         auth.DeleteAccount(BY, "n0000"),
+        registrations.DeregisterOwner("", BY),
         auth.AddRule(BY, Rule("new.*", True)),
         schedule(NAME),
         group.JoinGroup("crowd", n, 0),

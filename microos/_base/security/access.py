@@ -7,7 +7,7 @@
 `policy.py` describes the resources that rules name, and the order in which they are evaluated.
 
 Buckets, documents, locks and topics whose names start with `microos.` or `microos:` are internal.
-Rules don't apply to them.
+Rules don't apply to them, so an admin operation changes them only for an administrator.
 
 A callee sees the token of every call that it receives, so a service's own token is *bound* to the
 calling node. Only a request that arrives on that node's connection can present such a token.
@@ -570,11 +570,26 @@ class Authorizer:
         Args:
             operation: One of `policy.OPERATIONS`, such as `kv.read`.
         """
-        if not self.guards_data or name.startswith(RESERVED_PREFIXES):
+        if name.startswith(RESERVED_PREFIXES):
+            if operation.endswith(".write"):
+                self.protect_internal(operation, name)
+            return
+        if not self.guards_data:
             return
         token_error = "" if self.own else self.token_error
         who = actor.get() or Actor(self.own, self.source, token_error=token_error)
         self.check(f"{operation}/{name}", who.source, who.identity, token_error=who.token_error)
+
+    def protect_internal(self, operation: str, name: str) -> None:
+        """Raise `UnauthorizedError` if an account, unless an administrator, uses an internal name.
+
+        No rule covers these names, so the right to one lock would otherwise extend to all of ours.
+        """
+        who = actor.get()
+        is_command = who is not None and who.is_command
+        is_internal = f"{name}.".startswith(RESERVED_PREFIXES)  # One service is plain `microos`.
+        if is_command and is_internal and not self.has_scope(operation, ADMIN):
+            self.reject(f"{operation}/{name}", f"it is internal to microos, and needs {ADMIN!r}")
 
     def require_scope(self, operation: str, scope: str) -> None:
         """Raise `UnauthorizedError` unless the current actor may perform an admin operation.

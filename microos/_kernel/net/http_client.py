@@ -109,6 +109,7 @@ class HttpClient:
     """Sends requests and returns their status codes.
 
     In each method, `allowed` lists the CIDRs that may be contacted, and None allows any address.
+    `party` is passed on to `Network.resolve`.
     """
 
     def __init__(self, runtime: HttpRuntime) -> None:
@@ -118,7 +119,9 @@ class HttpClient:
         self._idle: list[_HttpConnection] = []
         self._cancel_expiry: Callable[[], None] | None = None
 
-    async def resolve(self, url: str, allowed: Sequence[str] | None) -> Sequence[Address]:
+    async def resolve(
+        self, url: str, allowed: Sequence[str] | None, party: str = ""
+    ) -> Sequence[Address]:
         """Return the addresses of a URL's host. The caller must set a timeout.
 
         Raises:
@@ -133,7 +136,9 @@ class HttpClient:
         except ValueError:
             # This also turns spellings such as `0x7f.1` into the address that they stand for.
             try:
-                addresses = await self._runtime.network.resolve(target.host, target.port)
+                addresses = await self._runtime.network.resolve(
+                    target.host, target.port, party=party
+                )
             except OSError:
                 addresses = []
         if not addresses:
@@ -155,6 +160,7 @@ class HttpClient:
         headers: Mapping[str, str] | None = None,
         body: bytes = b"",
         keep_alive: bool = False,
+        party: str = "",
     ) -> int:
         """Send a request, and return the status code within `timeout` seconds.
 
@@ -172,7 +178,7 @@ class HttpClient:
         status = None
         try:
             with self._clock.timeout_at(deadline):
-                addresses = await self.resolve(url, allowed)
+                addresses = await self.resolve(url, allowed, party)
                 if keep_alive and (connection := self._take_idle(target, addresses)):
                     try:
                         status = await connection.exchange(request, body)

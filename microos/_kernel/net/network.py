@@ -171,8 +171,12 @@ class Network(Protocol):
             OSError: If the address can't be bound, for example with EADDRINUSE.
         """
 
-    async def resolve(self, host: str, port: int) -> Sequence[Address]:
+    async def resolve(self, host: str, port: int, *, party: str = "") -> Sequence[Address]:
         """Resolve a host name to numeric addresses, in order of preference.
+
+        Args:
+            party: Who chose the name, unless it is one of the node's own settings. Each party gets
+                a share of the concurrent lookups, so that its slow names delay only itself.
 
         Raises:
             OSError: If the name can't be resolved.

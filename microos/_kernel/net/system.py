@@ -20,8 +20,8 @@ import socket
 import struct
 import threading
 from collections.abc import Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
-from functools import partial
 from pathlib import Path
 
 import trio
@@ -52,8 +52,11 @@ _PROPAGATED_ERRNOS = (errno.EBADF, errno.EINVAL, errno.ENOTSOCK, errno.EMFILE, e
 ALL_LOOKUPS_MAX = 512
 """The most concurrent lookups of all names together, of which registrations can add thousands."""
 
+SHARE_OF_FREE_LOOKUPS = 1 / 4
+"""One party's lookups may take this part of what is left, so that the next party finds room."""
+
 LOOKUPS_MAX = 4
-"""Maximum threads per process that look up one name, including those of nodes that have closed."""
+"""Maximum threads per process that look up one name for a party, including closed nodes'."""
 
 UNACKNOWLEDGED_MAX = 2
 """Consecutive TCP retransmissions or window probes after which a connection is stalled."""
@@ -316,28 +319,19 @@ class SystemNetwork:
             sock.listen(BACKLOG)
             return SystemListener(sock)
 
-    async def resolve(self, host: str, port: int) -> Sequence[Address]:
-        # Passing a string would load the IDNA codec, even for an IP address.
-        name = host.encode() if host.isascii() else host
-        thread_name = f"microos-dns {host}"
-        running = sum(thread.name.startswith("microos-dns ") for thread in threading.enumerate())
-        if running >= ALL_LOOKUPS_MAX:
-            raise OSError(errno.EAGAIN, "too many DNS lookups are waiting for an answer")
+    async def resolve(self, host: str, port: int, *, party: str = "") -> Sequence[Address]:
+        await trio.lowlevel.checkpoint()
         # Poll, because the threads may belong to other event loops, which may have ended.
-        while _count_threads(thread_name) >= LOOKUPS_MAX:  # noqa: ASYNC110
+        while not _may_look_up(host, party):  # noqa: ASYNC110
             await trio.sleep(EXHAUSTED_BACKOFF)
+        # Start the thread without yielding, or a whole burst would pass the check above.
+        lookup = _DnsLookup(host, port, party)
+        lookup.start()
+        await lookup.has_ended.wait()
         try:
-            # A lookup can't be interrupted, so cancellation abandons its daemon thread. It has its
-            # own limiter, because an outage would otherwise starve every other user of threads.
-            results = await trio.to_thread.run_sync(
-                partial(socket.getaddrinfo, name, port, type=socket.SOCK_STREAM),
-                thread_name=thread_name,
-                abandon_on_cancel=True,
-                limiter=trio.CapacityLimiter(1),
-            )
+            return lookup.addresses.result()
         except UnicodeError as error:
             raise OSError(errno.EINVAL, f"expected a host name, got {host!r}") from error
-        return tuple(dict.fromkeys(_address(sockaddr) for *_, sockaddr in results))
 
 
 def source_address(destination: str) -> str:
@@ -350,8 +344,36 @@ def source_address(destination: str) -> str:
     return ""
 
 
-def _count_threads(name: str) -> int:
-    return sum(thread.name == name for thread in threading.enumerate())
+class _DnsLookup(threading.Thread):
+    """A lookup can't be interrupted, so cancellation abandons its daemon thread."""
+
+    def __init__(self, host: str, port: int, party: str) -> None:
+        super().__init__(name=f"microos-dns {host}", daemon=True)
+        self.host = host
+        self.party = party
+        self.addresses: Future[Sequence[Address]] = Future()
+        self.has_ended = trio.Event()
+        self._port = port
+        self._loop = trio.lowlevel.current_trio_token()
+
+    def run(self) -> None:
+        # Passing a string would load the IDNA codec, even for an IP address.
+        name = self.host.encode() if self.host.isascii() else self.host
+        try:
+            results = socket.getaddrinfo(name, self._port, type=socket.SOCK_STREAM)
+            addresses = dict.fromkeys(_address(sockaddr) for *_, sockaddr in results)
+            self.addresses.set_result(tuple(addresses))
+        except Exception as error:
+            self.addresses.set_exception(error)
+        with suppress(trio.RunFinishedError):
+            self._loop.run_sync_soon(self.has_ended.set)
+
+
+def _may_look_up(host: str, party: str) -> bool:
+    running = [each for each in threading.enumerate() if isinstance(each, _DnsLookup)]
+    own_hosts = [each.host for each in running if each.party == party]
+    share = SHARE_OF_FREE_LOOKUPS * (ALL_LOOKUPS_MAX - len(running))
+    return len(own_hosts) < share and own_hosts.count(host) < LOOKUPS_MAX
 
 
 async def _connect(sock: socket.socket, to: Address) -> None:

@@ -271,7 +271,7 @@ class MemoryHost:
             dial.give_up()
             raise
 
-    async def resolve(self, host: str, port: int) -> Sequence[Address]:
+    async def resolve(self, host: str, port: int, *, party: str = "") -> Sequence[Address]:
         await trio.lowlevel.checkpoint()
         if resolver := self.hub.resolvers.get(self.name):
             return tuple(Address(ip, port) for ip in await resolver(host))

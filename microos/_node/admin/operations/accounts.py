@@ -205,11 +205,11 @@ async def enable(node: Node, name: AccountName, *, timeout: float) -> AccountCha
 @operation(
     "account.delete",
     scope=ADMIN,
-    confirm="account {name} will be deleted and its tokens revoked",
+    confirm="account {name} will be deleted, along with its tokens and registered instances",
     show="account {name} deleted",
 )
 async def delete(node: Node, name: AccountName, *, timeout: float) -> AccountChanged:
-    """Delete an account and revoke its tokens."""
+    """Delete an account, its tokens and its registered instances."""
     await node.auth.accounts.delete(name, timeout=timeout)
     return AccountChanged(name)
 

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from microos.discovery._instance import Instance
 
 PATH = "/traefik"
-OPT_IN = "traefik.enable"
 RETRY = "retry"
 
 
@@ -81,9 +80,8 @@ async def configuration(node: Node, routers: bool = True) -> TraefikConfiguratio
             routers, which refer to `SERVICE@http`.
     """
     by_service: dict[str, list[Instance]] = {}
-    for instance in http_servers(node):
-        if instance.labels.get(OPT_IN) == "true":
-            by_service.setdefault(instance.service, []).append(instance)
+    for instance in await features_of(node).registry.publication.select(http_servers(node)):
+        by_service.setdefault(instance.service, []).append(instance)
 
     # Retrying a refused connection bridges the time until a check fails. Having this entry also
     # lets the last service disappear, because Traefik ignores an empty configuration.

@@ -135,6 +135,34 @@ async def test_hanging_lookups_are_abandoned_and_bounded(monkeypatch: pytest.Mon
         release.set()
 
 
+async def test_one_partys_hanging_lookups_leave_room_for_the_others(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("microos._kernel.net.system.ALL_LOOKUPS_MAX", 20)
+    release = threading.Event()
+
+    def look_up(name: bytes, port: int, **options: object) -> list[tuple[object, ...]]:
+        if name.endswith(b".slow"):
+            release.wait()
+        return [(socket.AF_INET, ("10.0.0.1", port))]
+
+    async def hang(number: int) -> None:
+        await SystemNetwork().resolve(f"n{number}.slow", 80, party="points")
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    try:
+        async with trio.open_nursery() as nursery:
+            for number in range(40):
+                nursery.start_soon(hang, number)
+            await trio.testing.wait_all_tasks_blocked()
+            with trio.fail_after(30):
+                assert await SystemNetwork().resolve("billing.test", 80, party="billing")
+                assert await SystemNetwork().resolve("seed.test", 80)
+            nursery.cancel_scope.cancel()
+    finally:
+        release.set()
+
+
 async def test_resolving_an_unknown_name_raises_os_error() -> None:
     with pytest.raises(OSError, match=r".+"):
         await SystemNetwork().resolve("." * 300, 80)
