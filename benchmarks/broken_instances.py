@@ -16,6 +16,7 @@ run complete nodes. One minute at 2 calls per second is mostly noise, so those r
 500 minutes of the router alone (`tests/unit/router/fleet.py`), without the help of failure reports.
 
 The second table has no broken instance, so load must stay even and a canary must keep its share.
+In the third, one of two instances is slow, and then recovers. It uses the router alone.
 The exit status is 1 if any row misses its goal.
 """
 
@@ -52,6 +53,9 @@ FAILED_MAX = 0.02
 
 UNEVENNESS_MAX = 0.2
 """How far a healthy instance's calls may be from its fair share."""
+
+SLOW_SHARE_MAX = 0.3
+"""The share of the calls that the slow one of two instances may get."""
 
 BUY = microos.remote("shop.buy", returns=None)
 
@@ -202,6 +206,19 @@ def none_broken(seed: int) -> Rows:
             yield line, is_even and not done.is_rolled_back
 
 
+def one_slow_of_two(seed: int) -> Rows:
+    yield "", True
+    yield "one of 2 is slower by  callers  calls/s  its share  once recovered", True
+    for ratio, callers, rate in product((3, 20), (1, 20), (QUIET_RATE, BUSY_RATE)):
+        seconds = MINUTE * BUSY_RATE / rate  # The same number of calls at each rate.
+        fleet = Fleet(seed, instances=2, callers=callers)
+        fleet.run(WARM_UP, rate)
+        slow = fleet.share_at(ratio * HANDLER_TIME, seconds, rate)
+        recovered = fleet.share_at(HANDLER_TIME, seconds, rate)
+        line = f"{ratio:>15} times  {callers:>7}  {rate:>7}  {slow:>9.2%}  {recovered:>14.2%}"
+        yield line, slow < SLOW_SHARE_MAX and abs(2 * recovered - 1.0) <= UNEVENNESS_MAX
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description="Measure what a broken instance costs.")
     parser.add_argument("--quick", action="store_true", help="only measure five instances")
@@ -217,7 +234,8 @@ def main() -> int:
     ]
     print(*lines, sep="\n")
     status = 0
-    for table in (one_broken(sizes, options.seed), none_broken(options.seed)):
+    seed = options.seed
+    for table in (one_broken(sizes, seed), none_broken(seed), one_slow_of_two(seed)):
         for line, is_met in table:
             lines.append(line if is_met else f"{line}  MISSED")
             print(lines[-1], flush=True)

@@ -14,7 +14,8 @@ committed before it was written. If the relaying node fails after publishing eve
 deleting their rows, the next leader republishes them with the same IDs.
 
 Events for a topic that is rejected, for example at its quota, remain in the outbox without blocking
-the events for other topics.
+the events for other topics. Whoever can write to the database can forge a row, so the relay
+validates and authorizes each event again.
 """
 
 from __future__ import annotations
@@ -62,6 +63,12 @@ class OutboxRow(NamedTuple):
 class OutboxStore(Protocol):
     """The table that a relay drains."""
 
+    is_for_callers: bool
+    """Whether the events come from other services than the relay's own."""
+
+    def topic_value(self, topic: str) -> str:
+        """Return the value that identifies a topic in the table."""
+
     async def oldest(self, skipped: Collection[str]) -> Sequence[OutboxRow]:
         """Return the oldest rows, from one snapshot, except for those of the `skipped` topics."""
 
@@ -78,6 +85,18 @@ class _RejectedTopics:
         self._clock = clock
         self._retry_at = clock.now()
         self._report_at = clock.now() + REPORT_INTERVAL
+
+    async def oldest_of_others(self, store: OutboxStore) -> Sequence[OutboxRow]:
+        """Return the oldest rows whose topics haven't been rejected."""
+        rows = await store.oldest(skipped=tuple(self.errors))
+        if not self.errors:
+            return rows
+        # The query can't skip a forged row that is filed under another topic than its own.
+        others = [row for row in rows if _true_topic(store, row) not in self.errors]
+        if not others and len(rows) >= limits.DB_PAGE_MAX:
+            # Such rows fill the page. Give up on that other topic, or nothing would get past them.
+            self.errors[rows[0].topic] = self.errors[_true_topic(store, rows[0])]
+        return others
 
     def retry_or_raise(self) -> None:
         """Give the topics another chance if it is time to, or raise an error that is due."""
@@ -102,13 +121,13 @@ async def relay(store: OutboxStore, writer: EventWriter, clock: Clock) -> None:
     rejected = _RejectedTopics(clock)
     while True:
         rejected.retry_or_raise()
-        rows = await store.oldest(skipped=tuple(rejected.errors))
+        rows = await rejected.oldest_of_others(store)
         if not rows:
             await clock.sleep_until(clock.now() + POLL_INTERVAL)
             continue
 
         try:
-            await _publish(writer, rows)
+            await _publish(store, writer, rows)
         except (RejectedError, RemoteProtocolError, UncertainError):
             # A single row may be to blame. Publishing the others again is harmless, because they
             # keep their IDs.
@@ -129,12 +148,13 @@ async def _relay_one_by_one(
 ) -> None:
     """Find the topics that made a batch fail, add them to `rejected`, and relay the other rows."""
     for row in rows:
-        if row.topic in rejected.errors:
+        topic = _true_topic(store, row)
+        if topic in rejected.errors:
             continue  # This event must not overtake the one that was rejected.
         try:
-            await _publish(writer, [row])
+            await _publish(store, writer, [row])
         except (RejectedError, RemoteProtocolError) as error:
-            rejected.errors[row.topic] = RejectedError(
+            rejected.errors[topic] = RejectedError(
                 f"the outbox row with the ID {row.id!r} is holding up its topic; "
                 f"resolve this error, or delete the row: {error}"
             )
@@ -142,9 +162,19 @@ async def _relay_one_by_one(
             await store.remove([row])
 
 
-async def _publish(writer: EventWriter, rows: Sequence[OutboxRow]) -> None:
+def _true_topic(store: OutboxStore, row: OutboxRow) -> str:
+    """Return what a row's `topic` should be, so that a forged row holds up no innocent topic."""
+    try:
+        return store.topic_value(decode_record(row.record).topic)
+    except RemoteProtocolError:
+        return row.topic
+
+
+async def _publish(store: OutboxStore, writer: EventWriter, rows: Sequence[OutboxRow]) -> None:
     # An event takes the ID of its row, so it has the same ID however often it is published.
     records = [replace(decode_record(row.record), id=row.id) for row in rows]
+    for record in records:
+        writer.authorize_relayed(record, is_for_callers=store.is_for_callers)
     await writer.append(records[0].topic, records, TIMEOUT, is_republished=True)
 
 
@@ -162,7 +192,7 @@ def writes(table: str, row: StoredRow, events: Sequence[EventRecord]) -> Iterato
     for number, event in enumerate(events):
         # Row IDs sort in version order and double as event IDs, so they must never be reused.
         id = f"{row.version:016x}-{record_hash:016x}-{number}"
-        topic = event.topic[: limits.DB_STRING_LENGTH]
+        topic = ServedOutbox.topic_value(event.topic)
         data = msgspec.json.encode(_StoredEvent(topic, encode(event))).decode()
         stored = StoredRow(id, row.version, row.version, NEVER, data)
         yield RowWrite(SCHEMA.name, stored, {"topic": topic}, version=MUST_NOT_EXIST)
@@ -175,8 +205,15 @@ class ServedOutbox:
         use: Calls a function with the `Database`.
     """
 
+    is_for_callers = True
+
     def __init__(self, use: Callable[[Callable[[Any], Any]], Awaitable[Any]]) -> None:
         self._use = use
+
+    @staticmethod
+    def topic_value(topic: str) -> str:
+        """See `OutboxStore`."""
+        return topic[: limits.DB_STRING_LENGTH]
 
     async def wait_until_created(self, is_announced: Callable[[], bool], clock: Clock) -> None:
         """Wait for the table. Listing tables is expensive, so its creator announces it."""
@@ -196,7 +233,10 @@ class ServedOutbox:
         rows = await self._use(lambda database: database.select(SCHEMA, query))
         oldest = []
         for row in rows:
-            event = msgspec.json.decode(row.data, type=_StoredEvent)
+            try:
+                event = msgspec.json.decode(row.data, type=_StoredEvent)
+            except msgspec.DecodeError:
+                event = _StoredEvent(topic="", record=b"")  # The relay reports it as malformed.
             oldest.append(OutboxRow(row.id, event.topic, event.record))
         return oldest
 

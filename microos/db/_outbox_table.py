@@ -23,6 +23,7 @@ from microos.db._application import ApplicationFinder
 from microos.db._errors import translate
 from microos.db._outbox import POLL_INTERVAL, OutboxRow, relay
 from microos.db._outbox_tasks import BAND_WIDTH, ID_PREFIX_LENGTH, TaskRelay, id_prefix
+from microos.db._session_outbox import topic_hash
 from microos.db._sql_connections import SQLConnections, sa
 from microos.db._workers import DatabaseThreadPool, run_unattended
 from microos.errors import MicroosError, RejectedError, UnavailableError
@@ -87,6 +88,8 @@ class ApplicationOutbox:
     Args:
         sqlalchemy_engine: The application's `Engine`, or just its URL. Only the URL is used.
     """
+
+    is_for_callers = False
 
     def __init__(self, kernel: Kernel, sqlalchemy_engine: Any, table: sa.Table) -> None:
         url = getattr(sqlalchemy_engine, "url", sqlalchemy_engine)
@@ -180,6 +183,10 @@ class ApplicationOutbox:
         """See `EngineMonitor.add`."""
         self._call(self._connections.require_primary, is_check=True)
         self._call(partial(self._select, skipped=(), limit=0), is_check=True)
+
+    def topic_value(self, topic: str) -> str:
+        """See `OutboxStore`."""
+        return str(topic_hash(topic))
 
     async def oldest(self, skipped: Collection[str]) -> Sequence[OutboxRow]:
         """See `OutboxStore`."""

@@ -26,13 +26,20 @@ from msgspec.structs import replace
 from microos._base import limits
 from microos._base.codec import Decoder
 from microos._base.hashing import xxh3
+from microos._base.security.access import RESERVED_PREFIXES
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.consensus.batches import in_batches
 from microos.db._outbox import POLL_INTERVAL, REPORT_INTERVAL, SLOW_POLL_INTERVAL, OutboxRow
-from microos.errors import MicroosError, NoQuorumError, RemoteProtocolError, UncertainError
+from microos.errors import (
+    MicroosError,
+    NoQuorumError,
+    RemoteProtocolError,
+    UnauthorizedError,
+    UncertainError,
+)
 from microos.task._commands import ACCEPTED, EnqueueTask
 from microos.task._handle import TIMEOUT
-from microos.task._record import UnixTime
+from microos.task._record import UnixTime, check_task_name
 from microos.task._store import QuotaUsage, TaskStore
 from microos.task._table import RECORD_OVERHEAD
 from microos.task._tasks import enqueue_error
@@ -224,10 +231,9 @@ class TaskRelay:
         blocked_name = ""
         for lane in _lanes(band, self._clock.wall()):
             # A band is only a hash, so the name has to come from a row.
-            head = await self._read(band, lane, count=1, size=0)
-            if not head:
+            first = await self._first_task(band, lane)
+            if first is None:
                 continue
-            (first,) = head.values()
             name = first.request.name
             usage = await self._tasks.room_for(name, self._clock.now() + TIMEOUT)
             # The queue doesn't know yet about the rows that are on the page.
@@ -235,7 +241,7 @@ class TaskRelay:
             used = usage.used + size - size_of_others
             room = lane.room(replace(usage, used=used, free=usage.free - size))
             if room > 0:
-                page |= await self._read(band, lane, PAGE_SIZE, min(room, limits.EVENT_BATCH_BYTES))
+                page |= await self._read(band, lane, min(room, limits.EVENT_BATCH_BYTES))
             elif lane.is_due:
                 blocked_name = name
 
@@ -275,8 +281,7 @@ class TaskRelay:
                 accepted.append(row)
                 continue
             band = _band_of_row(row)
-            # Time without a relay doesn't count, or a first rejection could cost ten minutes.
-            age = self._clock.wall() - max(task.added, self._started)
+            age = self._age(task)
             ages_of_rejected.setdefault(band, {})[row] = age
             if verdict == "full":
                 self._pause(band)
@@ -292,17 +297,42 @@ class TaskRelay:
             await self._postpone(band, list(ages), min(ages.values()) / 4)
         return len(accepted)
 
-    async def _read(
-        self, band: int, lane: _OutboxLane, count: int, size: int
-    ) -> dict[OutboxRow, OutboxTask]:
-        """Return a lane's next tasks, and move malformed rows out of the way."""
+    def _age(self, task: OutboxTask) -> float:
+        # Time without a relay doesn't count, or a first rejection could cost ten minutes.
+        return self._clock.wall() - max(task.added, self._started)
+
+    async def _first_task(self, band: int, lane: _OutboxLane) -> OutboxTask | None:
+        head = await self._outbox.tasks(lane.topics, count=1, size=0)
+        tasks = await self._screen(band, head)
+        if head and not tasks:
+            # At one row per poll, a run of denied rows would hold up those behind it.
+            tasks = await self._read(band, lane, limits.EVENT_BATCH_BYTES)
+        return next(iter(tasks.values()), None)
+
+    async def _read(self, band: int, lane: _OutboxLane, size: int) -> dict[OutboxRow, OutboxTask]:
+        return await self._screen(band, await self._outbox.tasks(lane.topics, PAGE_SIZE, size))
+
+    async def _screen(self, band: int, rows: Sequence[OutboxRow]) -> dict[OutboxRow, OutboxTask]:
+        """Return the tasks of rows, and move malformed and denied rows out of the way.
+
+        `Outbox.enqueue` has checked its rows, but whoever can write to the database can forge one.
+        """
         tasks = {}
-        for row in await self._outbox.tasks(lane.topics, count, size):
+        ages_of_denied = {}
+        for row in rows:
             try:
-                tasks[row] = _decode(row.record)
-            except RemoteProtocolError as error:
+                task = _parse(row)
+                self._tasks.kernel.access.require("task.write", task.request.name)
+            except UnauthorizedError as error:
+                self._report_row(band, row, str(error))
+                ages_of_denied[row] = self._age(task)
+            except (RemoteProtocolError, ValueError) as error:
                 self._report_row(band, row, str(error))
                 await self._postpone(band, [row], POSTPONEMENT_MAX)
+            else:
+                tasks[row] = task
+        if ages_of_denied:
+            await self._postpone(band, list(ages_of_denied), min(ages_of_denied.values()) / 4)
         return tasks
 
     async def _postpone(self, band: int, rows: Sequence[OutboxRow], seconds: float) -> None:
@@ -332,6 +362,19 @@ class TaskRelay:
             table=self._outbox.table_name,
             reason=reason,
         )
+
+
+def _parse(row: OutboxRow) -> OutboxTask:
+    """Return a row's task, or raise `RemoteProtocolError` or `ValueError` if it is malformed."""
+    task = _decode(row.record)
+    name = task.request.name
+    check_task_name(name)
+    if name.startswith(RESERVED_PREFIXES):  # The policy doesn't apply to these.
+        raise ValueError(f"the task name {name!r} is reserved for internal use")
+    # The ID becomes the receipt, and an invalid one would fail the whole batch.
+    if not 0 < len(row.id) <= limits.NAME_LENGTH:
+        raise ValueError(f"a row's ID must have 1 to {limits.NAME_LENGTH} characters")
+    return task
 
 
 def _batches(page: dict[OutboxRow, OutboxTask]) -> Iterator[dict[OutboxRow, OutboxTask]]:

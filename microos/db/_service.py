@@ -537,14 +537,16 @@ class _TableGuard:
             # The outbox holds the events of every topic.
             self._access.require_scope("db.outbox", ADMIN_READ)
 
-    def authorize_events(self, events: list[EventRecord]) -> None:
-        """Check that the caller may publish the events of a write.
+    def authorize_events(self, events: list[EventRecord], writer: EventWriter) -> None:
+        """Check that both the caller and the relay may publish the events of a write.
 
-        This must happen now, because the relay won't know who the caller was.
+        This must happen now, because the relay won't know who the caller was, and couldn't tell it
+        of a denial.
         """
         for event in events:
             check_publishable(event.topic)
             require_write(self._access, event.topic)
+            writer.authorize_relayed(event, is_for_callers=True)
 
 
 def build_database_service(
@@ -600,7 +602,7 @@ def build_database_service(
         events: list[EventRecord],
     ) -> int:
         guard.require("write", "put", schema)
-        guard.authorize_events(events)
+        guard.authorize_events(events, writer)
         request = WriteRequest(schema, id, data, mode, if_version, ttl, events)
         return await served.write(request)
 

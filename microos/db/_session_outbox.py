@@ -133,7 +133,7 @@ class Outbox:
 
         def insert(connection: Any) -> str:
             record = outbox_record(handle, value, key, id, metadata or {}, content_type)
-            row = {"id": id, "topic": _topic_hash(record.topic), "record": encode(record)}
+            row = {"id": id, "topic": topic_hash(record.topic), "record": encode(record)}
             connection.execute(self._statement, row)
             return id
 
@@ -322,6 +322,6 @@ class Outbox:
             )
 
 
-def _topic_hash(topic: str) -> int:
+def topic_hash(topic: str) -> int:
     """Return a topic's value in the table, which doesn't depend on the column's collation."""
     return xxh3(topic.encode()) >> 1  # The column is a signed 64-bit integer.

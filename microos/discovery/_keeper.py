@@ -45,6 +45,9 @@ RECHECK = "microos.registry.recheck"
 
 CHECK_TIMEOUT_MAX = 5.0
 
+RETRY_DELAY = 0.5
+"""Seconds until a failed check is repeated. This doubles each time, up to the check's interval."""
+
 COMMIT_TIMEOUT = 5.0
 
 GOSSIP_GRACE = 10.0
@@ -162,6 +165,7 @@ class RegistrationKeeper:
     async def _keep_checking(self, key: RegistrationKey, scope: trio.CancelScope) -> None:
         with scope:
             await self._kernel.log.caught_up.wait()
+            retry_delay = RETRY_DELAY
             while not scope.cancel_called:
                 started_at = self._clock.now()
                 registration = self._registrations[key]
@@ -178,7 +182,15 @@ class RegistrationKeeper:
                 phase = interval * xxh3(encode(key)) / 2**64
                 # The extra millisecond keeps a rounding error from repeating a period.
                 periods = (started_at - phase + 0.001) // interval
-                await self._clock.sleep_until(phase + (periods + 1) * interval)
+                due = phase + (periods + 1) * interval
+
+                if not verdict.problem:
+                    retry_delay = RETRY_DELAY
+                elif retry_delay < interval:
+                    # A hiccup would otherwise keep a working instance out for a whole interval.
+                    due = min(due, self._clock.now() + retry_delay)
+                    retry_delay *= 2
+                await self._clock.sleep_until(due)
 
     async def _check(self, registration: Registration) -> HealthVerdict:
         try:

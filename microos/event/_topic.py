@@ -173,6 +173,12 @@ def _platform_scope(topic: str) -> str:
     return ADMIN_READ if names_data else "microos:node:read"
 
 
+def require_write_from(access: Authorizer, topic: str, source: str) -> None:
+    """Raise `UnauthorizedError` if a service may not publish to a topic with any account."""
+    if not all(access.accepts("event.write", name, source) for name in _with_sources(topic)):
+        raise UnauthorizedError(f"event.write/{topic}: no rule allows this for {source!r}")
+
+
 def require_write(access: Authorizer, topic: str) -> None:
     """Raise `UnauthorizedError` unless the caller may publish to a topic."""
     access.require("event.write", topic)

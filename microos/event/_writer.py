@@ -13,13 +13,14 @@ import msgspec
 from microos._base import limits
 from microos._base.arguments import require_str
 from microos._base.codec import DECODE_ERRORS, encode
+from microos._base.security.access import on_behalf_of
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.span import EVENT_ID
 from microos._base.values import UNTYPED, Codec
 from microos._kernel.consensus.batches import in_batches
 from microos._kernel.execution.handle import context_for_node, current_front_end, in_caller, in_node
 from microos._kernel.kernel import Kernel
-from microos.errors import LimitError, MicroosError, UncertainError
+from microos.errors import LimitError, MicroosError, RejectedError, UncertainError
 from microos.event._messages.transient import MessageBus
 from microos.event._record import (
     EventRecord,
@@ -36,6 +37,7 @@ from microos.event._topic import (
     check_publishable,
     is_broker_topic,
     require_write,
+    require_write_from,
 )
 
 R = TypeVar("R")
@@ -98,6 +100,30 @@ class EventWriter:
     def require_write(self, topic: str) -> None:
         """Raise `UnauthorizedError` unless the caller may publish to `topic`."""
         require_write(self._kernel.access, topic)
+
+    def authorize_relayed(self, record: EventRecord, *, is_for_callers: bool) -> None:
+        """Check that this node may publish an event from an outbox, whose rows can be forged.
+
+        Args:
+            is_for_callers: Whether the outbox holds the events of other services.
+
+        Raises:
+            RejectedError: If the policy denies the event, or `publish` would have rejected it.
+        """
+        try:
+            self.check_publishable(record.topic)
+            _check_attributes(record.topic, record.key, record.id, record.content_type)
+            _check_metadata(record.topic, record.metadata)
+        except (TypeError, ValueError) as error:
+            raise RejectedError(str(error)) from None
+
+        access = self._kernel.access
+        if is_for_callers and not (access.source or access.has_account):
+            # No rule can name a daemon like this one, so the row's origin is all that we have.
+            require_write_from(access, record.topic, record.origin)
+        else:
+            with on_behalf_of(None):
+                self.require_write(record.topic)
 
     def write_in_turn(
         self,

@@ -108,7 +108,9 @@ def rank(endpoint: RoutedEndpoint, now: float) -> list[RankedCandidate]:
             version=instance.version,
             zone=instance.zone,
             score=round(assessment.score, 3),
-            reasons=_reasons(assessment, now),
+            reasons=_reasons(
+                assessment, endpoint.service.balancer.slowness(assessment.candidate, now)
+            ),
         )
         rows.append(RankedCandidate(assessment.candidate, ranked))
     return rows
@@ -132,13 +134,12 @@ def _assess(endpoint: RoutedEndpoint, now: float) -> Iterator[_Assessment]:
         yield _Assessment(candidate, demotions, score, is_recovering=candidate.node_id in penalties)
 
 
-def _reasons(assessment: _Assessment, now: float) -> tuple[str, ...]:
+def _reasons(assessment: _Assessment, slowness: float) -> tuple[str, ...]:
     """Explain an instance's demotions, most severe first, and then what has raised its score."""
     demotions = assessment.demotions
     reasons = [demotions[each] for each in sorted(demotions)]
     if assessment.is_recovering:
         reasons.append("recovered; traffic is ramping up")
-    slowness = assessment.candidate.current_slowness(now)
     if slowness >= SLOW_THRESHOLD:
         reasons.append(f"latency is {slowness:.1f} times the average")
     return tuple(reasons)

@@ -13,6 +13,7 @@ instance with the lowest score, without sending any messages.
 
 Slowness is a ratio so that calls of different cost are comparable. The ratio decays over time
 because a slow instance would otherwise be starved of calls and its recovery would go unnoticed.
+Pauses between calls don't count, or a quiet caller would have forgotten it by its next call.
 Squaring the queue term keeps callers from herding onto the fastest instance.
 
 An instance becomes *suspect* when a call fails or takes much longer than the instance's queue
@@ -25,10 +26,10 @@ unless it is suspect, slow or *busier*: running at least one call more than 1.25
 other instance. The margin absorbs the noise in load reports. Reports fade, so a busy local instance
 keeps sending a few calls elsewhere, and their responses reveal whether the others are busy too.
 
-With one or two instances, or before any service time is known, we pick the instance with the fewest
-calls in flight. With more than 32 candidates, we score a shortlist: the 16 candidates with the most
-recent load reports, plus 2 chosen at random. With more than 256 instances, each caller uses its own
-subset of 64.
+Between two instances of similar speed, or before any service time is known, we pick the one with
+the fewest calls in flight. With more than 32 candidates, we score a shortlist: the 16 candidates
+with the most recent load reports, plus 2 chosen at random. With more than 256 instances, each
+caller uses its own subset of 64.
 
 Source: Suresh et al., "C3" (NSDI 2015), for the queue exponent; Wydrowski et al., "Load is not what
 you should balance: Introducing Prequal" (NSDI 2024), for load reports; Ousterhout et al., "Sparrow"
@@ -65,6 +66,9 @@ QUEUE_AGE = 1.0
 SLOWNESS_AGE = 2.0
 """The time constant, in seconds, with which an instance's relative service time decays to 1."""
 
+PAUSE_MAX = 0.25
+"""Slowness decays for at most this many seconds between one call and the next."""
+
 SMOOTHING = 0.5
 SMOOTHING_MEAN = 0.02
 """The weight of a new sample in the per-instance and the service-wide moving averages."""
@@ -99,8 +103,8 @@ instance exceeds both this minimum and 1.25 × the mean across all instances.
 SLOW_THRESHOLD = 1.5
 """An instance counts as slow if its service time is at least this multiple of the mean."""
 
-LOCAL_DELAY_MAX = 0.01
-"""A slow local instance is still preferred unless it costs this many extra seconds per call.
+NOTICEABLE_DELAY = 0.01
+"""The local instance, or one of two, only counts as slow if it costs this many seconds per call.
 
 For a handler that takes microseconds, a single thread switch is enough to look slow.
 """
@@ -144,6 +148,7 @@ class Candidate:
         "oldest_at",
         "queue",
         "reported_at",
+        "service_time",
         "slowness",
         "slowness_at",
         "suspect_until",
@@ -170,10 +175,12 @@ class Candidate:
         Like `slowness_at`, it starts out infinitely long ago, so that the initial values carry no
         weight.
         """
+        self.service_time = 0.0
+        """Seconds that the instance's last successful call took."""
         self.slowness = 1.0
         """The instance's service time relative to the mean, as of `slowness_at`. Always > 0."""
         self.slowness_at = -math.inf
-        """The time at which `slowness` was last updated."""
+        """The balancer's `_active_time` at which `slowness` was last updated."""
 
         # What this caller has observed for itself.
         self.calls: dict[int, tuple[float, EndpointLatency]] = {}
@@ -206,10 +213,6 @@ class Candidate:
         reported = self.last_queue * math.exp((self.reported_at - now) / QUEUE_AGE)
         return max(reported, len(self.calls))
 
-    def current_slowness(self, now: float) -> float:
-        """Return `slowness`, decayed toward 1."""
-        return 1.0 + (self.slowness - 1.0) * math.exp((self.slowness_at - now) / SLOWNESS_AGE)
-
     def check(self) -> None:
         """Assert all invariants."""
         assert all(self.oldest_at <= since for since, _ in self.calls.values())
@@ -217,13 +220,6 @@ class Candidate:
         assert 1 <= self.cap <= CAP_MAX
         assert 0.0 < self.slowness < math.inf
         assert self.suspicions >= 0
-
-
-def _is_noticeably_slow(candidate: Candidate, averages: EndpointLatency, now: float) -> bool:
-    """Return whether an instance is slower than the mean, both as a ratio and in seconds."""
-    slowness = candidate.current_slowness(now)
-    delay = (slowness - 1.0) * averages.service_time
-    return slowness >= SLOW_THRESHOLD and delay >= LOCAL_DELAY_MAX
 
 
 class LoadBalancer:
@@ -249,6 +245,9 @@ class LoadBalancer:
         self.on_failing: Callable[[Candidate], None] = do_nothing
         """Called when an instance fails two or more times in a row, unless its peers do too."""
         self._responded_at = -math.inf
+        self._pause_at = math.inf
+        """The time at which `_active_time` stops, unless another call is sent."""
+        self._paused_for = 0.0
         self._queue_mean = 0.0
         self._has_service_times = False
         self._number = 0
@@ -295,11 +294,38 @@ class LoadBalancer:
             return -1  # The subset always includes the local instance.
         return u64(f"{self._caller}{node}".encode())
 
+    # Slowness.
+
+    def _active_time(self, now: float) -> float:
+        """Return the time on a clock that stands still while this caller sends no calls."""
+        return min(now, self._pause_at) - self._paused_for
+
+    def slowness(self, candidate: Candidate, now: float, baseline: float = 1.0) -> float:
+        """Return an instance's slowness as a multiple of `baseline`, decayed toward 1."""
+        age = self._active_time(now) - candidate.slowness_at
+        return 1.0 + (candidate.slowness / baseline - 1.0) * math.exp(-age / SLOWNESS_AGE)
+
+    def _is_noticeably_slow(self, candidate: Candidate, baseline: float, now: float) -> bool:
+        """Return whether an instance is slower than `baseline`, both as a ratio and in seconds."""
+        delay = candidate.service_time * (1.0 - baseline / candidate.slowness)
+        if delay < NOTICEABLE_DELAY:
+            return False
+        return self.slowness(candidate, now, baseline) >= SLOW_THRESHOLD
+
+    def _differ_in_speed(self, first: Candidate, second: Candidate, now: float) -> bool:
+        # Compare them with each other, because the slower one may have set the mean.
+        if first.slowness > second.slowness:
+            return self._is_noticeably_slow(first, second.slowness, now)
+        return self._is_noticeably_slow(second, first.slowness, now)
+
     # Call events.
 
     def sent(self, candidate: Candidate, averages: EndpointLatency, now: float) -> int:
         """Record that a call was sent, and return a call number to pass to `ended`."""
         number = self._number = self._number + 1
+        if now > self._pause_at:
+            self._paused_for += now - self._pause_at
+        self._pause_at = now + PAUSE_MAX
         if not candidate.calls:
             candidate.oldest_at = now
         candidate.calls[number] = (now, averages)
@@ -315,6 +341,7 @@ class LoadBalancer:
         """Record a successful response, clearing any suspicion and updating load estimates."""
         candidate.suspicions = 0
         candidate.suspect_until = -math.inf
+        pause = now - self._responded_at
         self._responded_at = now
         if load is None:
             return
@@ -323,11 +350,15 @@ class LoadBalancer:
         if service_time <= 0.0 or service_time > SERVICE_MAX:
             service_time = min(max(service_time, 1e-6), SERVICE_MAX)
         mean = averages.service_time or service_time  # The first sample starts the average.
-        mean += SMOOTHING_MEAN * (service_time - mean)
+        # The mean must forget as quickly as slowness does. Against a mean that is still too high,
+        # whichever instance gets the calls looks fast, and so keeps them from a recovered one.
+        weight = max(SMOOTHING_MEAN, min(pause, PAUSE_MAX) / SLOWNESS_AGE)
+        mean += weight * (service_time - mean)
         averages.service_time = mean
-        slowness = candidate.current_slowness(now)
+        slowness = self.slowness(candidate, now)
         candidate.slowness = slowness + SMOOTHING * (service_time / mean - slowness)
-        candidate.slowness_at = now
+        candidate.slowness_at = self._active_time(now)
+        candidate.service_time = service_time
         self._has_service_times = True
 
     def record_load(self, candidate: Candidate, load: LoadReport, now: float) -> None:
@@ -395,16 +426,14 @@ class LoadBalancer:
         since, averages = next(iter(candidate.calls.values()))
         candidate.oldest_at = since
         expected = (
-            candidate.current_slowness(now)
+            self.slowness(candidate, now)
             * averages.service_time
             * (1.0 + candidate.queue / candidate.cap)
         )
         if now - since > LATE_MIN + LATE_FACTOR * expected:
             self.failed(candidate, now)
 
-    def prefers_local(
-        self, candidates: Sequence[Candidate], averages: EndpointLatency, now: float
-    ) -> bool:
+    def prefers_local(self, candidates: Sequence[Candidate], now: float) -> bool:
         """Return whether the local instance is responsive, and no busier than any of `candidates`.
 
         This doesn't use scores, which multiply our own calls by the number of callers. Other
@@ -414,10 +443,11 @@ class LoadBalancer:
         if local is None or local.is_gossip_suspect or self.is_suspect(local, now):
             return False
 
-        # Slowness decays toward 1, so a low stored value spares us from computing the current one.
-        may_be_slow = local.slowness >= SLOW_THRESHOLD
-        if may_be_slow and _is_noticeably_slow(local, averages, now):
-            return False
+        if local.service_time >= NOTICEABLE_DELAY:
+            # As in `_differ_in_speed`, one of two instances is compared with the other.
+            baseline = min(each.slowness for each in candidates) if len(candidates) == 2 else 1.0
+            if self._is_noticeably_slow(local, baseline, now):
+                return False
 
         # Another instance is much less busy if `our load >= IN_FLIGHT_RATIO * its load + 1`.
         # Solving that for its load gives the most that it may have.
@@ -441,8 +471,10 @@ class LoadBalancer:
         Cost:
             0.3 µs per scored candidate, of which there are at most 32.
         """
-        # Scoring needs service times, and isn't used to choose between just two instances.
-        if len(candidates) <= 2 or not self._has_service_times:
+        if len(candidates) == 1 or not self._has_service_times:
+            return self._fewest_in_flight(candidates, now, penalties)
+        # With scores, a little noise in the service times would leave half of the service idle.
+        if len(candidates) == 2 and not self._differ_in_speed(candidates[0], candidates[1], now):
             return self._fewest_in_flight(candidates, now, penalties)
         if len(candidates) > CANDIDATES_MAX:
             candidates = self._shortlist(candidates)
@@ -452,6 +484,7 @@ class LoadBalancer:
         mean_queue = self._queue_mean
         random = self._random.random
         exp = math.exp
+        active_time = self._active_time(now)
 
         best = candidates[0]
         best_score = math.inf
@@ -462,7 +495,8 @@ class LoadBalancer:
             freshness = exp((each.reported_at - now) / QUEUE_AGE)
             queue = mean_queue + freshness * (each.queue - mean_queue)
             queue += len(each.calls) * calls_weight
-            slowness = 1.0 + (each.slowness - 1.0) * exp((each.slowness_at - now) / SLOWNESS_AGE)
+            decay = exp((each.slowness_at - active_time) / SLOWNESS_AGE)
+            slowness = 1.0 + (each.slowness - 1.0) * decay
             excess = queue - each.cap + 1.0  # The calls that would have to wait, counting this one.
 
             score = slowness
@@ -493,7 +527,7 @@ class LoadBalancer:
         queue = self._queue_mean + freshness * (candidate.queue - self._queue_mean)
         queue += candidate.in_flight * max(1.0, self.callers / 2)
         excess = max(0.0, queue - candidate.cap + 1.0)
-        return candidate.current_slowness(now) * (1.0 + excess / candidate.cap) ** 2
+        return self.slowness(candidate, now) * (1.0 + excess / candidate.cap) ** 2
 
     def _fewest_in_flight(
         self, candidates: Sequence[Candidate], now: float, penalties: Mapping[str, float]

@@ -647,7 +647,7 @@ class RoutedEndpoint:
             return None
         if local.node_id in self.service.unhealthy or local.node_id in self._unhealthy_circuits:
             return None
-        return local if balancer.prefers_local(usable, self.averages, now) else None
+        return local if balancer.prefers_local(usable, now) else None
 
     def _usable(
         self,

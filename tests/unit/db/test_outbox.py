@@ -511,6 +511,83 @@ def test_clients_relay_in_order_despite_skew_a_full_topic_and_a_crash(
     run_cluster(scenario, 5, settings=SETTINGS, services=services, first=0, within=300.0)
 
 
+@pytest.mark.usefixtures("in_virtual_time")
+@pytest.mark.sim
+def test_forged_rows_wait_for_permission_and_let_the_others_pass(engine: sa.Engine) -> None:
+    def forge_last_row(connection: sa.Connection, name: bytes, id: str) -> None:
+        row = connection.execute(OUTBOX.select().order_by(OUTBOX.c.position)).all()[-1]
+        update = OUTBOX.update().where(OUTBOX.c.position == row.position)
+        connection.execute(update.values(id=id, record=row.record.replace(b"depot.ship", name)))
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        await node.auth.accounts.create("admin", scopes=["microos:admin"])
+        for kind in ("event", "task"):
+            await node.auth.policy.allow(f"{kind}.write/depot.*", scope="", source="billing")
+        await node.auth.policy.set_mode("enforce")
+        outbox = await node.db.outbox(engine, OUTBOX)
+        forgeries = [(b"bank.repay", f"denied-{number}") for number in range(20)]
+        forgeries += [(b"microos.up", "reserved"), (b"depot.pack", "long" * 1000)]
+
+        with engine.begin() as connection:
+            for name, id in forgeries:
+                outbox.enqueue(connection, ship)
+                forge_last_row(connection, name, f"task-{id}")
+                outbox.publish(connection, "depot.ship", "forged")
+                forge_last_row(connection, name, f"event-{id}")
+        await cluster.sleep(0.5)
+        with engine.begin() as connection:
+            genuine = outbox.enqueue(connection, ship)
+            outbox.publish(connection, "depot.ship", "genuine")
+        await cluster.sleep(1.0)
+
+        assert await enqueued(node, None) == [genuine]
+        assert [each.value for each in await node.events.search("depot.*")] == ["genuine"]
+        assert count_rows(engine) == 2 * len(forgeries)
+        assert cluster.logged("db.outbox_task_waiting")
+
+        for kind in ("event", "task"):
+            await node.auth.policy.allow(f"{kind}.write/*", scope="", source="billing")
+        await cluster.sleep(6.0)
+        assert count_rows(engine) == 4
+        assert len(await enqueued(node, "bank.repay")) == 20
+        assert len(await node.events.search("bank.repay", limit=100)) == 20
+
+    run_cluster(scenario, 1, settings=SETTINGS, services=lambda _: [Service("billing")])
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("is_daemon", [False, True])
+def test_a_served_database_does_not_relay_a_denied_event(
+    is_daemon: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        server = cluster[0]
+        await server.db.serve("shop", "sqlite://")
+        await server.auth.accounts.create("admin", scopes=["microos:admin"])
+        await server.auth.policy.allow("event.write/paid", scope="", source="billing")
+        await server.auth.policy.set_mode("enforce")
+        await cluster.sleep(2.0)
+        orders = cluster[1].db.table("orders", int, database="shop")
+
+        with monkeypatch.context() as patch:  # As if the row were written to the database itself.
+            patch.setattr(cluster[1]._kernel.access, "guards_data", False)
+            patch.setattr(_service._TableGuard, "authorize_events", Mock())
+            await orders.put("a", 1, publish={"refunded": 1})
+        await orders.put("b", 2, publish={"paid": 2})
+        await cluster.sleep(10.0)
+
+        assert len(await server.events.search("paid")) == 1
+        assert not await server.events.search("refunded")
+
+    def services(number: int) -> list[Service]:
+        return [] if is_daemon and number == 0 else [Service("billing")]
+
+    run_cluster(scenario, 2, settings=SETTINGS, services=services)
+
+
 def test_an_outage_does_not_keep_a_member_from_restarting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

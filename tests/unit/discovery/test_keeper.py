@@ -93,6 +93,28 @@ def test_failed_instances_leave_the_rotation_within_two_intervals_whoever_checks
     run_cluster(scenario, 3)
 
 
+def test_a_failed_check_is_repeated_soon_and_then_less_often() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        server = await SimulatedHttpServer(cluster, "10.9.0.1").start()
+        await cluster.ask(0, "register", service="points", id="a", url=server.url, health="/a")
+        await expect(cluster, 1.0, a="passing")
+
+        for _ in range(3):
+            server.status = 503
+            await expect(cluster, 11.0, a="critical")
+            server.status = 200
+            await expect(cluster, 1.0, a="passing")
+
+        server.status = 503
+        await cluster.sleep(30.0)
+        server.requests.clear()
+        await cluster.sleep(20.0)
+        assert len(server.requests) == 2
+
+    run_cluster(scenario, 1)
+
+
 @pytest.mark.slow
 def test_neither_a_cut_off_keeper_nor_a_stale_verdict_takes_a_healthy_instance_out() -> None:
     async def scenario(cluster: Cluster) -> None:

@@ -45,6 +45,7 @@ class Fleet:
         self.now = 0.0
         self.error: Callable[[], MicroosError] = RemoteError
         self.failure_time = 0.001
+        self.handler_times = [HANDLER_TIME] * instances
         self.keys: list[str | None] = [None]
         """The keys that each call draws one from."""
 
@@ -79,6 +80,12 @@ class Fleet:
             failures += self._call(fault)
         return failures / self.picked.total()
 
+    def share_at(self, handler_time: float, seconds: float, rate: float) -> float:
+        """Run with this handler time on instance 1, and return that instance's share of calls."""
+        self.handler_times[1] = handler_time
+        self.run(seconds, rate)
+        return self.picked[1] / self.picked.total()
+
     def _advance(self, until: float) -> None:
         while self._responses and self._responses[0][0] <= until:
             self.now, _, respond = heapq.heappop(self._responses)
@@ -97,14 +104,14 @@ class Fleet:
         self.picked[number] += 1
         self._running[number] += 1
         fails = fault(number, key)
-        due = self.now + (self.failure_time if fails else HANDLER_TIME)
+        due = self.now + (self.failure_time if fails else self.handler_times[number])
         respond: Callable[[], None] = partial(self._respond, attempt, number, fails)
         heapq.heappush(self._responses, (due, next(self._order), respond))
         return fails
 
     def _respond(self, attempt: RoutedAttempt, number: int, fails: bool) -> None:
         self._running[number] -= 1
-        load = LoadReport(self._running[number], int(HANDLER_TIME * 1e6))
+        load = LoadReport(self._running[number], int(self.handler_times[number] * 1e6))
         if fails:
             error = self.error()
             attach_load(error, load)

@@ -23,6 +23,7 @@ from microos.router._pick import (
     LoadBalancer,
 )
 from microos.rpc.messages import LoadReport
+from tests.unit.router.fleet import HANDLER_TIME, Fleet
 
 
 def name(number: int) -> str:
@@ -205,6 +206,21 @@ def test_a_slow_instance_is_picked_again_after_some_time() -> None:
     instances.now += 15.0
 
     assert instances.picks()[0] > 40
+
+
+@pytest.mark.parametrize("rate", [0.02, 2, 20])
+@pytest.mark.parametrize("ratio", [5, 20])
+@pytest.mark.parametrize(("count", "callers"), [(2, 1), (2, 5), (3, 1)])
+def test_a_slow_instance_loses_its_share_until_it_recovers(
+    seed: int, count: int, callers: int, ratio: int, rate: float
+) -> None:
+    fleet = Fleet(seed, instances=count, callers=callers)
+    seconds = 300 * callers / rate
+
+    assert fleet.share_at(ratio * HANDLER_TIME, seconds, rate) < 0.5 / count
+
+    fleet.share_at(HANDLER_TIME, seconds / 2, rate)
+    assert fleet.share_at(HANDLER_TIME, seconds, rate) > 0.7 / count
 
 
 def test_a_penalty_multiplies_the_score() -> None:
