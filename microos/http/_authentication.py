@@ -28,6 +28,7 @@ import msgspec
 from microos import blocking
 from microos._base.security.access import Identity, _acting, acting_as, end_acting
 from microos._base.security.web_request import current_request, serving_request
+from microos._base.telemetry.durations import FAILED, OUTCOME_HEADER
 from microos.errors import MicroosError, UnauthorizedError, UnavailableError
 from microos.trace._web import AsgiApp, Message, Receive, Send, WsgiApp, hide_from_server
 
@@ -73,6 +74,15 @@ def authenticate_bearer(authorization: str, scope: str | None, node: Any = None)
             f"the account {identity.name!r} is not authorized: its token lacks the scope {scope!r}"
         )
     return identity  # type: ignore[no-any-return]
+
+
+def _denial(error: MicroosError, scope: str | None) -> tuple[int, dict[str, str]]:
+    """Return the status code and the headers with which an application denies a request."""
+    status, value = challenge(error, scope)
+    headers = {"WWW-Authenticate": value}
+    if status == HTTPStatus.SERVICE_UNAVAILABLE:
+        headers[OUTCOME_HEADER] = FAILED  # One unverifiable token mustn't open our circuit.
+    return status, headers
 
 
 def challenge(error: MicroosError, scope: str | None = None) -> tuple[int, str]:
@@ -158,8 +168,8 @@ def _token_verifier(scope: str) -> Callable[..., Any]:
         try:
             return authenticate_bearer(authorization, scope)
         except (UnauthorizedError, UnavailableError) as error:
-            status, header = challenge(error, scope)
-            raise HTTPException(status, str(error), {"WWW-Authenticate": header}) from error
+            status, headers = _denial(error, scope)
+            raise HTTPException(status, str(error), headers) from error
 
     return verify
 
@@ -235,8 +245,9 @@ class AsgiAuthMiddleware:
             # 1008 means "policy violation", and a close frame only has room for a short reason.
             await send({"type": "websocket.close", "code": 1008, "reason": str(error)[:100]})
             return
-        status, value = challenge(error, self._scope)
-        headers = [(b"content-type", JSON), (b"www-authenticate", value.encode())]
+        status, denial = _denial(error, self._scope)
+        headers = [(b"content-type", JSON)]
+        headers += [(name.lower().encode(), value.encode()) for name, value in denial.items()]
         await send({"type": "http.response.start", "status": status, "headers": headers})
         await send({"type": "http.response.body", "body": _body(error)})
 
@@ -289,8 +300,8 @@ class WsgiAuthMiddleware:
         return _WsgiResponseBody(body, context, acting)
 
     def _deny(self, start_response: Callable[..., Any], error: MicroosError) -> list[bytes]:
-        status, www_authenticate = challenge(error, self._scope)
-        headers = [("WWW-Authenticate", www_authenticate), ("Content-Type", JSON.decode())]
+        status, denial = _denial(error, self._scope)
+        headers = [*denial.items(), ("Content-Type", JSON.decode())]
         start_response(f"{status} {HTTPStatus(status).phrase}", headers)
         return [_body(error)]
 

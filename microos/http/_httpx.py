@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import httpx
@@ -98,24 +99,48 @@ class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
             await self._inner.aclose()
 
 
+class _WatchedBody(httpx.SyncByteStream, httpx.AsyncByteStream):
+    """Notes when a body raises. If it is a download, its errors look just like the instance's."""
+
+    def __init__(self, stream: Any, call: HttpCall) -> None:
+        self._stream = stream
+        self._call = call
+
+    def __iter__(self) -> Iterator[bytes]:
+        try:
+            yield from self._stream
+        except Exception:
+            self._call.has_body_failed = True
+            raise
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        try:
+            async for chunk in self._stream:
+                yield chunk
+        except Exception:
+            self._call.has_body_failed = True
+            raise
+
+
 def _call_for(node: Any, request: Any) -> HttpCall:
     request.extensions = dict(request.extensions)  # Unrelated requests may share the original.
     return HttpCall(
         node,
         request,
         notes=request.extensions,
-        has_replayable_body=isinstance(request.stream, httpx.ByteStream),
+        body_size=len(request.read()) if isinstance(request.stream, httpx.ByteStream) else None,
         was_never_sent=lambda error: isinstance(error, httpx.ConnectError | httpx.ConnectTimeout),
     )
 
 
 def _address_request(request: Any, call: HttpCall) -> Any:
     """Return a copy of an httpx request that is addressed to the call's current instance."""
+    is_in_memory = isinstance(request.stream, httpx.ByteStream)
     sent = type(request)(
         request.method,
         call.address.url,
         headers=request.headers.raw,
-        stream=request.stream,
+        stream=request.stream if is_in_memory else _WatchedBody(request.stream, call),
         extensions=request.extensions,
     )
     sent.headers["Host"] = sent.url.netloc.decode()

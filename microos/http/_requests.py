@@ -69,7 +69,7 @@ class RequestsAdapter(BaseAdapter):
             self._node,
             request,
             notes=request.hooks,  # This is all that the copies of a request share.
-            has_replayable_body=isinstance(request.body, bytes | str | None),
+            body_size=_size_of(request.body),
             was_never_sent=_was_never_sent,
         )
         response: Any = None
@@ -100,6 +100,12 @@ def _address_request(request: Any, call: HttpCall) -> Any:
     # The session adds this to redirects. If a proxy is used, the inner adapter adds it again.
     sent.headers.pop("Proxy-Authorization", None)
     return sent
+
+
+def _size_of(body: object) -> int | None:
+    if isinstance(body, str):
+        return len(body.encode(errors="replace"))
+    return len(body or b"") if isinstance(body, bytes | None) else None
 
 
 def _was_never_sent(error: Exception) -> bool:

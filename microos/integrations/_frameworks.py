@@ -15,7 +15,7 @@ from typing import Any
 
 from microos import blocking
 from microos._base.exceptions import origin_of
-from microos._base.telemetry.durations import MISMATCH_STATUSES, OUTCOME_HEADER, REJECTED
+from microos._base.telemetry.durations import FAILED, MISMATCH_STATUSES, OUTCOME_HEADER, REJECTED
 from microos._base.values import InvalidValueError
 from microos._kernel.execution.current_node import lazy_nodes, nodes
 from microos._kernel.execution.portal.front_ends import front_ends_of
@@ -64,6 +64,10 @@ def public_response(error: MicroosError, method: str, path: str) -> RawResponse:
         headers["WWW-Authenticate"] = "Bearer"
     if status in MISMATCH_STATUSES:
         headers[OUTCOME_HEADER] = REJECTED  # Callers would otherwise suspect a broken contract.
+    elif status == HTTPStatus.SERVICE_UNAVAILABLE:
+        # What is unavailable is something that we have called. If callers opened our circuit, its
+        # outage would spread to all our routes, and from there up the chain.
+        headers[OUTCOME_HEADER] = FAILED
     return RawResponse(status, headers | retry_headers(error), encode({"error": failure}))
 
 

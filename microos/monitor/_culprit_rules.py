@@ -1,11 +1,11 @@
-"""Finds the instance or version behind failing calls, so that findings name it, not its callers.
+"""Finds the service, instance or version behind failing calls, and names it, not its callers.
 
 Ejections and rollbacks are the router's own verdicts, so a finding always agrees with the routing.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -28,6 +28,8 @@ from microos.router._rollback import ALL_ENDPOINTS, Rollback
 EXPLAINED_MIN = 0.9
 """The fraction of a service's errors that a cause must account for."""
 
+UNRESPONSIVE_CHECKS = ("open_circuit", "health_check")
+
 
 class _Culprit(NamedTuple):
     finding: Finding
@@ -36,6 +38,7 @@ class _Culprit(NamedTuple):
 
 def blame_culprits(findings: list[Finding], snapshot: ClusterSnapshot) -> list[Finding]:
     """Add findings for the instances at fault, in place of the error rates of their callers."""
+    findings = _blame_outages(findings, snapshot)
     error_rates = {each.subject: each for each in findings if each.check == "error_rate"}
     rolled_back = list(_rolled_back(snapshot))
     culprits = [*rolled_back, *_ejected(snapshot, rolled_back)]
@@ -50,6 +53,31 @@ def blame_culprits(findings: list[Finding], snapshot: ClusterSnapshot) -> list[F
 
     remaining = [each for each in findings if each not in replaced]
     return [*blamed, *(_with_location(each, snapshot) for each in remaining)]
+
+
+def _blame_outages(findings: list[Finding], snapshot: ClusterSnapshot) -> list[Finding]:
+    """Fold the error rates of a service's callers into the finding that shows it to be down."""
+    error_rates = {each.subject: each for each in findings if each.check == "error_rate"}
+    # A service whose dead instances are still listed only has an error rate to show for it.
+    unresponsive = {each.subject for each in findings if each.check in UNRESPONSIVE_CHECKS}
+    unresponsive |= {each.name for each in snapshot.outages if each.kind == "service"}
+    causes = {name: each for name, each in error_rates.items() if name in unresponsive}
+    causes |= {each.subject: each for each in findings if each.check == "service_down"}
+    # The callers' errors stay in the window for a while after the service is back.
+    recovered = {
+        name
+        for (check, name), seen_at in snapshot.seen.items()
+        if check == "service_down" and snapshot.time < seen_at + WINDOW_MAX
+    }
+
+    down = causes.keys() | recovered
+    victims = _victims((), error_rates.keys() - down, snapshot, down=down)
+    folded = [error_rates[victim] for victim in victims]
+    remaining = [each for each in findings if each not in folded]
+    for service, cause in causes.items():
+        own = [error_rates[each] for each in _victims((), set(victims), snapshot, down=[service])]
+        remaining[remaining.index(cause)] = _with_victims(cause, own)
+    return remaining
 
 
 def _rolled_back(snapshot: ClusterSnapshot) -> Iterator[_Culprit]:
@@ -142,14 +170,23 @@ def _describe(instances: Sequence[Instance]) -> str:
 
 
 def _victims(
-    culprits: Sequence[Instance], failing: set[str], snapshot: ClusterSnapshot
+    culprits: Sequence[Instance],
+    failing: set[str],
+    snapshot: ClusterSnapshot,
+    *,
+    down: Collection[str] = (),
 ) -> list[str]:
-    """Return the `failing` services whose errors come from the culprits, however indirectly."""
+    """Return the `failing` services whose errors come from the culprits, however indirectly.
+
+    Args:
+        down: The services that are at fault as a whole.
+    """
     victims: list[str] = []
     while newly_explained := [
         service
         for service in sorted(failing.difference(victims))
         if _received_errors(service, culprits, victims, snapshot)
+        + _failed_calls(service, down, snapshot)
         >= EXPLAINED_MIN * max(1, _own_errors(service, snapshot))
     ]:
         victims += newly_explained
@@ -168,6 +205,14 @@ def _received_errors(
         elif instance.partition("@")[0] in victims:
             errors += calls.errors
     return errors
+
+
+def _failed_calls(caller: str, services: Collection[str], snapshot: ClusterSnapshot) -> int:
+    return sum(
+        _last_minute(series, snapshot.time).errors
+        for endpoint, series in snapshot.calls.endpoints_by_caller.get(caller, {}).items()
+        if service_of(endpoint) in services
+    )
 
 
 def _own_errors(service: str, snapshot: ClusterSnapshot) -> int:

@@ -41,6 +41,8 @@ class RecentCalls(msgspec.Struct, frozen=True):
     """The HTTP requests, as measured by their servers, keyed by `APPLICATION METHOD ROUTE`."""
     by_caller: Mapping[str, Mapping[str, Series]] = {}
     """Like `instances`, but for each calling service or application, and only the last minute."""
+    endpoints_by_caller: Mapping[str, Mapping[str, Series]] = {}
+    """The same for `endpoints`. A call to a service that is down makes no attempt."""
 
 
 def recent_calls(history: TrafficHistory) -> RecentCalls:
@@ -62,7 +64,8 @@ def recent_calls(history: TrafficHistory) -> RecentCalls:
         endpoints=_join(older.endpoints, recent.endpoints, split),
         instances=_join(older.instances, recent.instances, split),
         routes=_join(older.routes, recent.routes, split),
-        by_caller=_attempts_by_caller(traffic),
+        by_caller=_by_caller(traffic, "attempt"),
+        endpoints_by_caller=_by_caller(traffic, "rpc"),
     )
 
 
@@ -113,13 +116,13 @@ def _merge(traffic: ClusterTraffic) -> RecentCalls:
     return RecentCalls(of_kind("rpc"), of_kind("attempt"), of_kind("http"))
 
 
-def _attempts_by_caller(traffic: ClusterTraffic) -> dict[str, dict[str, Series]]:
-    def key(caller: str, kind: str, instance: str) -> tuple[str, str] | None:
-        return (caller, instance) if kind == "attempt" else None
+def _by_caller(traffic: ClusterTraffic, wanted: str) -> dict[str, dict[str, Series]]:
+    def key(caller: str, kind: str, name: str) -> tuple[str, str] | None:
+        return (caller, name) if kind == wanted else None
 
     by_caller: dict[str, dict[str, Series]] = {}
-    for (caller, instance), series in traffic.group_by(key).items():
-        by_caller.setdefault(caller, {})[instance] = _by_start(series, traffic)
+    for (caller, name), series in traffic.group_by(key).items():
+        by_caller.setdefault(caller, {})[name] = _by_start(series, traffic)
     return by_caller
 
 

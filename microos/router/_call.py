@@ -173,9 +173,10 @@ class CallDispatcher:
         endpoint = shared.endpoints.get(name)
         if endpoint is None or not endpoint.service.was_known:
             endpoint = await self._look_up_in_node(name)
+        fallback = shared.timeout if streams is None else inf
+        usual_timeout = contract.timeout or endpoint.default_timeout(selector, fallback)
         if timeout is None:
-            fallback = shared.timeout if streams is None else inf
-            timeout = contract.timeout or endpoint.default_timeout(selector, fallback)
+            timeout = usual_timeout
         deadline = self._deadline(contract, timeout, now)
 
         # Describe the call, in the form in which middleware sees it too.
@@ -191,6 +192,10 @@ class CallDispatcher:
         )
         call._selector = selector
         call._streams = streams
+        # A call in JSON comes from a gateway, whose client has chosen the timeout.
+        is_imposed = deadline < now + timeout / 2 or bool(flags & JSON)
+        # However slow an endpoint has become, missing its usual timeout always counts.
+        call._fair_timeout = min(endpoint.fair_timeout(is_imposed=is_imposed), usual_timeout / 2)
 
         # From here on, the call counts in the statistics, and its span must end whatever happens.
         endpoint.calls += 1
@@ -608,7 +613,9 @@ def _record_failure(
     # An error that isn't a `MicroosError` is normally a cancellation.
     streams = call._streams
     with shared_state.lock:
-        if streams is not None:
+        if call._was_hurried(attempt.since, error, now) or _may_be_senders_fault(streams, error):
+            attempt.excuse(now)
+        elif streams is not None:
             # Cancelling is an ordinary way to end a stream. After the first item, so are a timeout
             # and a restart, and only the handler's own errors count against the instance.
             if isinstance(error, MicroosError) and not streams.have_started:
@@ -625,6 +632,14 @@ def _record_failure(
             # own, shorter timeout would hide an instance that hangs.
             attempt.record_duration(error, now)
         attempt.close()
+
+
+def _may_be_senders_fault(streams: CallerStreams | None, error: BaseException) -> bool:
+    """Return whether a call may have failed because the stream that it sends stalled or raised."""
+    if streams is None or streams.arguments is None or not isinstance(error, MicroosError):
+        return False
+    is_our_own = load_of(error) is None and error.reason != "connection_lost"
+    return is_our_own or error.reason == "deadline"
 
 
 def _is_handlers_fault(call: OutgoingCall, error: MicroosError) -> bool:

@@ -38,6 +38,7 @@ from microos.errors import (
     UncertainError,
 )
 from microos.router._explain import rank
+from microos.router._network_errors import is_network_error, is_timeout
 from microos.router._pick import Candidate
 from microos.router._routing import Routing
 from microos.router._selection import InstanceSelector
@@ -49,9 +50,9 @@ class SelectedInstance:
     """The instance chosen for one request, as returned by `Router.select`.
 
     Send the request inside a `with` block, which yields the `Instance`. The router records how long
-    the block takes, and counts an exception as a failure of the instance. A cancelled block counts
-    as neither a success nor a failure. An exception from `raise_for_status()` is judged by its
-    status code, so a 404 isn't held against the instance.
+    the block takes, and counts a network error or a timeout as a failure of the instance. An
+    exception from `raise_for_status()` is judged by its status code, so a 404 isn't held against
+    the instance. Neither is a cancellation or any other exception, unless you call `fail`.
 
     Example:
         >>> node.discovery.announce("billing", port=8080)
@@ -93,6 +94,10 @@ class SelectedInstance:
         self._selector = selector
         self._error: BaseException | None = None
         """The error that an RPC call with the same outcome would have raised."""
+        self._is_excused = False
+        """Whether that error says nothing about the instance."""
+        self._is_streamed = False
+        """Whether the body arrives at its source's pace, which may be a visitor's."""
         self._status: int | None = None
         self._since = 0.0
         self._block = ExitStack()
@@ -131,14 +136,21 @@ class SelectedInstance:
         endpoint = self._endpoint
         if self._span is None:
             self._span = self._routing.begin_call(endpoint, parent)
-        now = self._since = self._clock.now()
+        self._since = self._clock.now()
+        # A streamed request is only reported once it has ended. If it stalled, it would otherwise
+        # make the instance look stuck, or hold on to its circuit's only trial call.
+        if not self._is_streamed:
+            self._report_start(self._since)
+        self._block.enter_context(self._span.attempt_as_current(self._number))
+        return self._span
+
+    def _report_start(self, now: float) -> None:
+        endpoint = self._endpoint
         with shared_state.lock:
             # Recheck the instance, because it may have left the cluster since it was selected, or
             # another thread may have started a trial call through its circuit breaker.
             if endpoint.may_call(self._candidate, now):
                 self._attempt = endpoint.begin(self._candidate, now, self._key, self._selector)
-        self._block.enter_context(self._span.attempt_as_current(self._number))
-        return self._span
 
     def fail(self, error: str, *, upstream: bool = False) -> None:
         """Mark the request as failed. Use this if it fails without raising an exception.
@@ -157,7 +169,7 @@ class SelectedInstance:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Record the outcome. An exception counts as a failure, unless it has a 4xx status."""
+        """Record the outcome. Only a network error or a status code is the instance's doing."""
         self._end_attempt(error)
         self._end_call()
 
@@ -169,9 +181,11 @@ class SelectedInstance:
         now = self._clock.now()
         took = now - self._since
         self._span.record_attempt(self._number, self.instance.name, took, self._error or "")
+        if self._is_streamed:
+            self._report_start(now)
         if self._attempt is not None:
             with shared_state.lock:
-                _settle(self._attempt, self._error, now)
+                self._settle(self._attempt, now)
 
     def _end_call(self) -> None:
         """End the call with this attempt's outcome, unless a retry has taken it over."""
@@ -192,24 +206,35 @@ class SelectedInstance:
             record_status(self, status, getattr(response, "headers", None) or {})
         elif not isinstance(error, Exception):
             self._error = BaseException()  # A cancellation, without the frames of its traceback.
-        elif "Timeout" in name:  # The timeouts of HTTP clients have no common base class.
+        elif self._error is not None:
+            pass  # Whoever has called `fail` knows better.
+        elif not is_network_error(error):
+            self._error = MicroosError(name)
+            self._is_excused = True
+        elif is_timeout(error):
             self._error = UncertainError(name, reason="deadline")
+            if self._clock.now() - self._since < self._endpoint.fair_timeout(is_imposed=False):
+                self._is_excused = True
         else:
             self._error = UnavailableError(name, reason="connection_lost")
 
-
-def _settle(attempt: RoutedAttempt, error: BaseException | None, now: float) -> None:
-    """Report an outcome to the balancer, the circuit breaker and the instance's metrics."""
-    if isinstance(error, UnavailableError | UncertainError):
-        attempt.failed(error, now)
-    elif error is None or isinstance(error, MicroosError):
-        # A quick failure or rejection mustn't make the instance look fast.
-        load = LoadReport(in_flight=0, service_us=int((now - attempt.since) * 1e6))
-        attempt.record_response(load if error is None else None, now)
-        attempt.record_outcome(error, now)
-    else:
-        attempt.record_duration(error, now)  # A cancellation is neither a success nor a failure.
-    attempt.close()
+    def _settle(self, attempt: RoutedAttempt, now: float) -> None:
+        """Report an outcome to the balancer, the circuit breaker and the instance's metrics."""
+        error = self._error
+        if self._is_excused:
+            attempt.excuse(now)
+        elif isinstance(error, UnavailableError | UncertainError):
+            attempt.failed(error, now)
+        elif self._is_streamed and isinstance(error, MicroosError | None):
+            attempt.record_untimed_response(error, now)
+        elif error is None or isinstance(error, MicroosError):
+            # A quick failure or rejection mustn't make the instance look fast.
+            load = LoadReport(in_flight=0, service_us=int((now - attempt.since) * 1e6))
+            attempt.record_response(load if error is None else None, now)
+            attempt.record_outcome(error, now)
+        else:
+            attempt.record_duration(error, now)  # A cancellation counts for nothing.
+        attempt.close()
 
 
 def record_status(choice: SelectedInstance, status: int, headers: Mapping[str, str]) -> None:
@@ -219,7 +244,8 @@ def record_status(choice: SelectedInstance, status: int, headers: Mapping[str, s
     outcome = outcome_of_status(status)
     if outcome == FAILED:
         # Only 503 says that the instance itself can't serve requests.
-        choice.fail(message, upstream=status != HTTPStatus.SERVICE_UNAVAILABLE)
+        is_passed_on = headers.get(OUTCOME_HEADER) == FAILED
+        choice.fail(message, upstream=is_passed_on or status != HTTPStatus.SERVICE_UNAVAILABLE)
     elif status in MISMATCH_STATUSES and headers.get(OUTCOME_HEADER) != REJECTED:
         # Naming the endpoint makes this a mismatch (see `is_mismatch`).
         choice._error = RejectedError(message, endpoint=choice._endpoint.name)

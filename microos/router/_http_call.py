@@ -23,6 +23,7 @@ from microos.discovery._record import is_internal
 from microos.errors import MicroosError, NoMemberError
 from microos.router._choice import SelectedInstance, record_status
 from microos.router._http_address import InstanceAddress, check_path
+from microos.router._network_errors import is_network_error, is_timeout
 from microos.router._router import Router
 from microos.router._selection import ANY, InstanceSelector
 
@@ -30,6 +31,11 @@ IDEMPOTENT = ("GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE")
 
 TRANSIENT = (502, 503, 504)
 """The status codes after which an idempotent request is retried."""
+
+ORDINARY_HEAD = 4096
+ORDINARY_BODY = 65536
+ORDINARY_HEADERS = 64
+"""The bytes and the number of headers up to which every common server accepts a request."""
 
 REDIRECTED_BY = "microos.redirected_by"
 """The note that names the first service in a chain of redirects."""
@@ -51,7 +57,7 @@ class HttpCall:
     Args:
         request: A request of httpx or Requests.
         notes: A dictionary that the client passes on to the requests that follow from this one.
-        has_replayable_body: False for a file or an iterator, which can only be sent once.
+        body_size: The body's length, or None for a file or an iterator, which can't be sent twice.
         was_never_sent: Returns whether an error shows that no connection was made.
     """
 
@@ -65,7 +71,7 @@ class HttpCall:
         request: Any,
         notes: dict[str, Any],
         *,
-        has_replayable_body: bool,
+        body_size: int | None,
         was_never_sent: Callable[[Exception], bool],
     ) -> None:
         self._node = node
@@ -73,7 +79,10 @@ class HttpCall:
         self._url = urlsplit(str(request.url))
         self._service = self._url.hostname or ""
         self._notes = notes
-        self._is_repeatable = request.method in IDEMPOTENT and has_replayable_body
+        self._is_repeatable = request.method in IDEMPOTENT and body_size is not None
+        self._body_size = body_size
+        self.has_body_failed = False
+        """Whether the body's source has raised, perhaps with a network error of its own."""
         self._was_never_sent = was_never_sent
         self._next: SelectedInstance | None = None
 
@@ -140,6 +149,7 @@ class HttpCall:
             # Requests also accepts bytes as values.
             own = [(str(name), str(value)) for name, value in self._request.headers.items()]
             parent = extract_parent(select_trace_headers(own))
+        self._choice._is_streamed = self._body_size is None
         span = self._choice._begin_attempt(parent)
         # These are fields, because the span's name becomes a label of the metrics.
         span["method"] = self._request.method
@@ -151,6 +161,8 @@ class HttpCall:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> bool:
+        if isinstance(error, Exception):
+            self._allow_for_request(error)
         self._choice._end_attempt(error)
         if self._may_retry(error):
             with suppress(MicroosError):  # The application then gets this attempt's outcome.
@@ -158,8 +170,40 @@ class HttpCall:
         self._choice._end_call()
         return self._next is not None
 
+    def _allow_for_request(self, error: Exception) -> None:
+        """Keep a network error away from the circuit if the request itself may have caused it."""
+        if self.has_body_failed:
+            self._choice._is_excused = True
+        elif self._was_never_sent(error) or self._is_ordinary():
+            pass
+        elif is_timeout(error) and is_network_error(error):
+            # The instance either hangs, or is waiting for a body that was shorter than announced.
+            # Only a comparison with its peers can tell which.
+            self._choice.fail(type(error).__name__, upstream=True)
+        else:
+            # A healthy server hangs up on a request that is too large or arrives too slowly.
+            self._choice._is_excused = True
+
+    def _is_ordinary(self) -> bool:
+        """Return whether the request is small, well formed and complete from the start."""
+        headers = self._request.headers
+        if (
+            self._body_size is None
+            or self._body_size > ORDINARY_BODY
+            or "transfer-encoding" in headers
+        ):
+            return False
+        if headers.get("content-length", "0") != str(self._body_size):
+            return False
+        sent = {**headers, **self.trace_headers()}
+        head = self.address.url + "".join([f"{name}: {value}" for name, value in sent.items()])
+        is_small = len(head) <= ORDINARY_HEAD and len(sent) <= ORDINARY_HEADERS
+        return is_small and head.isascii() and head.isprintable()
+
     def _may_retry(self, error: BaseException | None) -> bool:
         if isinstance(error, Exception):
+            if self.has_body_failed or not is_network_error(error):
+                return False  # It would fail anywhere, and use up everyone's retry budget.
             return self._is_repeatable or self._was_never_sent(error)
         return error is None and self._is_repeatable and self._choice._status in TRANSIENT
 

@@ -37,7 +37,7 @@ from microos._base.telemetry.trace_context import replace_split_entry, with_spli
 from microos._kernel.calls.incoming import NO_METADATA
 from microos._kernel.calls.outgoing import CallerStreams
 from microos.discovery._instance import Instance
-from microos.errors import MicroosError
+from microos.errors import MicroosError, _causes
 from microos.router._selection import InstanceSelector
 from microos.rpc.messages import REPEATABLE
 
@@ -157,6 +157,8 @@ class OutgoingCall(msgspec.Struct, eq=False):
     _attempts_started: int = 0
     """The number of attempts so far that may have started a handler."""
     _was_hedged: bool = False
+    _fair_timeout: float = 0.0
+    """The seconds that an attempt must be given before a timeout counts against its instance."""
     _latest_attempt: Any = None
     """The latest `RoutedAttempt`."""
     _split_entry: str | None = None
@@ -183,6 +185,18 @@ class OutgoingCall(msgspec.Struct, eq=False):
     @property
     def _may_have_run(self) -> bool:
         return self._attempts_started > 0 or self._was_hedged
+
+    def _was_hurried(self, sent_at: float, error: BaseException, now: float) -> bool:
+        """Return whether an attempt has run out of time that no instance would have found enough.
+
+        Otherwise, anyone who can shorten a deadline, or use it up, could open every circuit.
+        """
+        if self.deadline - sent_at >= self._fair_timeout:
+            return False
+        if not isinstance(error, MicroosError):
+            return now >= self.deadline
+        # The handler's own calls inherit the deadline, and are the first to miss it.
+        return any(each.reason == "deadline" for each in _causes(error))
 
     @property
     def _sent_metadata(self) -> Mapping[str, str] | None:

@@ -62,6 +62,14 @@ latency or after half its timeout, whichever comes first, but never before twice
 has elapsed.
 """
 
+FAIR_MARGIN = 0.005
+FAIR_FACTOR = 1.5
+"""A timeout only counts against an instance that was given 5 ms + 1.5 × the mean latency."""
+
+FAIR_TIMEOUT_COLD = 0.04
+FAIR_IMPOSED_TIMEOUT_COLD = 1.0
+"""The seconds that it must be given while the latency is unknown (see `fair_timeout`)."""
+
 SAMPLE_INTERVAL = 0.001
 """Seconds between updates of the load estimates, while responses keep arriving faster than that."""
 
@@ -516,6 +524,20 @@ class RoutedEndpoint:
 
     # Choosing an instance.
 
+    def fair_timeout(self, *, is_imposed: bool) -> float:
+        """Return the seconds that an instance must be given before a timeout counts against it.
+
+        Args:
+            is_imposed: Whether someone further up the chain chose the deadline. That may be an
+                outsider, so the request must then be clearly overdue, as for a hedge.
+        """
+        mean_latency = self.averages.latency
+        if not mean_latency:
+            return FAIR_IMPOSED_TIMEOUT_COLD if is_imposed else FAIR_TIMEOUT_COLD
+        if is_imposed:
+            return HEDGE_MIN + HEDGE_FACTOR * mean_latency
+        return FAIR_MARGIN + FAIR_FACTOR * mean_latency
+
     def hedge_delay(self, timeout: float) -> float:
         """Return the number of seconds to wait for a response before hedging the request.
 
@@ -875,6 +897,17 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         # This is `close`, except that the caller already holds the lock and the permit is spent.
         service.balancer.ended(candidate, self._number)
         self._is_closed = True
+
+    def excuse(self, now: float) -> None:
+        """Record that the caller is at fault, so that no later outcome counts for anything."""
+        if not self._is_settled:
+            self._is_settled = True
+            self.record_duration(BaseException(), now)  # The metrics show it as cancelled.
+
+    def record_untimed_response(self, error: MicroosError | None, now: float) -> None:
+        """Record a response whose latency was up to the caller."""
+        self._record_circuit_success(now)
+        self.record_evidence(error, now)
 
     def failed(self, error: MicroosError, now: float) -> None:
         """Record a failed attempt. Only errors returned by the callee include a load report."""

@@ -176,7 +176,7 @@ class WebhookForwarder:
                     registration.url.rstrip("/") + subscription.path,
                     allowed=None if registration.is_admin else networks,
                     timeout=subscription.timeout,
-                    headers={**_trace_headers(), **signature, "content-type": EVENT},
+                    headers={**span_recorder.headers(), **signature, "content-type": EVENT},
                     body=body,
                     keep_alive=True,
                     party=registration.party,
@@ -210,9 +210,3 @@ class WebhookForwarder:
             self._warned_at = self._clock.now()
             observe = self._kernel.runtime.observe
             log_event(observe, "warning", "event.delivery_suspended", group=group, reason=reason)
-
-
-def _trace_headers() -> dict[str, str]:
-    """Return the trace context, without any malformed header that the publisher has passed on."""
-    headers = span_recorder.headers().items()
-    return {name: text.strip() for name, text in headers if text.isascii() and text.isprintable()}

@@ -47,7 +47,10 @@ MISMATCH_STATUSES = (405, 415, 422)
 """The HTTP status codes with which web frameworks reject a request that doesn't fit its route."""
 
 OUTCOME_HEADER = "Microos-Outcome"
-"""A response header whose value `rejected` marks such a status as the application's own choice."""
+"""A response header whose value `rejected` marks such a status as the application's own choice.
+
+The value `failed` marks a 503 as the failure of one request, on an instance that serves others.
+"""
 
 FACTOR = 8
 """Buckets per power of two for recent durations. Quantile estimates are accurate to 4.4%."""

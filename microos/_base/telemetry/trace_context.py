@@ -117,12 +117,10 @@ def propagated_headers(
     headers: Mapping[str, str], room: int = limits.TRACE_HEADERS_MAX
 ) -> Mapping[str, str]:
     """Return the valid `tracestate` and `baggage` headers, in at most `room` bytes."""
-    baggage = headers.get("baggage", "")
-    if not baggage.isprintable():
-        baggage = ""
+    baggage = _valid_baggage(headers.get("baggage", ""))
     # The split entry gets its room first, or a client could evade a split by sending long headers.
     entry = split_entry_of(baggage)
-    if len(entry) > room or not entry.isascii():
+    if len(entry) > room:
         entry = ""
 
     propagated = {}
@@ -132,7 +130,7 @@ def propagated_headers(
     if state:
         propagated["tracestate"] = state
     # The other baggage gets the room that is left, and is dropped rather than truncated.
-    if len(state) + len(baggage.encode()) > room:
+    if len(state) + len(baggage) > room:
         baggage = entry
     if baggage:
         propagated["baggage"] = baggage
@@ -163,6 +161,14 @@ def with_split_entry(headers: Mapping[str, str], entry: str) -> Mapping[str, str
 def _entries(header: str) -> list[str]:
     stripped = [part.strip(" \t") for part in header.split(",")]
     return [entry for entry in stripped if entry]
+
+
+def _valid_baggage(text: str) -> str:
+    """Drop whatever would make an HTTP client or server reject a `baggage` header."""
+    if text.isascii() and text.isprintable():
+        return text.strip()
+    # The other entries stay, or one bad byte would rid a request of its split entry.
+    return ",".join([each for each in _entries(text) if each.isascii() and each.isprintable()])
 
 
 def _valid_state(text: str, room: int) -> str:

@@ -230,6 +230,7 @@ class HttpClient:
         self, target: HttpTarget, addresses: Sequence[Address], deadline: float
     ) -> _HttpConnection:
         problem = "timed out"
+        cause = None  # This tells the router whether it was we who had run out of sockets.
         for index, address in enumerate(addresses):
             # An address that drops packets must leave time for the remaining ones.
             now = self._clock.now()
@@ -238,10 +239,11 @@ class HttpClient:
                     return await self._connect_to(target, address)
                 except OSError as error:
                     problem = os.strerror(error.errno).lower() if error.errno else "unreachable"
+                    cause = OSError(error.errno, problem)
                 except trio.BrokenResourceError as error:
                     is_untrusted = isinstance(error.__cause__, ssl.SSLCertVerificationError)
                     problem = "untrusted certificate" if is_untrusted else "TLS handshake failed"
-        raise HttpConnectError(f"can't connect to {target.authority}: {problem}")
+        raise HttpConnectError(f"can't connect to {target.authority}: {problem}") from cause
 
     async def _connect_to(self, target: HttpTarget, address: Address) -> _HttpConnection:
         connection = _HttpConnection(target, await self._runtime.network.dial(address))

@@ -164,6 +164,7 @@ def test_errors_become_responses_and_are_traced(
         "limited": "2",
         "open": "15",
     }
+    assert found["open"].headers["Microos-Outcome"] == "failed"
     assert found["anonymous"].headers["WWW-Authenticate"] == "Bearer"
     logged = [each for each in caplog.records if each.name == "microos.http" and each.exc_info]
     assert len(logged) == sum(status >= 500 for status in statuses.values())
