@@ -33,6 +33,7 @@ async def main() -> None:
             print(f"{share:.0%} for 2.0:", dict(Counter(await asyncio.gather(*calls))))
         for ranked in b.router.explain("stock.left"):
             print(ranked.version, ranked.reasons)
+        await b.routes.split("stock", {})  # The next version would otherwise get no calls.
 
 
 if __name__ == "__main__":

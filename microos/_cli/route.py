@@ -31,9 +31,9 @@ def route(target: CommandTarget, service: str | None, shares: Sequence[str], cle
 
     Each share has the form VERSION=SHARE% or LABEL=VALUE=SHARE%, and routes that percentage of
     SERVICE's traffic to the matching instances. All other instances receive the remaining traffic.
-    If several shares match an instance, the lowest share applies. A share is automatically reduced
-    to 0% if the matching instances have a significantly higher error rate than the other instances.
-    Without SHARES, the command lists the current splits.
+    If several shares match an instance, the lowest share applies. A share below 100% is
+    automatically reduced to 0% if the matching instances have a significantly higher error rate
+    than the other instances. Without SHARES, the command lists the current splits.
 
     SERVICE@KEY=VALUE defines a split that applies only to calls with that metadata. Such a split
     takes precedence over the service-wide split.

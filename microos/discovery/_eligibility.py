@@ -146,8 +146,7 @@ class Eligibility:
         if split is None:
             return Standing(penalty)
         group = split.rule(instance)
-        # Shares that add up to 1 may leave a rounding error for the rest, instead of nothing.
-        share = round(split.share(group), 9)
+        share = split.share(group)
         if share > 0:
             return Standing(penalty, group, min(share, 1.0))
         return Standing(penalty + NO_SHARE, group, 0.0)

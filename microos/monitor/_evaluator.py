@@ -36,7 +36,7 @@ from microos.monitor._recent_calls import WINDOW_MAX
 from microos.monitor._root_causes import ROOT_CHECKS, fold_consequences, without_explained_symptoms
 from microos.monitor._service_rules import SERVICE_RULES
 from microos.monitor._snapshot import ClusterSnapshot, HealthSources, take_snapshot
-from microos.monitor._standing_rules import check_failing_workers, check_last_resort
+from microos.monitor._standing_rules import check_failing_workers, check_last_resort, check_splits
 from microos.monitor._task_rules import TASK_RULES
 
 RULES: tuple[Callable[[ClusterSnapshot], Iterator[Finding]], ...] = (
@@ -47,6 +47,7 @@ RULES: tuple[Callable[[ClusterSnapshot], Iterator[Finding]], ...] = (
     *EVENT_RULES,
     *TASK_RULES,
     check_failing_workers,
+    check_splits,
     check_last_resort,
     check_locks,
     *RISK_RULES,

@@ -27,7 +27,7 @@ from microos._kernel.membership.ring_membership import RingAdvert, advert_of, ma
 from microos._kernel.statistics import NodeStatistics
 from microos.config._config import Config
 from microos.discovery._discovery import Discovery
-from microos.discovery._eligibility import Eligibility
+from microos.discovery._eligibility import Eligibility, Standing
 from microos.discovery._instance import Instance
 from microos.errors import MicroosError
 from microos.event._groups.info import GroupInfo
@@ -180,8 +180,8 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """The failing health checks of the nodes that responded."""
     locks: tuple[LockUsage, ...] = ()
     """Empty without a leader, because the leases in the local replica may have expired long ago."""
-    ranks: tuple[tuple[Instance, int], ...] = ()
-    """Each reachable instance, with the rank of its standing."""
+    standings: tuple[tuple[Instance, Standing], ...] = ()
+    """Each reachable instance, with its standing."""
     lock_settings: SyncSettings = msgspec.field(default_factory=SyncSettings)
     thresholds: MonitorSettings = MonitorSettings()
     has_secret: bool = False
@@ -350,7 +350,7 @@ class _SnapshotReader:
             time=self._clock.wall(),
             # A stale replica may still show leases that expired long ago.
             locks=() if kernel.log.is_stale else tuple(node.lease_ages.usage()),
-            ranks=self._ranks(),
+            standings=self._standings(),
             lock_settings=kernel.settings.sync,
             thresholds=kernel.settings.monitor,
             services=node.reports.services(),
@@ -368,9 +368,9 @@ class _SnapshotReader:
             **self._fields,
         )
 
-    def _ranks(self) -> tuple[tuple[Instance, int], ...]:
+    def _standings(self) -> tuple[tuple[Instance, Standing], ...]:
         instances = [each for each in self._node.discovery.all_instances() if each.reachable]
-        return tuple([(each, self._node.eligibility.standing_of(each).rank) for each in instances])
+        return tuple([(each, self._node.eligibility.standing_of(each)) for each in instances])
 
     def _ring_status(self) -> _RingStatus:
         ring, _ = self._kernel.ring.current()

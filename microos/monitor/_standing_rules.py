@@ -1,4 +1,4 @@
-"""The health rules for workers and consumers that are unfit for their work."""
+"""The health rules for instances, workers and consumers that are unfit for work, or get none."""
 
 from __future__ import annotations
 
@@ -27,12 +27,40 @@ def check_failing_workers(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             yield Finding("failing_worker", "warning", "group", group.name, problem, advice)
 
 
+def check_splits(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report running versions that a split neither names nor leaves any traffic for.
+
+    A split that outlives its rollout would otherwise go unnoticed during the next one, until the
+    last old instance has to serve all calls.
+    """
+    left_out: dict[str, set[str]] = {}
+    for instance, standing in snapshot.standings:
+        if standing.rank & NO_SHARE and not standing.group:
+            left_out.setdefault(instance.service, set()).add(instance.version or "(none)")
+
+    for service, versions in sorted(left_out.items()):
+        yield Finding(
+            "left_out_of_split",
+            "warning",
+            kind="service",
+            subject=service,
+            problem=(
+                f"the traffic split of {service} leaves no share for running instances of version "
+                f"{format_names(sorted(versions))}"
+            ),
+            advice=(
+                "if they have been replaced, stop them or give them an explicit 0%; once a rollout "
+                f"is over, remove its split with `microos route {service} --clear`"
+            ),
+        )
+
+
 def check_last_resort(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report work that runs on unfit instances, because no better one declares it."""
     unfit: dict[str, dict[str, int]] = {}  # The ranks above 0, by service and node name.
-    for instance, rank in snapshot.ranks:
-        if rank and not instance.is_registered:
-            unfit.setdefault(instance.service, {})[instance.name] = rank
+    for instance, standing in snapshot.standings:
+        if standing.rank and not instance.is_registered:
+            unfit.setdefault(instance.service, {})[instance.name] = standing.rank
     for function, workers in snapshot.tasks.unfit_workers.items():
         if (service := service_of(function)) in unfit:  # A task runner is no instance itself.
             unfit[service] = workers | unfit[service]
@@ -78,7 +106,7 @@ def _work_of(service: str, snapshot: ClusterSnapshot) -> Iterator[tuple[str, Col
             yield f"the leadership of {lock.owner.name}", [lock.owner.node]
 
     subscribers: dict[str, list[str]] = {}
-    for instance, _ in snapshot.ranks:
+    for instance, _ in snapshot.standings:
         for subscription in instance.subscriptions:
             if instance.service == service and subscription.group:
                 subscribers.setdefault(subscription.group, []).append(instance.name)

@@ -300,8 +300,6 @@ class CallDispatcher:
             # The entry belongs to this call, because its siblings share the trace.
             tags = self._tags.of(call._span.trace, call.metadata)
             call._split_entry = self._tags.encode(call._span.trace, tags)
-        if service.splits:
-            call._selector = service.select(call._selector, call.key, tags, self._random)
         if now >= call.deadline:
             raise UnavailableError(
                 f"call to {call.endpoint!r} was not sent: deadline exceeded; increase the timeout",
@@ -310,6 +308,8 @@ class CallDispatcher:
         may_have_run = call.attempt > 0 and call._may_have_run  # Middleware may proceed twice.
         with shared_state.lock:
             service.budget.record_call(now)
+            if service.splits:
+                call._selector = endpoint.select(call._selector, call.key, tags)
             unsafe = endpoint.not_idempotent if may_have_run and call.idempotent else NO_NODES
             candidate = endpoint.choose(now, call.key, call._selector, declined=unsafe)
             if candidate is None:
@@ -583,7 +583,7 @@ def _route_retry(encoded: EncodedCall, failure: MicroosError, now: float) -> Rou
         raise retry_state.final_error(error)  # noqa: B904 - `from` would replace a handler's cause
     if candidate is None:  # Every instance has declined the call.
         raise retry_state.final_error(failure)
-    attempt = endpoint.begin(candidate, now, call.key, call._selector)
+    attempt = endpoint.begin(candidate, now, call.key, call._selector, is_retry=True)
     if not call._may_have_run:
         claim = False if encoded.was_refused else call._contract.idempotent
         _set_repeatable(call, is_repeatable=endpoint.is_idempotent_on(attempt.instance, claim))

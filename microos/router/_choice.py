@@ -150,7 +150,9 @@ class SelectedInstance:
             # Recheck the instance, because it may have left the cluster since it was selected, or
             # another thread may have started a trial call through its circuit breaker.
             if endpoint.may_call(self._candidate, now):
-                self._attempt = endpoint.begin(self._candidate, now, self._key, self._selector)
+                self._attempt = endpoint.begin(
+                    self._candidate, now, self._key, self._selector, is_retry=bool(self._earlier)
+                )
 
     def fail(self, error: str, *, upstream: bool = False) -> None:
         """Mark the request as failed. Use this if it fails without raising an exception.

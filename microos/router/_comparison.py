@@ -6,7 +6,7 @@ a subject that has just broken, and when a common dependency fails, the peers' e
 make the first subject to notice look like the culprit.
 
 All calls with one affinity key go to the same place. If the key's data is bad, its failures mustn't
-be held against whichever instance or version it happens to belong to. The subject's worst key, and
+be held against whichever instance it happens to belong to. The subject's worst key, and
 any key that also fails on its peers, therefore count as one failure each.
 
 Source: Page, "Continuous inspection schemes" (Biometrika 1954), for restarting a test whenever the

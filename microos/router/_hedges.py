@@ -95,7 +95,7 @@ class HedgedRequest:
         endpoint.retries += 1
         self._call.attempt += 1
         self._call._was_hedged = True
-        hedge = endpoint.begin(candidate, now, self._call.key, self._call._selector)
+        hedge = endpoint.begin(candidate, now, self._call.key, self._call._selector, is_retry=True)
         self.newest = hedge
 
         # Register the hedge before posting it, because `post` may call `_ended` right away.

@@ -31,7 +31,7 @@ import msgspec
 from microos._base.backoff import Backoff
 from microos._base.hashing import u64
 from microos._base.types import RandomSource
-from microos.router._comparison import FAILURES_MIN, KEYS_MAX, Comparison
+from microos.router._comparison import KEYS_MAX, Comparison
 
 SIGNIFICANCE = 1e-4
 """The p-value that ejects an instance. A mistake is cheap, because trial calls soon undo it."""
@@ -177,19 +177,12 @@ class Outliers:
         """Return whether this caller or several others have ejected an instance."""
         return node_id in self.reported or self.is_ejected(node_id)
 
-    def fails_most_calls(self, node_id: str) -> bool:
-        """Return whether an instance looks broken, even if no peer has had calls to compare."""
-        if self.is_known_to_fail(node_id):
-            return True
-        own = self.probations[node_id].comparison.blamed()
-        return own.failures >= max(FAILURES_MIN, own.successes)
+    def is_key_stuck(self, node_id: str, key: str) -> bool:
+        """Return whether a key keeps failing on an instance."""
+        probation = self.probations.get(node_id)
+        return probation is not None and probation.is_key_stuck(_hash(key))
 
-    def is_key_stuck(self, key: str | None) -> bool:
-        """Return whether a key keeps failing on some instance."""
-        key_hash = _hash(key)
-        return any(probation.is_key_stuck(key_hash) for probation in self.probations.values())
-
-    def blamable_key(self, node_id: str, key: str | None) -> str | None:
+    def _blamable_key(self, node_id: str, key: str | None) -> str | None:
         """Return the hash of a call's key, if its data may explain a failure on this instance."""
         key_hash = _hash(key)
         probation = self.probations.get(node_id)
@@ -236,7 +229,7 @@ class Outliers:
         self, node_id: str, key: str | None, sent_at: float, now: float, *, is_mismatch: bool
     ) -> None:
         """Record an exception in the handler, or arguments or a result that didn't fit."""
-        blamable_key = self.blamable_key(node_id, key)
+        blamable_key = self._blamable_key(node_id, key)
         for other in self._others(node_id):
             other.count_peer_failure(blamable_key)
 

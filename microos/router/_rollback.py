@@ -5,6 +5,11 @@
 The evidence adds up on the leader, so it outlives callers that are recycled, and it doesn't fade
 however slowly calls arrive. Each endpoint is compared by itself, so that a busy one can't hide a
 broken one, and all are compared together, in case each has too few calls. A new leader starts over.
+
+Only calls that chance has assigned to a version are evidence. Input that fails everywhere then
+raises the failure rates of all versions alike, whoever sends it. Calls that follow their key don't
+count, because someone who has found a few of the canary's keys could fail as many of its calls as
+they liked. When a canary looks broken, `RoutedEndpoint.select` assigns those at random too.
 """
 
 from __future__ import annotations

@@ -136,7 +136,7 @@ class Router(Handle):
                 _charge_retry(endpoint, len(earlier), now)
 
             # A traffic split may restrict the request to some of the instances.
-            selector = endpoint.service.select(selector, key, tags, self._routing.random)
+            selector = endpoint.select(selector, key, tags)
             # Steer a retry away from the earlier instances, as if none of them had responded.
             tried = {choice.instance.node: False for choice in earlier}
             declined: dict[str, None] = {}

@@ -47,7 +47,7 @@ ROLLBACKS_DOCUMENT = "route-rollbacks"
 """Holds the evidence for the rollbacks that are in force, so that it outlives the leader."""
 
 SECRET_DOCUMENT = "route-secret"
-"""Holds the secret that signs tags (`_tags.py`), once a split with conditions has needed it."""
+"""Holds the secret that assigns keys (`_split.py`) and signs tags (`_tags.py`)."""
 
 TALLIES_ENDPOINT = "microos.tallies"
 """The internal endpoint on which every node serves `Routing.take_tallies()`."""
@@ -128,8 +128,9 @@ class Routes(Handle):
 
         Calls with the same `key` are assigned to the same version, and calls that explicitly select
         a version, node or labels aren't split. If the chosen version has no usable instance, the
-        call goes to another version. Earlier splits remain in the history of the `routes` document
-        in the `microos` config namespace.
+        call goes to another version that has a share. A version at 100% therefore keeps all calls
+        while it has a live instance, and it is never rolled back automatically. Earlier splits
+        remain in the history of the `routes` document in the `microos` config namespace.
 
         Tasks, events, schedules and leader tasks approximately follow a split without conditions.
 
@@ -142,7 +143,7 @@ class Routes(Handle):
                 applies.
             shares: Maps versions or labels to fractions that add up to at most 1, such as `{"1.9":
                 0.1}` or `{"region=eu": 0.0}`. An instance with a share of 0 receives no calls while
-                others are usable, and if several shares match an instance, the lowest applies. An
+                others are live, and if several shares match an instance, the lowest applies. An
                 empty mapping removes the split.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
@@ -165,7 +166,7 @@ class Routes(Handle):
             others = {name: split for name, split in splits.items() if name != service}
             return {**others, service: new_shares} if new_shares else others
 
-        if new_shares and "@" in service:
+        if new_shares:
             await self._ensure_secret(timeout)  # It comes first, so that no node lacks it.
         await self._value.update(change, timeout=timeout)
         # Apply the change on this node now. The background task would do so too, but possibly too
@@ -173,7 +174,7 @@ class Routes(Handle):
         self._apply_splits()
 
     def _apply_splits(self) -> None:
-        self._routing.set_splits(self.all())
+        self._routing.set_splits(self.all(), self._read_secret())
         # Until this node has its state, a missing document doesn't mean that there are no splits.
         if self._kernel.readiness.has_state.is_set():
             self._eligibility.set_splits(self._routing.splits)
@@ -187,7 +188,8 @@ class Routes(Handle):
                     await anext(states)
                     self._apply_splits()
                     continue
-                # The splits haven't changed for a whole interval.
+                # The splits haven't changed for a whole interval, but the secret may have.
+                self._routing.set_splits(self.all(), self._read_secret())
                 if self._runs_canary_analysis():
                     await self._restore_secret()
                     await self._compare()
@@ -204,7 +206,7 @@ class Routes(Handle):
 
     async def _restore_secret(self) -> None:
         """Create the secret if it was deleted, or if the splits weren't written by `split`."""
-        if self._routing.tags.conditions:
+        if self._routing.splits:
             with suppress(MicroosError):  # The next interval will try again.
                 await self._ensure_secret(ANALYSIS_INTERVAL)
 

@@ -235,11 +235,12 @@ class Routing:
             if service.missed_at > since and not service.instances
         ]
 
-    def set_splits(self, splits: Mapping[str, Mapping[str, float]]) -> None:
+    def set_splits(self, splits: Mapping[str, Mapping[str, float]], secret: str) -> None:
         """Replace all traffic splits.
 
         Args:
             splits: The shares of each split, keyed by name, in the form that `TrafficSplit` takes.
+            secret: The cluster's routing secret.
         """
         before = self.splits
         self.splits = {}
@@ -248,6 +249,7 @@ class Routing:
             # An unchanged split keeps its object, and with it the counts for canary analysis.
             if split is None or split.shares != shares:
                 split = TrafficSplit(name, shares)
+            split.secret = secret.encode()
             self.splits[name] = split
         self.tags.conditions = frozenset(tag for each in self.splits.values() for tag in each.tags)
         for service in self._services.values():

@@ -29,14 +29,14 @@ class InstanceSelector(msgspec.Struct, frozen=True):
     """Instances that match any of these selectors are excluded."""
     fallback: InstanceSelector | None = None
     """The selector to use if no matching instance is usable, or None to fail the call."""
-    keeps_retries: bool = False
-    """Whether to keep retrying the matching instances after all of them have been tried, instead of
-    falling back to other instances.
-    """
+    is_binding: bool = False
+    """Whether the fallback is ruled out while a matching instance is live, even if it fails."""
     split: str = ""
     """The name of the traffic split that has assigned the call, if one has."""
     share: float = 0.0
     """The share that the split names for these instances, or 0 if they get the remainder."""
+    is_by_key: bool = False
+    """Whether the split has assigned the call by its key, rather than at random."""
 
     def __post_init__(self) -> None:
         if self.node is not None:

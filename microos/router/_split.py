@@ -10,22 +10,24 @@ When several splits or shares apply to the same call:
 - If an instance matches several shares, the lowest applies, so a share of 0 always takes
   precedence.
 - Instances that match no share receive the remaining traffic.
-- If no chosen instance is usable, the call falls back to the remaining instances. Instances with a
-  share of 0 are tried last.
+- If no chosen instance is usable, the call falls back to the others that have a share.
+- An instance without a share gets no call while one with a share is live. Otherwise, input that
+  makes a new version fail would get to run on the version that it has replaced.
 
-Calls with an affinity key are assigned by hashing the service name and the key, so the assignment
-is the same on every node and across restarts. Increasing a version's share doesn't move any keys
-away from that version. Calls without a key are assigned at random.
+Calls with an affinity key are assigned by hashing the service name and the key with a secret, so
+the assignment is the same on every node and across restarts, but outsiders can't compute it.
+Increasing a version's share doesn't move any keys away from that version. Calls without a key are
+assigned at random.
 """
 
 from __future__ import annotations
 
+import hmac
 import re
 from collections.abc import Collection, Mapping
 
 import msgspec
 
-from microos._base.hashing import u64
 from microos._base.types import RandomSource
 from microos.discovery._instance import Instance
 from microos.router._comparison import Tally
@@ -49,6 +51,8 @@ class TrafficSplit:
 
     def __init__(self, name: str, shares: Mapping[str, float]) -> None:
         self.name = name
+        self.secret = b""
+        """The cluster's routing secret, which decides where each key goes."""
         self.service, _, conditions = name.partition("@")
         self._conditions = [_parse_pair(each) for each in conditions.split(",") if each]
         self.tags = {(key.lower(), value) for key, value in self._conditions}
@@ -75,7 +79,9 @@ class TrafficSplit:
         self._tallies: SplitTallies = {}
         """This node's outcomes since it was last polled. Instances without a rule are at `""`."""
         self.analyses = [
-            CanaryAnalysis(name, rule, share) for rule, share in self.shares.items() if share
+            CanaryAnalysis(name, rule, share)
+            for rule, share in self.shares.items()
+            if 0 < share < 1
         ]
         """The whole cluster's outcomes, which only the leader collects."""
 
@@ -95,13 +101,10 @@ class TrafficSplit:
 
     def _fallback(self) -> InstanceSelector:
         """Return the selector for a call whose chosen instances are all unusable."""
-        # The call falls back to the instances whose share isn't 0, and only then to any instance.
-        # `keeps_retries` denies that last step to a call that is merely looking for an instance
-        # that it hasn't tried yet.
-        without_share = tuple(
-            selector for rule, selector in self._criteria.items() if self.shares[rule] == 0
-        )
-        return InstanceSelector(without=without_share, fallback=ANY, keeps_retries=True)
+        without_share = [each for rule, each in self._criteria.items() if self.shares[rule] == 0]
+        if self.share("") == 0:
+            without_share.append(InstanceSelector(without=tuple(self._criteria.values())))
+        return InstanceSelector(without=tuple(without_share), fallback=ANY, is_binding=True)
 
     def applies(self, metadata: Mapping[str, str]) -> bool:
         """Return whether a call with this metadata satisfies all of the split's conditions."""
@@ -112,11 +115,15 @@ class TrafficSplit:
 
     def choose(self, key: str | None, random: RandomSource) -> InstanceSelector:
         """Assign a call to one of the split's shares, and return the corresponding selector."""
-        # The shares divide the range from 0 to 1, and the call goes wherever its point falls.
         if key is None:
-            point = random.random()
-        else:
-            point = u64(f"{self.service}:{key}".encode()) / HASH_RANGE
+            return self._selector_at(random.random())
+        message = f"{self.service}:{key}".encode(errors="surrogatepass")
+        digest = hmac.digest(b"keys:" + self.secret, message, "sha256")
+        selector = self._selector_at(int.from_bytes(digest[:8]) / HASH_RANGE)
+        return msgspec.structs.replace(selector, is_by_key=True)
+
+    def _selector_at(self, point: float) -> InstanceSelector:
+        # The shares divide the range from 0 to 1, and the call goes wherever its point falls.
         for rule, share in self.shares.items():
             if point < share:
                 return self._selectors[rule]
@@ -131,7 +138,9 @@ class TrafficSplit:
 
     def share(self, rule: str) -> float:
         """Return a rule's share of the traffic, or the unassigned remainder if it isn't listed."""
-        return self.shares.get(rule, 1.0 - sum(self.shares.values()))
+        # Shares that add up to 1 may leave a rounding error for the rest, instead of nothing.
+        remainder = max(0.0, round(1.0 - sum(self.shares.values()), 9))
+        return self.shares.get(rule, remainder)
 
     def tally(self, function: str, rule: str) -> Tally:
         """Return the tally for the calls to one function that were served under `rule`."""

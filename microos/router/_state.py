@@ -41,7 +41,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.router._breaker import NO_PENALTIES, CircuitPermit, EndpointCircuits
+from microos.router._breaker import NO_PENALTIES, CircuitPermit, CircuitState, EndpointCircuits
 from microos.router._budget import RetryBudget
 from microos.router._outliers import InstanceEjected, Outliers
 from microos.router._pick import Candidate, EndpointLatency, LoadBalancer
@@ -75,9 +75,6 @@ SAMPLE_INTERVAL = 0.001
 
 WARNING_SHARE = 0.5
 """The fraction of calls for which an instance with a health check warning remains eligible."""
-
-CONTROL_SHARE = 0.5
-"""The fraction of a failing canary's calls that test whether another version would do better."""
 
 NAMES_MAX = 8
 """The maximum number of names listed in an error message."""
@@ -224,20 +221,6 @@ class RoutedService:
     def matching_split(self, metadata: Mapping[str, str]) -> TrafficSplit | None:
         """Return the traffic split that applies to calls with this metadata, if any."""
         return next((split for split in self.splits if split.applies(metadata)), None)
-
-    def select(
-        self,
-        selector: InstanceSelector | None,
-        key: str | None,
-        metadata: Mapping[str, str],
-        random: RandomSource,
-    ) -> InstanceSelector | None:
-        """Combine a call's own selector with any traffic split that applies to it."""
-        split = self.matching_split(metadata)
-        if split is None or (selector is not None and selector.fallback is not ANY):
-            return selector  # A selector without a fallback overrides the split.
-        chosen = split.choose(key, random)
-        return chosen if selector is None else msgspec.structs.replace(selector, fallback=chosen)
 
     def check(self) -> None:
         """Assert all invariants."""
@@ -549,6 +532,37 @@ class RoutedEndpoint:
             return timeout / 2
         return max(2 * mean_latency, min(HEDGE_MIN + HEDGE_FACTOR * mean_latency, timeout / 2))
 
+    def select(
+        self, selector: InstanceSelector | None, key: str | None, metadata: Mapping[str, str]
+    ) -> InstanceSelector | None:
+        """Combine a call's own selector with any traffic split that applies to it."""
+        split = self.service.matching_split(metadata)
+        if split is None or (selector is not None and selector.fallback is not ANY):
+            return selector  # A selector without a fallback overrides the split.
+        chosen = split.choose(key, self._random)
+        if key is not None and self._is_canary(chosen) and self._all_fail(chosen, key):
+            # Only calls that are assigned at random can tell a bad version from bad input.
+            chosen = split.choose(None, self._random)
+        return chosen if selector is None else msgspec.structs.replace(selector, fallback=chosen)
+
+    def _is_canary(self, selector: InstanceSelector) -> bool:
+        is_oldest = selector.version is not None and selector.version == self.service.oldest_version
+        return selector.share > 0 and not is_oldest
+
+    def _all_fail(self, selector: InstanceSelector, key: str) -> bool:
+        """Return whether calls with this key can be expected to fail on every selected instance."""
+        healthy = [each for each in self.selected(selector) if self._is_healthy(each)]
+        return bool(healthy) and all(
+            self._has_open_circuit(each.node_id)
+            or self.outliers.is_known_to_fail(each.node_id)
+            or self.outliers.is_key_stuck(each.node_id, key)
+            for each in healthy
+        )
+
+    def _has_open_circuit(self, node_id: str) -> bool:
+        circuit = None if self.circuits is None else self.circuits.circuit_for(node_id)
+        return circuit is not None and circuit.state != CircuitState.CLOSED
+
     def choose(
         self,
         now: float,
@@ -585,7 +599,7 @@ class RoutedEndpoint:
             usable = self.candidates
             penalties = NO_PENALTIES
         else:
-            if avoided and selector is not None and self._must_fall_back(selector, key, avoided):
+            if avoided and selector is not None and self._must_fall_back(selector, avoided):
                 selector = selector.fallback
             usable = self._usable(now, selector, tried, declined)
             if not usable:
@@ -612,24 +626,15 @@ class RoutedEndpoint:
             usable = self._without_warnings(usable)
         return self._pick(usable, now, penalties)
 
-    def _must_fall_back(
-        self, selector: InstanceSelector, key: str | None, avoided: Collection[str]
-    ) -> bool:
+    def _must_fall_back(self, selector: InstanceSelector, avoided: Collection[str]) -> bool:
         """Return whether a call should look beyond its selector, whose instances are failing."""
         selected = [each.node_id for each in self.selected(selector)]
         if selector.fallback is None or not all(node_id in avoided for node_id in selected):
             return False
-        is_oldest = selector.version is not None and selector.version == self.service.oldest_version
-        if is_oldest or not selector.share:
-            # A few failures are no reason to give a canary more than its share.
-            return not selector.split or all(map(self.outliers.is_known_to_fail, selected))
-
-        # A canary keeps its calls, because they are the evidence that gets it rolled back. But if
-        # it has all calls of a key or of a split, some must go elsewhere to be compared with.
-        has_all_calls = selector.share == 1.0
-        is_split_stuck = has_all_calls and all(map(self.outliers.fails_most_calls, selected))
-        needs_control = is_split_stuck or self.outliers.is_key_stuck(_affinity(key, selector))
-        return needs_control and self._random.random() < CONTROL_SHARE
+        if self._is_canary(selector):
+            return False  # Its calls are the evidence that gets it rolled back.
+        # A few failures are no reason to give a canary more than its share.
+        return not selector.split or all(map(self.outliers.is_known_to_fail, selected))
 
     def _without_outliers(
         self, candidates: Sequence[Candidate], avoided: Collection[str]
@@ -648,6 +653,8 @@ class RoutedEndpoint:
         now: float,
         key: str | None = None,
         selector: InstanceSelector | None = None,
+        *,
+        is_retry: bool = False,
     ) -> RoutedAttempt:
         """Record that a request is being sent to the instance that `choose` has returned for it."""
         service = self.service
@@ -657,7 +664,9 @@ class RoutedEndpoint:
         number = service.balancer.sent(candidate, self.averages, now)
         if self.outliers.probations:
             self.outliers.sent(node_id, now)
-        return RoutedAttempt(node_id, instance, now, self, candidate, permit, number, key, selector)
+        return RoutedAttempt(
+            node_id, instance, now, self, candidate, permit, number, key, selector, is_retry
+        )
 
     def preferred_local(self, usable: Sequence[Candidate], now: float) -> Candidate | None:
         """Return this process's own instance if it is healthy and no busier than the others."""
@@ -690,7 +699,8 @@ class RoutedEndpoint:
         if selector is None:
             selected = self.candidates
         else:
-            selected = self._selected_or_fallback(selector, now, tried, declined)
+            selector = self._selector_or_fallback(selector, now, tried, declined)
+            selected = self.selected(selector)
             if not selected:
                 raise self._no_match_error(selector)
 
@@ -700,7 +710,8 @@ class RoutedEndpoint:
         if self.circuits is not None and self.circuits.unhealthy:
             usable = self.circuits.usable(selected, now)
             if not usable:
-                raise self._circuit_open_error(self.circuits.retry_after(selected, now))
+                wait = self.circuits.retry_after(selected, now)
+                raise self._circuit_open_error(len(selected), wait)
 
         # An instance that has declined is always ruled out. Critical and tried instances are only
         # ruled out as long as that leaves another to choose.
@@ -712,22 +723,45 @@ class RoutedEndpoint:
             usable = _least_tried(usable, tried)
         return usable
 
-    def _selected_or_fallback(
+    def _selector_or_fallback(
         self,
         selector: InstanceSelector,
         now: float,
         tried: Mapping[str, bool],
         declined: Mapping[str, None],
-    ) -> tuple[Candidate, ...]:
-        """Return the candidates matching a selector, using its fallback if none is usable."""
+    ) -> InstanceSelector:
+        """Return a selector, or its fallback if none of its instances can take the call."""
         while selector.fallback is not None:
-            selected = self.selected(selector)
-            usable = selected if self.circuits is None else self.circuits.usable(selected, now)
-            avoided: Mapping[str, object] = declined if selector.keeps_retries else tried
-            if any(self._is_healthy(each) and each.node_id not in avoided for each in usable):
-                return selected
+            if selector.is_binding:
+                can_stay = self._has_live_instance(selector, tried, declined)
+            else:
+                can_stay = self._has_untried_instance(selector, now, tried)
+            if can_stay:
+                break
             selector = selector.fallback
-        return self.selected(selector)
+        return selector
+
+    def _has_untried_instance(
+        self, selector: InstanceSelector, now: float, tried: Mapping[str, bool]
+    ) -> bool:
+        selected = self.selected(selector)
+        usable = selected if self.circuits is None else self.circuits.usable(selected, now)
+        return any(self._is_healthy(each) and each.node_id not in tried for each in usable)
+
+    def _has_live_instance(
+        self, selector: InstanceSelector, tried: Mapping[str, bool], declined: Mapping[str, None]
+    ) -> bool:
+        """Return whether a matching instance is running, and neither critical nor draining.
+
+        Circuits, ejections and suspicions don't matter, because hostile input can cause them all.
+        Nor does it matter whether the instance has the endpoint, since removing it may be a fix.
+        """
+        draining = (declined.keys() & tried.keys()) - self._unimplemented.keys()
+        return any(
+            each.health != "critical" and each.node not in draining
+            for each in self.service.instances.values()
+            if selector.includes(each) and self._may_serve(each)
+        )
 
     def _is_healthy(self, candidate: Candidate) -> bool:
         """Return whether an instance passes its health checks and isn't suspected by gossip."""
@@ -817,6 +851,12 @@ class RoutedEndpoint:
         return tuple(each for each in self.candidates if selector.includes(instances[each.node_id]))
 
     def _no_match_error(self, selector: InstanceSelector) -> NoMemberError:
+        if selector.is_binding:
+            return NoMemberError(
+                f"{self.name!r} is only served by instances that have no share of the traffic; "
+                f"select a version, or change the split with `microos route {self.service.name}`",
+                reason="none_usable",
+            )
         instances = (self.service.instances[candidate.node_id] for candidate in self.candidates)
         by_name = sorted(instances, key=lambda instance: instance.name)
         listed = []
@@ -830,8 +870,7 @@ class RoutedEndpoint:
             reason="none_usable",
         )
 
-    def _circuit_open_error(self, wait: float) -> CircuitOpenError:
-        count = len(self.candidates)
+    def _circuit_open_error(self, count: int, wait: float) -> CircuitOpenError:
         return CircuitOpenError(
             f"circuit breakers are open for all {count} instances of {self.service.name!r} after "
             f"repeated failed calls to {self.name!r}; retry in {wait:.3f} s; last error: "
@@ -858,6 +897,8 @@ class RoutedAttempt(msgspec.Struct, eq=False):
     """The balancer's number for the request."""
     _key: str | None
     _selector: InstanceSelector | None
+    _is_retry: bool
+    """Whether the call has had an earlier attempt, as a hedge has too."""
     _is_settled: bool = False
     """Whether an outcome has been recorded."""
     _is_closed: bool = False
@@ -1005,8 +1046,13 @@ class RoutedAttempt(msgspec.Struct, eq=False):
 
     def _count_for_version(self, split: TrafficSplit, evidence: Evidence) -> None:
         endpoint = self._endpoint
-        if self._selector is None or self._selector.split != split.name:
+        selector = self._selector
+        if selector is None or selector.split != split.name:
             return  # Calls that chose a version, or that belong to a tenant, may simply be worse.
+        if selector.is_by_key or self._is_retry or not selector.includes(self.instance):
+            # Chance didn't send this attempt here. If it counted, input that fails everywhere could
+            # be aimed at the canary, by choosing its key or by failing on the other version first.
+            return
         rule = split.rule(self.instance)
         instances = endpoint.service.instances
         if all(split.rule(instances[each.node_id]) == rule for each in endpoint.candidates):
@@ -1016,8 +1062,7 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         if evidence == "lost":
             tally.has_lost_calls = True
         elif evidence != "works":
-            key_hash = endpoint.outliers.blamable_key(self.node_id, self._key)
-            tally.add_failure(key_hash, is_mismatch=evidence == "mismatch")
+            tally.add_failure(None, is_mismatch=evidence == "mismatch")
         else:
             tally.successes += 1
 

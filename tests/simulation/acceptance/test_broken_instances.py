@@ -251,8 +251,8 @@ def test_a_canary_is_rolled_back_although_all_of_its_calls_have_one_key() -> Non
         caller = cluster[0]
         await caller.routes.split("prices", {"2": 0.5})
         works = microos.remote("prices.works", returns=int)
-        key_of = {await caller.call(works, 1, key=key): key for key in "abcdefgh"}
-        for key in [key_of[STABLE], key_of[BROKEN]] * 30:
+        key_of = {await caller.call(works, 1, key=key): key for key in map(str, range(30))}
+        for key in [key_of[STABLE], key_of[BROKEN]] * 60:
             with suppress(microos.RemoteError):
                 await caller.call(microos.remote("prices.raises", returns=int), 1, key=key)
         assert ("rolled_back", "prices") in await service_findings(cluster)
@@ -297,7 +297,7 @@ def test_a_tenants_canary_is_blamed_for_its_own_faults_but_not_for_the_tenants()
 
     async def scenario(cluster: Cluster) -> None:
         await cluster[0].routes.split("prices", {"2": 0.0})
-        await cluster[0].routes.split("prices@tenant=acme", {"2": 1.0})
+        await cluster[0].routes.split("prices@tenant=acme", {"2": 0.5})
         shop.is_repaired = True
         assert await checks_after(cluster, -1) == {"error_rate"}
         shop.is_repaired = False

@@ -95,7 +95,7 @@ class Fleet:
     def _call(self, fault: Fault) -> bool:
         endpoint = self.random.choice(self.callers)
         key = self.random.choice(self.keys)
-        selector = endpoint.service.select(None, key, {}, self.random)
+        selector = endpoint.select(None, key, {})
         candidate = endpoint.choose(self.now, key, selector)
         assert candidate is not None
         attempt = endpoint.begin(candidate, self.now, key, selector)

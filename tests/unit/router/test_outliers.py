@@ -228,7 +228,7 @@ def test_a_poisonous_key_on_the_canary_counts_once_for_all_callers() -> None:
 @pytest.mark.slow
 def test_a_busy_key_does_not_make_its_version_look_better() -> None:
     fleet = Fleet(current_seed(), instances=2)
-    fleet.keys = [*["user-1"] * 2000, *map(str, range(1000))]
+    fleet.keys = [*["user-3"] * 2000, *map(str, range(1000))]
     assert not rolled_back(fleet, {"2": 0.5}, 40, lambda *_: fleet.random.random() < 0.3)
 
 
@@ -238,8 +238,8 @@ def test_a_canary_that_fails_some_calls_of_a_few_keys_fails_the_analysis() -> No
     assert rolled_back(fleet, {"2": 0.5}, 20, lambda n, _: n == 0 and fleet.random.random() < 0.3)
 
 
-def test_a_version_with_all_calls_is_rolled_back_only_if_another_does_better() -> None:
-    assert rolled_back(Fleet(current_seed(), instances=2), {"2": 1.0}, 2, first_is_broken) == {"2"}
+def test_a_version_with_all_calls_is_never_rolled_back() -> None:
+    assert not rolled_back(Fleet(current_seed(), instances=2), {"2": 1.0}, 2, first_is_broken)
     assert not rolled_back(Fleet(current_seed(), instances=2), {"2": 1.0}, 2, all_fail)
     assert not rolled_back(
         Fleet(current_seed(), instances=2), {"1": 0.0, "2": 1.0}, 2, first_is_broken

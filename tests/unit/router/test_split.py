@@ -51,8 +51,8 @@ def test_a_version_gets_its_exact_share_and_keeps_its_keys() -> None:
         assert abs(len(keys) / len(KEYS) - percent / 100) <= (0.015 if 0 < percent < 100 else 0)
     assert found[1] < found[50] < found[60] < found[99]
     assert 0.085 <= len(found[60] - found[50]) / len(KEYS) <= 0.115
-    # All nodes agree, even across restarts, because the result depends only on service and key.
-    assert [number for number in range(8) if KEYS[number] in found[50]] == [0, 2, 6, 7]
+    # All nodes agree, even across restarts, as long as they have the same secret.
+    assert [number for number in range(8) if KEYS[number] in found[50]] == [0, 1, 2, 5, 7]
     plain = TrafficSplit("shop", {"2": 0.5})
     generator = random.Random(1)
     assert 4850 <= sum(plain.choose(None, generator).version == "2" for _ in KEYS) <= 5150

@@ -391,9 +391,8 @@ def test_the_local_instance_only_competes_for_its_share_of_a_split() -> None:
     versions = [msgspec.structs.replace(instance(n), version=v) for n, v in enumerate("221")]
     shop.service.sync(versions, callers=1)
     shop.service.splits = (TrafficSplit("shop", {"2": 0.1}),)
-    generator = random.Random(1)
 
-    selectors = [shop.service.select(None, None, {}, generator) for _ in range(500)]
+    selectors = [shop.buy.select(None, None, {}) for _ in range(500)]
     counts = Counter(shop.buy.choose(shop.now, selector=only) for only in selectors)
 
     local, sibling, stable = shop.service.balancer.candidates
