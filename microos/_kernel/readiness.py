@@ -110,8 +110,8 @@ class NodeReadiness:
         self.state_due.set()
         with self._clock.timeout_at(self._clock.now() + LOG_WAITING_AFTER):
             await self.has_state.wait()
-        if reason := self.missing_state():
-            log_event(self._telemetry.emit, "info", "node.awaiting_data", reason=reason)
+        if not self.has_state.is_set():  # `log_waiting` gives the cause.
+            log_event(self._telemetry.emit, "info", "node.awaiting_data", reason=AWAITING_STATE)
 
     def missing_state(self) -> str:
         """Explain why `has_state` isn't set, or return an empty string if it is."""

@@ -29,7 +29,7 @@ def is_network_error(error: BaseException) -> bool:
     chain = _with_causes(error)
     names = {kind.__name__ for each in chain for kind in type(each).__mro__}
     errnos = {each.errno for each in chain if isinstance(each, OSError)}
-    # A host may have several addresses. A refusal from one shows that we were able to try.
+    # A host may have several addresses. If one has refused the connection, we were able to try.
     is_exhausted = not errnos.isdisjoint(LOCAL_ERRNOS) and errno.ECONNREFUSED not in errnos
     if is_exhausted or names & LOCAL_ERRORS:
         return False

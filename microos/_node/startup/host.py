@@ -387,7 +387,7 @@ async def _join(kernel: Kernel, plan: NodePlan) -> None:
     clock = kernel.runtime.clock
     deadline = clock.now() + plan.join_timeout
     while not (kernel.readiness.is_ready or kernel.readiness.seeds_exhausted):
-        # A node that founds a cluster alone first listens for an existing one. That would use up
+        # A node that bootstraps alone first listens for an existing cluster. That would use up
         # the timeout, and `open` would always return just before the services can be called.
         extension = kernel.finder.listening_time if plan.services else 0.0
         if clock.now() > deadline + extension:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -265,8 +266,9 @@ def test_a_worker_that_is_replaced_on_a_failing_disk_does_not_stop_the_server(si
     old = site.pids()
     os.kill(site.holder(), signal.SIGKILL)
     os.kill(min(old), signal.SIGKILL)
-    eventually(lambda: site.pids() - old, "a new worker starts")
-    workers = site.pids()
+    # Without an agent, the new worker has no config, so the hook that would announce it waits.
+    eventually(lambda: "waiting for the agent of the" in site.log, "a new worker opens its node")
+    workers = set(map(int, re.findall(r"Booting worker with pid: (\d+)", site.log))) - {min(old)}
     assert site.health("ready")[0] == 503
     eventually(lambda: "agent.failed_to_start" in site.log, "the new agent fails")
 

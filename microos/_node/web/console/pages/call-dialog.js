@@ -27,8 +27,8 @@ function resolve(schema, definitions, depth = 0) {
 const propertiesOf = (schema, definitions) =>
   Object.entries(schema.properties).map(([name, raw]) => [name, resolve(raw, definitions)]);
 
-// A record that contains itself, or that no longer fits into the form, starts as null and is entered
-// as JSON. Expanding it would overflow the stack or freeze the page.
+// A record that contains itself, or that no longer fits into the form, starts as null and is
+// entered as JSON. Expanding it would overflow the stack or freeze the page.
 function defaultOf(schema, definitions, outer = [], form = { fields: 0 }) {
   if (schema.default !== undefined) return exact(schema, "default");
   if (!schema.properties) {
