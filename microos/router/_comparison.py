@@ -63,20 +63,17 @@ class Tally(msgspec.Struct, array_like=True):
     def add_failure(self, key_hash: str | None, *, is_mismatch: bool = False) -> None:
         self.failures += 1
         self.mismatches += is_mismatch
-        if key_hash is not None:
-            self._add_key(key_hash, 1)
+        if key_hash is None:
+            return
+        if key_hash in self.key_failures or len(self.key_failures) < KEYS_MAX:
+            self.key_failures[key_hash] = self.key_failures.get(key_hash, 0) + 1
 
     def add(self, other: "Tally") -> None:
+        """Add more of a version's outcomes, which never have `key_failures`."""
         self.successes += other.successes
         self.failures += other.failures
         self.mismatches += other.mismatches
         self.has_lost_calls |= other.has_lost_calls
-        for key_hash, failures in other.key_failures.items():
-            self._add_key(key_hash, failures)
-
-    def _add_key(self, key_hash: str, failures: int) -> None:
-        if key_hash in self.key_failures or len(self.key_failures) < KEYS_MAX:
-            self.key_failures[key_hash] = self.key_failures.get(key_hash, 0) + failures
 
 
 class Comparison:

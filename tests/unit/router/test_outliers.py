@@ -218,7 +218,7 @@ def test_a_broken_canary_fails_the_analysis_even_with_few_keys(keys: list[str | 
     assert rolled_back(fleet, {"2": 0.5}, 2, first_is_broken) == {"2"}
 
 
-def test_a_poisonous_key_on_the_canary_counts_once_for_all_callers() -> None:
+def test_a_poisonous_key_on_the_canary_does_not_roll_it_back() -> None:
     fleet = Fleet(current_seed(), instances=2, callers=20)
     fleet.keys = [f"user-{number}" for number in range(8)]
     assert TrafficSplit("shop", {"2": 0.5}).choose("user-0", fleet.random).share
@@ -229,6 +229,7 @@ def test_a_poisonous_key_on_the_canary_counts_once_for_all_callers() -> None:
 def test_a_busy_key_does_not_make_its_version_look_better() -> None:
     fleet = Fleet(current_seed(), instances=2)
     fleet.keys = [*["user-3"] * 2000, *map(str, range(1000))]
+    assert not TrafficSplit("shop", {"2": 0.5}).choose("user-3", fleet.random).share
     assert not rolled_back(fleet, {"2": 0.5}, 40, lambda *_: fleet.random.random() < 0.3)
 
 
