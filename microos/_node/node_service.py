@@ -65,7 +65,7 @@ def node_service(kernel: Kernel, discovery: Discovery, services: Sequence[Servic
 
 
 def _sendable(schema: dict[str, Any] | None) -> dict[str, Any] | None:
-    """Replace a schema that would fail the whole response, as a limit beyond 64 bits does."""
+    """Replace a schema that would fail the whole response, such as one with a 100-bit integer."""
     try:
         UNTYPED.encode(schema)
     except (TypeError, ValueError) as error:

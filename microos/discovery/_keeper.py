@@ -334,7 +334,11 @@ class RegistrationKeeper:
         return None
 
     def _has_lost_owner(self, registration: Registration) -> bool:
-        """Deleting an account misses a registration that is still on its way to the log."""
+        """Return whether the account that registered an instance has been deleted.
+
+        Deleting an account removes its registrations, but misses any that are still on their way
+        to the log.
+        """
         owner = registration.owner
         # Whoever counts as an administrator may never have had an account.
         needs_account = not (registration.is_admin or owner.startswith(EXTERNAL_PREFIX))

@@ -174,7 +174,7 @@ def _platform_scope(topic: str) -> str:
 
 
 def require_write_from(access: Authorizer, topic: str, source: str) -> None:
-    """Raise `UnauthorizedError` if a service may not publish to a topic with any account."""
+    """Raise `UnauthorizedError` unless some account would let a service publish to a topic."""
     if not all(access.accepts("event.write", name, source) for name in _with_sources(topic)):
         raise UnauthorizedError(f"event.write/{topic}: no rule allows this for {source!r}")
 

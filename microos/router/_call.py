@@ -192,7 +192,8 @@ class CallDispatcher:
         )
         call._selector = selector
         call._streams = streams
-        # A call in JSON comes from a gateway, whose client has chosen the timeout.
+        # Someone else has chosen the deadline if an inherited one leaves less than half of our
+        # timeout, or if the call is in JSON, which means that it comes from a gateway's client.
         is_imposed = deadline < now + timeout / 2 or bool(flags & JSON)
         # However slow an endpoint has become, missing its usual timeout always counts.
         call._fair_timeout = min(endpoint.fair_timeout(is_imposed=is_imposed), usual_timeout / 2)

@@ -162,7 +162,7 @@ class HttpCall:
         traceback: TracebackType | None,
     ) -> bool:
         if isinstance(error, Exception):
-            self._allow_for_request(error)
+            self._excuse_if_caused_by_request(error)
         self._choice._end_attempt(error)
         if self._may_retry(error):
             with suppress(MicroosError):  # The application then gets this attempt's outcome.
@@ -170,7 +170,7 @@ class HttpCall:
         self._choice._end_call()
         return self._next is not None
 
-    def _allow_for_request(self, error: Exception) -> None:
+    def _excuse_if_caused_by_request(self, error: Exception) -> None:
         """Keep a network error away from the circuit if the request itself may have caused it."""
         if self.has_body_failed:
             self._choice._is_excused = True

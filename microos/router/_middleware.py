@@ -187,9 +187,9 @@ class OutgoingCall(msgspec.Struct, eq=False):
         return self._attempts_started > 0 or self._was_hedged
 
     def _was_hurried(self, sent_at: float, error: BaseException, now: float) -> bool:
-        """Return whether an attempt has run out of time that no instance would have found enough.
+        """Return whether an attempt has missed a deadline that was too short for any instance.
 
-        Otherwise, anyone who can shorten a deadline, or use it up, could open every circuit.
+        If that counted as a failure, anyone who can shorten a deadline could open every circuit.
         """
         if self.deadline - sent_at >= self._fair_timeout:
             return False

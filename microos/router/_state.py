@@ -68,7 +68,7 @@ FAIR_FACTOR = 1.5
 
 FAIR_TIMEOUT_COLD = 0.04
 FAIR_IMPOSED_TIMEOUT_COLD = 1.0
-"""The seconds that it must be given while the latency is unknown (see `fair_timeout`)."""
+"""The seconds that `fair_timeout` returns while an endpoint's latency is still unknown."""
 
 SAMPLE_INTERVAL = 0.001
 """Seconds between updates of the load estimates, while responses keep arriving faster than that."""
@@ -756,6 +756,7 @@ class RoutedEndpoint:
         Circuits, ejections and suspicions don't matter, because hostile input can cause them all.
         Nor does it matter whether the instance has the endpoint, since removing it may be a fix.
         """
+        # An instance that was asked and has declined is shutting down, or lacks the endpoint.
         draining = (declined.keys() & tried.keys()) - self._unimplemented.keys()
         return any(
             each.health != "critical" and each.node not in draining
