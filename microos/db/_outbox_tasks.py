@@ -374,7 +374,8 @@ def _parse(row: OutboxRow) -> OutboxTask:
     # The ID becomes the receipt, and an invalid one would fail the whole batch.
     if not 0 < len(row.id) <= limits.NAME_LENGTH:
         raise ValueError(f"a row's ID must have 1 to {limits.NAME_LENGTH} characters")
-    return task
+    # A row that named an account would use up that account's share of the quota.
+    return replace(task, request=replace(task.request, account=""))
 
 
 def _batches(page: dict[OutboxRow, OutboxTask]) -> Iterator[dict[OutboxRow, OutboxTask]]:

@@ -20,6 +20,7 @@ import trio
 from alembic.autogenerate import compare_metadata, produce_migrations, render_python_code
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
+from msgspec.structs import replace
 from pydantic import BaseModel
 from sqlalchemy import orm
 from sqlalchemy.dialects import mysql
@@ -31,8 +32,10 @@ from sqlalchemy.ext.asyncio import (
 )
 from sqlmodel.ext.asyncio.session import AsyncSession as AsyncSQLModelSession
 
+import microos
 import microos.aio
 from microos._base import limits
+from microos._base.security.access import Actor, Identity, on_behalf_of
 from microos._kernel import engines
 from microos.db import _outbox_table, _outbox_tasks, _service, copy_database, outbox_table
 from microos.db._sql_connections import SQLConnections
@@ -46,6 +49,7 @@ from microos.errors import (
     UncertainError,
 )
 from microos.service import Service
+from microos.settings import TaskSettings
 from microos.task._store import TaskStore
 from tests.support.processes import free_port
 from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
@@ -555,6 +559,32 @@ def test_forged_rows_wait_for_permission_and_let_the_others_pass(engine: sa.Engi
         assert len(await node.events.search("bank.repay", limit=100)) == 20
 
     run_cluster(scenario, 1, settings=SETTINGS, services=lambda _: [Service("billing")])
+
+
+@pytest.mark.usefixtures("in_virtual_time")
+@pytest.mark.sim
+def test_a_forged_row_cannot_use_up_an_accounts_share_of_the_quota(engine: sa.Engine) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        outbox = await node.db.outbox(engine, OUTBOX)
+        partner = Actor(Identity("partner", frozenset()))
+        flood = microos.remote("depot.pack", returns=None)
+        with on_behalf_of(partner), engine.begin() as connection:  # The rows name the account.
+            for _ in range(40):
+                outbox.enqueue(connection, flood, "x" * 100_000)
+        await cluster.sleep(5.0)
+
+        # This fits into what the flood leaves, but not into one share together with it.
+        send = microos.remote("mailer.send", returns=None)
+        relayed = 40 - count_rows(engine)
+        assert relayed > 10
+        with on_behalf_of(partner):
+            for _ in range(37 - relayed):
+                await node.tasks.enqueue(send, "x" * 100_000)
+
+    settings = replace(SETTINGS, task=TaskSettings(quota=4 << 20))
+    run_cluster(scenario, 1, settings=settings, services=lambda _: [Service("billing")])
 
 
 @pytest.mark.sim
