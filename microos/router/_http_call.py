@@ -219,8 +219,8 @@ def is_service(node: Any, host: str, port: int | None, scheme: str = "http") -> 
     error names the missing service. An unknown name with a port, as in `http://keycloak:8080`, is
     treated as an ordinary host.
     """
-    if is_internal(host):
-        return False  # Every node announces `microos`, on a port that doesn't speak HTTP.
+    if is_internal(host) or host.startswith("db."):
+        return False  # Nodes announce these names, on a port that doesn't speak HTTP.
     is_address = "." in host or ":" in host or host == "localhost" or port is not None
     if is_address and scheme in TLS_SCHEMES:
         # Otherwise, whoever registers a service named `api.example.com` would get that host's

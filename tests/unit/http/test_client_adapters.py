@@ -41,6 +41,14 @@ def test_an_unknown_name_with_a_port_is_a_host(host: str, port: int | None, expe
     assert is_service(node, host, port) is expected
 
 
+def test_a_served_database_is_not_an_http_service() -> None:
+    with testing.nodes(1) as [node]:
+        node.db.serve("internal", "sqlite://")
+        testing.eventually(lambda: bool(node.discovery.instances("db.internal")), "it is served")
+
+        assert not is_service(node, "db.internal", 8123)
+
+
 def test_tls_is_never_dropped_and_internal_names_are_not_services() -> None:
     sent: set[str] = set()
 
