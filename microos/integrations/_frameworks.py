@@ -9,6 +9,7 @@ An error's fields are never shown, because a service that adds one can't know wh
 from __future__ import annotations
 
 import logging
+import re
 import threading
 from http import HTTPStatus
 from typing import Any
@@ -56,7 +57,7 @@ def public_response(error: MicroosError, method: str, path: str) -> RawResponse:
         logger.error("%s %r failed with status %d", method, path, status, exc_info=error)
         _record_handled_exception()
     elif kind == "rejected":
-        failure.update(type=error.error_name, reason=error.reason)
+        failure.update(type=error.error_name, reason=_public_reason(error))
         if has_explicit_message(error):
             failure["message"] = str(error)
     headers = {"Content-Type": "application/json", "Cache-Control": "no-store"}
@@ -69,6 +70,12 @@ def public_response(error: MicroosError, method: str, path: str) -> RawResponse:
         # outage would spread to all our routes, and from there up the chain.
         headers[OUTCOME_HEADER] = FAILED
     return RawResponse(status, headers | retry_headers(error), encode({"error": failure}))
+
+
+def _public_reason(error: MicroosError) -> str:
+    """Return the reason if it is a code. A subclass may keep anything in a field of that name."""
+    is_code = isinstance(error.reason, str) and re.fullmatch(r"[\w.:-]*", error.reason)
+    return error.reason if is_code else RejectedError.reason
 
 
 def _public_status(error: MicroosError, api_status: int) -> int:

@@ -115,6 +115,16 @@ def test_visitors_see_neither_declared_fields_nor_a_message_that_is_made_from_th
             assert failure["message"] == message
 
 
+def test_visitors_see_a_field_named_reason_only_if_it_is_a_code() -> None:
+    @dataclass
+    class Refused(RejectedError):
+        reason: str
+
+    for reason, shown in {"card_expired": "card_expired", "fraud score 97": "bad_request"}.items():
+        for error in (Refused(reason), restore(received(Refused(reason)))):
+            assert json.loads(public_response(error, "GET", "/").body)["error"]["reason"] == shown
+
+
 def test_a_service_that_knows_less_forwards_everything_along_with_its_changes() -> None:
     between = restore(received(returned()), [ParcelReturned])
     vars(between)["tries"] = 4
