@@ -614,8 +614,13 @@ def _record_failure(
     # An error that isn't a `MicroosError` is normally a cancellation.
     streams = call._streams
     with shared_state.lock:
-        if call._was_hurried(attempt.since, error, now) or _may_be_senders_fault(streams, error):
+        if _may_be_senders_fault(streams, error):
             attempt.excuse(now)
+        elif call._was_hurried(attempt.since, error, now):
+            if streams is not None and streams.have_started:
+                attempt.excuse(now)
+            else:
+                attempt.missed_short_deadline(now)
         elif streams is not None:
             # Cancelling is an ordinary way to end a stream. After the first item, so are a timeout
             # and a restart, and only the handler's own errors count against the instance.

@@ -147,8 +147,8 @@ class HedgedRequest:
         request = self._request
         with shared_state.lock:
             if isinstance(outcome, MicroosError):
-                self._excuse_if_hurried(hedge, outcome, now)
-                self._excuse_if_hurried(request.attempt, outcome, now)
+                self._settle_if_hurried(hedge, outcome, now)
+                self._settle_if_hurried(request.attempt, outcome, now)
             decides_call = not (self._waiter.is_settled or self._defers_to_others(hedge, outcome))
             if decides_call:
                 self._has_helped = not isinstance(outcome, MicroosError)
@@ -166,9 +166,9 @@ class HedgedRequest:
         error = outcome if isinstance(outcome, MicroosError) else ""
         self._close(hedge, number, error)
 
-    def _excuse_if_hurried(self, attempt: RoutedAttempt, error: MicroosError, now: float) -> None:
+    def _settle_if_hurried(self, attempt: RoutedAttempt, error: MicroosError, now: float) -> None:
         if self._call._was_hurried(attempt.since, error, now):
-            attempt.excuse(now)
+            attempt.missed_short_deadline(now)
 
     def _close(self, hedge: RoutedAttempt, number: int, error: MicroosError | str) -> None:
         hedge.close()
@@ -202,7 +202,7 @@ class HedgedRequest:
         now = self._scheduler.now()
         attempt = self._request.attempt
         with shared_state.lock:
-            self._excuse_if_hurried(attempt, error, now)
+            self._settle_if_hurried(attempt, error, now)
             attempt.failed(error, now)
         span = self._call._span
         span.record_attempt(self._number, attempt.instance.name, now - attempt.since, error)

@@ -38,6 +38,7 @@ from microos.errors import (
     NoQuorumError,
     OverloadedError,
     RejectedError,
+    RemoteError,
     UnavailableError,
     UncertainError,
 )
@@ -945,6 +946,18 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         if not self._is_settled:
             self._is_settled = True
             self.record_duration(BaseException(), now)  # The metrics show it as cancelled.
+
+    def missed_short_deadline(self, now: float) -> None:
+        """Record a timeout that was too short to count against the circuit."""
+        endpoint = self._endpoint
+        is_usually_enough = now - self.since >= endpoint.fair_timeout(is_imposed=False)
+        if not (endpoint.averages.latency and is_usually_enough):
+            self.excuse(now)
+        elif not self._is_settled:
+            # Compare the instance with its peers, as if its handler had raised. If all deadlines
+            # are this short, an instance that hangs would otherwise keep its calls forever.
+            self._is_settled = True
+            self.record_outcome(RemoteError("it did not respond in time"), now)
 
     def record_untimed_response(self, error: MicroosError | None, now: float) -> None:
         """Record a response whose latency was up to the caller."""

@@ -56,6 +56,33 @@ def test_a_deadline_that_no_instance_could_meet_opens_no_circuit(is_warm: bool) 
     run_cluster(scenario, 3, services=chain)
 
 
+@pytest.mark.parametrize("hanging", [{2}, {1, 2}], ids=["the canary", "every version"])
+def test_a_short_inherited_deadline_counts_only_if_peers_meet_it(hanging: set[int]) -> None:
+    def services(machine: int) -> list[Service]:
+        service = Service("stock" if machine else "site", version=str(machine))
+
+        @service.rpc
+        async def work(is_hard: bool) -> int:
+            if machine == 0:
+                return int(await microos.current_node().call(STOCK, is_hard))
+            await trio.sleep(60.0 if is_hard and machine in hanging else 0.05)
+            return machine
+
+        return [service]
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].routes.split("stock", {"2": 0.4})
+        await cluster.sleep(2.0)
+        for is_hard in [False, True, True] * 40:
+            with suppress(MicroosError):
+                await cluster[0].call(SITE, is_hard, timeout=0.25)
+        await cluster.sleep(2.0)
+        assert cluster[0].routes.all() == {"stock": {"2": 0.0 if hanging == {2} else 0.4}}
+
+    run_cluster(scenario, 3, services=services)
+
+
 def test_a_stalled_upload_casts_no_suspicion_and_a_dependency_opens_no_circuit() -> None:
     async def stalled() -> AsyncIterator[bytes]:
         await trio.sleep(5.0)
