@@ -52,6 +52,11 @@ class Publication:
 
     def is_taken(self, new: Registration) -> bool:
         """Return whether an account's registration would newly share a published address."""
+        current = self._registrations.get(new.key)
+        if current is not None and current.url == new.url and not _opts_in(new):
+            # Only its DNS record has changed. Whoever publishes the address that it moves to could
+            # otherwise take it out of rotation.
+            return False
         for address in _addresses_of(new):
             holders = self._holders.get(address, {})
             old = holders.get(new.key)

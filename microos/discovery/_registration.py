@@ -100,7 +100,7 @@ class Registration(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def party(self) -> str:
         """Whose share of the DNS lookups this instance uses (see `Network.resolve`)."""
-        return f"{self.service}/{self.owner}"
+        return f"{self.service}/{self.owner}" if self.is_admin else f"/{self.owner}"
 
     @property
     def address(self) -> Address:

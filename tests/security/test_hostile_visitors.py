@@ -6,8 +6,8 @@ import asyncio
 import errno
 import socket
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
 from typing import Any
@@ -24,6 +24,7 @@ import microos
 from microos import testing
 from microos.http import HttpxTransport, RequestsAdapter
 from microos.integrations.fastapi import NodeDep, install
+from tests.support.processes import eventually
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
@@ -50,6 +51,7 @@ class Healthy(BaseHTTPRequestHandler):
         if size < 100_000:
             self.rfile.read(size)
             self.send_response(204)
+            self.send_header("x-port", str(self.connection.getsockname()[1]))
             self.end_headers()
 
     def log_message(self, *arguments: object) -> None:
@@ -66,20 +68,19 @@ def points() -> Iterator[int]:
             server.shutdown()
 
 
-def create_site(port: int, data_dir: str) -> FastAPI:
+def create_site(environment: Mapping[str, str]) -> FastAPI:
     app = FastAPI()
-    service = microos.Service.external("points", f"http://127.0.0.1:{port}")
-    install(app, service, settings=microos.Settings.local(data_dir=data_dir))
+    install(app, settings=microos.Settings.load(environment=environment), client=True)
     inner = httpx.AsyncHTTPTransport()
 
     @app.put("/{mode}")
-    async def forward(mode: str, request: Request, node: NodeDep) -> None:
+    async def forward(mode: str, request: Request, node: NodeDep) -> int:
         await node.wait_ready()
         headers = [(k, v) for k, v in request.headers.raw if k in (FORWARDED, b"content-length")]
         body = request.stream() if mode == "streamed" else await request.body()
         client = httpx.AsyncClient(transport=HttpxTransport(node, inner), timeout=60)
         response = await client.put("http://points/", headers=headers, content=body)
-        response.raise_for_status()
+        return int(response.raise_for_status().headers["x-port"])
 
     return app
 
@@ -114,7 +115,8 @@ async def visit(
     return sent[0]["status"] if sent else None
 
 
-def test_no_request_cuts_other_visitors_off(tmp_path: Any) -> None:
+@pytest.mark.parametrize("instances", [1, 2])
+def test_no_request_cuts_other_visitors_off(instances: int) -> None:
     @settings(max_examples=60, deadline=None)
     @given(st.sampled_from(["streamed", "buffered"]), HEADERS, CHUNKS, ENDINGS)
     @example("buffered", {b"baggage": b"a=\xe9"}, [], "complete")
@@ -127,13 +129,22 @@ def test_no_request_cuts_other_visitors_off(tmp_path: Any) -> None:
         statuses = Counter(site.portal.call(visit, app, *request) for _ in range(REPEATS))
 
         assert 503 not in statuses
-        assert site.put("/buffered").status_code == 200
+        unreached = set(ports)
+        for _ in range(100):
+            if unreached:
+                unreached.discard(site.put("/buffered").raise_for_status().json())
+        assert not unreached
         if ending == "complete" and not chunks and FORWARDED not in headers:
             assert statuses == {200: REPEATS}  # The headers that we pass on are always valid.
 
-    with points() as port:
-        app = create_site(port, str(tmp_path / "data"))
+    with testing.nodes(instances) as nodes, ExitStack() as stack:
+        ports = [stack.enter_context(points()) for _ in range(instances)]
+        for node, port in zip(nodes, ports, strict=True):
+            node.discovery.announce("points", port=port)
+        app = create_site(nodes.environment)
         with TestClient(app) as site:
+            discovery = app.state.microos.discovery
+            eventually(lambda: len(discovery.instances("points")) == instances, "all are known")
             check()
 
 

@@ -15,7 +15,7 @@ from microos.errors import OverloadedError, RejectedError, UnauthorizedError
 from microos.settings import DiscoverySettings, TaskSettings
 from tests.support.access import denied
 from tests.support.scenarios import policies
-from tests.support.simulator.http_server import set_addresses
+from tests.support.simulator.http_server import SimulatedHttpServer, set_addresses
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]
@@ -129,6 +129,25 @@ def test_an_account_can_neither_publish_nor_unpublish_another_accounts_address()
 
         await register(shop, "shop", labels=PUBLIC)
         assert await published(shop) == ["shop"]
+
+    run_cluster(scenario, 1, settings=SETTINGS)
+
+
+def test_publishing_the_next_address_of_an_instance_leaves_it_in_rotation() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        shop = await account(cluster, "shop", "register:shop")
+        points = await account(cluster, "points", "register:points")
+        old, new = [await SimulatedHttpServer(cluster, f"10.9.0.{n}").start() for n in (1, 2)]
+        set_addresses(cluster, "shop-host", "10.9.0.1")
+        url = old.url.replace("10.9.0.1", "shop-host")
+        await shop("register", service="shop", id="a", url=url, health="/health", interval=1.0)
+        await register(points, "points", new.url, labels=PUBLIC)
+
+        set_addresses(cluster, "shop-host", "10.9.0.2")
+        await cluster.sleep(8.0)
+
+        (instance,) = cluster[0].discovery.instances("shop")
+        assert (instance.health, instance.url) == ("passing", new.url)
 
     run_cluster(scenario, 1, settings=SETTINGS)
 

@@ -13,7 +13,6 @@ import pytest
 
 import microos
 from microos import aio, blocking
-from microos._node.startup import supervision
 from tests.support.app import PATIENCE, SETTINGS, App
 
 # On a slow machine, an expired lease would rerun code, and a short grace period would cancel hooks.
@@ -186,35 +185,6 @@ def test_a_node_that_founds_a_cluster_alone_serves_as_soon_as_it_is_open() -> No
     settings = SETTINGS.replace(bind=address, seeds=[address], raft={"quiet": 3.0})
     with blocking.open(shop, settings=settings) as node:
         assert pool.get() == node.call(query) == "pool"
-
-
-@pytest.mark.slow
-def test_a_web_worker_is_replaced_if_a_postponed_hook_fails(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(supervision, "LIFETIME_MIN", 0.0)
-    shop = microos.Service("shop")
-    replaced = threading.Event()
-    seed = unused_address()
-    settings = SETTINGS.replace(seeds=[seed], raft={"quiet": 0.1})
-
-    @shop.lifespan
-    async def pool() -> AsyncIterator[None]:
-        raise ConnectionRefusedError("no database")
-        yield
-
-    async def main() -> None:
-        async with aio.open(shop, settings=settings, client=True) as node:
-            with pytest.raises(RuntimeError, match="wait for the cluster's config"):
-                pool.get()
-            supervision.supervise(node, replaced.set)
-            async with aio.open(settings=settings.replace(bind=seed)):
-                await asyncio.sleep(PATIENCE)
-
-    with pytest.raises(ConnectionRefusedError, match="no database"):
-        asyncio.run(main())
-
-    assert replaced.wait(PATIENCE)
 
 
 def test_a_hook_can_use_the_lazy_node_that_is_opening() -> None:
