@@ -23,7 +23,7 @@ from microos.discovery._record import is_internal
 from microos.errors import MicroosError, NoMemberError
 from microos.router._choice import SelectedInstance, record_status
 from microos.router._http_address import InstanceAddress, check_path
-from microos.router._network_errors import is_network_error
+from microos.router._network_errors import is_network_error, is_timeout
 from microos.router._router import Router
 from microos.router._selection import ANY, InstanceSelector
 
@@ -174,10 +174,15 @@ class HttpCall:
         """Keep a network error away from the circuit if the request itself may have caused it."""
         if self.has_body_failed:
             self._choice._is_excused = True
-        elif is_network_error(error) and not (self._was_never_sent(error) or self._is_ordinary()):
-            # A healthy server hangs up on a request that is too large, and waits for a body that
-            # is shorter than announced. Only a comparison with its peers exposes a broken one.
+        elif self._was_never_sent(error) or self._is_ordinary():
+            pass
+        elif is_timeout(error) and is_network_error(error):
+            # The instance either hangs, or is waiting for a body that was shorter than announced.
+            # Only a comparison with its peers can tell which.
             self._choice.fail(type(error).__name__, upstream=True)
+        else:
+            # A healthy server hangs up on a request that is too large or arrives too slowly.
+            self._choice._is_excused = True
 
     def _is_ordinary(self) -> bool:
         """Return whether the request is small, well formed and complete from the start."""

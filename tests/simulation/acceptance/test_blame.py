@@ -83,31 +83,6 @@ def test_a_short_inherited_deadline_counts_only_if_peers_meet_it(hanging: set[in
     run_cluster(scenario, 3, services=services)
 
 
-def test_an_instance_that_drops_uploads_which_its_peer_accepts_loses_them() -> None:
-    dropped: list[httpx.Request] = []
-
-    def services(machine: int) -> list[Service]:
-        return [Service("stock", labels={"url": f"http://n{machine}"})] if machine else []
-
-    def respond(request: httpx.Request) -> httpx.Response:
-        if request.url.host == "n2":
-            dropped.append(request)
-            raise httpx.RemoteProtocolError("the server has disconnected")
-        return httpx.Response(200)
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        await cluster.sleep(2.0)
-        transport = HttpxTransport(cluster[0], httpx.MockTransport(respond))
-        async with httpx.AsyncClient(transport=transport) as client:
-            for _ in range(100):
-                with suppress(httpx.HTTPError):
-                    await client.post("http://stock/", content=bytes(100_000))
-        assert len(dropped) < 15
-
-    run_cluster(scenario, 3, services=services)
-
-
 def test_a_stalled_upload_casts_no_suspicion_and_a_dependency_opens_no_circuit() -> None:
     async def stalled() -> AsyncIterator[bytes]:
         await trio.sleep(5.0)
