@@ -129,11 +129,11 @@ def test_no_request_cuts_other_visitors_off(instances: int) -> None:
         statuses = Counter(site.portal.call(visit, app, *request) for _ in range(REPEATS))
 
         assert 503 not in statuses
-        unreached = set(ports)
-        for _ in range(100):
-            if unreached:
-                unreached.discard(site.put("/buffered").raise_for_status().json())
-        assert not unreached
+        # On a busy machine, either instance may really have been the slower one for a moment.
+        ranking = app.state.microos.router.explain("points.*")
+        reasons = [reason for instance in ranking for reason in instance.reasons]
+        assert [reason for reason in reasons if not reason.startswith("latency is")] == []
+        assert site.put("/buffered").status_code == 200
         if ending == "complete" and not chunks and FORWARDED not in headers:
             assert statuses == {200: REPEATS}  # The headers that we pass on are always valid.
 
@@ -146,6 +146,10 @@ def test_no_request_cuts_other_visitors_off(instances: int) -> None:
             discovery = app.state.microos.discovery
             eventually(lambda: len(discovery.instances("points")) == instances, "all are known")
             check()
+            eventually(
+                lambda: {site.put("/buffered").json() for _ in range(20)} == set(ports),
+                "every instance gets requests",
+            )
 
 
 @pytest.mark.parametrize("library", ["httpx", "requests"])
