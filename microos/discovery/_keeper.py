@@ -15,6 +15,7 @@ from functools import partial
 import trio
 from msgspec.structs import replace
 
+from microos._base.backoff import Backoff
 from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import xxh3
@@ -165,7 +166,7 @@ class RegistrationKeeper:
     async def _keep_checking(self, key: RegistrationKey, scope: trio.CancelScope) -> None:
         with scope:
             await self._kernel.log.caught_up.wait()
-            retry_delay = RETRY_DELAY
+            retries = 0
             while not scope.cancel_called:
                 started_at = self._clock.now()
                 registration = self._registrations[key]
@@ -184,12 +185,13 @@ class RegistrationKeeper:
                 periods = (started_at - phase + 0.001) // interval
                 due = phase + (periods + 1) * interval
 
+                retry_delay = Backoff(RETRY_DELAY, interval).delay(retries)
                 if not verdict.problem:
-                    retry_delay = RETRY_DELAY
+                    retries = 0
                 elif retry_delay < interval:
                     # A hiccup would otherwise keep a working instance out for a whole interval.
                     due = min(due, self._clock.now() + retry_delay)
-                    retry_delay *= 2
+                    retries += 1
                 await self._clock.sleep_until(due)
 
     async def _check(self, registration: Registration) -> HealthVerdict:

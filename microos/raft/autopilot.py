@@ -41,6 +41,7 @@ from math import inf
 
 import msgspec
 
+from microos._base.backoff import Backoff
 from microos._base.types import Index, NodeId, region_of
 from microos.raft.bootstrap import voters_for
 from microos.raft.entry import Configuration, ConfigurationChange
@@ -67,8 +68,8 @@ STARTUP_RATIO = 1 / 10
 `dead_after` (3 s by default).
 """
 
-PATIENCE_DOUBLINGS_MAX = 8
-"""Limits how long a leader that is low on disk space waits to hand over (43 minutes by default)."""
+PATIENCE_GROWTH_MAX = 256
+"""The factor by which the wait of a leader that is low on space may grow."""
 
 
 class ReplicationStatus(msgspec.Struct, frozen=True):
@@ -171,8 +172,8 @@ def _should_yield_for_space(view: AutopilotInput) -> bool:
     Leadership may come back, for example because only this node can reach every member. It then
     stays twice as long each time, or the two rules would keep passing it back and forth.
     """
-    doublings = min(view.transfers_while_low, PATIENCE_DOUBLINGS_MAX)
-    patience = view.dead_after * STABILIZATION_RATIO * 2.0**doublings
+    initial = view.dead_after * STABILIZATION_RATIO
+    patience = Backoff(initial, PATIENCE_GROWTH_MAX * initial).delay(view.transfers_while_low)
     return _is_low_on_space(view, view.me) and view.now - view.healthy_since >= patience
 
 
