@@ -206,6 +206,7 @@ def test_nodes_without_subscribers_receive_no_messages() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await wait_until_subscribed(cluster, 3)
+        await cluster.sleep(3.0)  # Gossip is still spreading the subscriptions, with their topic.
         # The publisher's messages to itself would never appear on the network.
         spies = []
         for number in (0, 4):
