@@ -66,7 +66,7 @@ def test_idle_watches_cost_nothing_and_follow_their_keys_through_failures() -> N
             await cluster[4].wait_ready(30.0)
             for number in (1, 2, 0):
                 await write_all(10 + number)
-                await cluster.stop(number)
+                await cluster.leave(number)
             writer = cluster[4].kv.bucket("carts", int)
             await write_all(4)
             nursery.cancel_scope.cancel()
