@@ -146,6 +146,7 @@ def test_a_hung_check_delays_no_other_and_never_overlaps_itself() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.machines[0].opened.wait()
+        await cluster.wait_until(lambda: any(starts.values()), 5.0)  # Checks wait for the config.
         assert list(map(len, starts.values())) == [1, 1]
         await cluster.wait_until(lambda: health(cluster[0], "shop") == {"n0": "critical"}, 0.52)
         await cluster.ready()
