@@ -1,4 +1,4 @@
-"""Overload protection: rate limiting and adaptive load shedding.
+"""Rate limiting. For load shedding, which needs no configuration, see `_base/shedding.py`.
 
 `RateLimiter` admits `rate` calls per second, in bursts of up to `burst`. It is a leaky bucket that
 stores a single number, the theoretical arrival time of the next call. A shared rate limit is
@@ -13,22 +13,16 @@ again and can be forgotten, so memory is only spent on recently active keys. If 
 of those, the least recently used one is evicted: that grants it one extra burst, whereas rejecting
 new keys would let a single caller lock everyone else out.
 
-`ConcurrencyLimiter` caps a service's concurrent calls, adapting the limit so that admitted calls
-finish before their deadlines. The limit drops by 10% when most calls use more than half their time
-budget. It grows by one each time a full window of calls (as many as the current limit) finishes in
-time. A few callers with overly short timeouts aren't enough to lower the limit.
-
-Source: ITU-T I.371, annex A, the generic cell rate algorithm (GCRA); Jacobson, "Congestion
-avoidance and control" (SIGCOMM 1988), additive increase and multiplicative decrease.
+Source: ITU-T I.371, annex A, the generic cell rate algorithm (GCRA).
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from inspect import Parameter
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -43,8 +37,6 @@ from microos._kernel.calls.incoming import Handler, IncomingCall
 from microos.errors import OverloadedError
 from microos.rpc.messages import HandlerResponse
 
-T = TypeVar("T")
-
 BY_ACCOUNT = "@account"
 BY_SERVICE = "@service"
 """The rate limit keys that identify the caller. No parameter can have such a name."""
@@ -53,19 +45,6 @@ EVICTION_LOG_INTERVAL = 60.0
 
 WAIT_MIN = 1e-9
 """Shorter waits, in seconds, are just floating-point error in the accumulated intervals."""
-
-INITIAL_LIMIT = 20.0
-LIMIT_MIN = 2.0
-LIMIT_MAX = 1000.0
-"""The bounds of a service's adaptive concurrency limit."""
-
-LATE_FRACTION = 0.5
-"""A call counts as late if it uses more than this fraction of its time budget."""
-
-DECREASE_FACTOR = 0.9
-
-SMOOTHING = 0.1
-"""The weight of the newest call in the moving averages."""
 
 
 class RateLimit(msgspec.Struct, frozen=True):
@@ -188,17 +167,20 @@ class RateLimiter:
         """
         self._logged_at = -inf
 
-    async def admit(self, key: object, deadline: float) -> None:
+    async def admit(self, key: object, call: IncomingCall) -> None:
         """Return when a call with this key may start. See `reserve` for the error."""
-        start_at = self.reserve(self._clock.now(), deadline, key)
+        start_at = self.reserve(self._clock.now(), call.deadline, key)
         if start_at is not None:
+            if call.admission is not None:
+                # This wait isn't load. If it counted, one key's calls would get the others shed.
+                call.admission.discard()
             await self._clock.sleep_until(start_at)
 
     def protect(self, handler: Handler) -> Handler:
         """Wrap a handler so that calls above an unkeyed limit are rejected or delayed."""
 
         async def limited(call: IncomingCall) -> bytes | HandlerResponse:
-            await self.admit(None, call.deadline)
+            await self.admit(None, call)
             return await handler(call)
 
         return limited
@@ -269,62 +251,3 @@ class RateLimiter:
                     endpoint=self._endpoint,
                     keys=limits.RATE_LIMIT_KEYS,
                 )
-
-
-class ConcurrencyLimiter:
-    """Enforces an adaptive limit on one service's concurrent calls."""
-
-    def __init__(self, service: str, clock: Clock) -> None:
-        self._service = service
-        self._clock = clock
-        self.limit = INITIAL_LIMIT
-        self._running = 0
-        self._reduced_at = -inf
-        self._mean_duration = 0.0
-        """The moving average of call durations, in seconds."""
-        self._late = 0.0
-        """A moving average of the fraction of calls that are late."""
-
-    def protect(self, handler: Handler) -> Handler:
-        """Wrap a handler so that calls above the concurrency limit are shed."""
-        return lambda call: self.run(call, handler)
-
-    def check(self, call: IncomingCall) -> None:
-        """Raise `OverloadedError` if the service is at its concurrency limit."""
-        if self._running >= self.limit:
-            raise mark_as_request_error(
-                OverloadedError(
-                    f"call to {call.endpoint} was rejected: {self._service!r} is shedding load at "
-                    f"its concurrency limit of {self._running} calls; retry on another instance",
-                    reason="shed",
-                    retry_after=self._mean_duration,
-                )
-            )
-
-    async def run(self, call: IncomingCall, handler: Callable[[IncomingCall], Awaitable[T]]) -> T:
-        """Run a handler within the concurrency limit, or shed the call."""
-        self.check(call)
-        started = self._clock.now()
-        self._running += 1
-        try:
-            return await handler(call)
-        finally:
-            self._running -= 1
-            self._ended(started, call.deadline)
-
-    def _ended(self, started: float, deadline: float) -> None:
-        elapsed = self._clock.now() - started
-        self._mean_duration += SMOOTHING * (elapsed - self._mean_duration)
-        is_late = elapsed > LATE_FRACTION * (deadline - started)
-        lateness = 1.0 if is_late else 0.0
-        self._late += SMOOTHING * (lateness - self._late)
-        if is_late:
-            # Ignore calls that started before the concurrency limit was last reduced, since their
-            # latency doesn't reflect the new limit.
-            if self._late > 0.5 and started >= self._reduced_at:
-                self.limit = max(LIMIT_MIN, self.limit * DECREASE_FACTOR)
-                self._reduced_at = started + elapsed
-        elif 2 * self._running >= self.limit:
-            # The limit grows only while half of it is in use, because a quick call under a light
-            # load says nothing about how much more the service could take.
-            self.limit = min(LIMIT_MAX, self.limit + 1.0 / self.limit)

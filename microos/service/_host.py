@@ -10,6 +10,7 @@ from typing import Any
 import trio
 
 from microos._base.exceptions import mark_as_request_error, origin_of
+from microos._base.shedding import LoadShedder
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.span_recorder import RecordedSpan
 from microos._endpoints.endpoint import Endpoint
@@ -278,6 +279,9 @@ class ServiceHost:
             calls.serve(endpoint.name, as_caller(handler), is_application=True)
         else:
             calls.serve(endpoint.name, handler, is_application=True)
+        # How long a stream takes is up to its reader, and microos's own services bound their work.
+        if service.shed_load and not (service._is_reserved or endpoint.has_streams):
+            calls.handlers.shedders[endpoint.name] = LoadShedder(endpoint.name)
 
     def message_subscribers(self) -> dict[str, MessageSubscriber]:
         """Return the services' handlers for transient messages, by subscription name."""
@@ -468,7 +472,7 @@ def _open_loop_path(kernel: Kernel, front_ends: FrontEnds) -> HandlerRunner | No
 def _can_bypass_node(service: Service, endpoint: Endpoint) -> bool:
     """Return whether the application's event loop may receive an endpoint's calls itself.
 
-    Limits stay in the node's thread, which can still shed load while the loop is overloaded.
+    An endpoint with a rate limit stays in the node's thread, so that one limiter sees every call.
     """
-    is_limited = service.adaptive_limit or endpoint.limit is not None
+    is_limited = endpoint.limit is not None
     return is_async(endpoint.handler) and not (service._is_reserved or is_limited)

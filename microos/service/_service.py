@@ -117,9 +117,9 @@ class Service:
             `node.routes`.
         labels: Optional string key-value pairs to announce, which callers can use to select
             instances.
-        adaptive_limit: Whether to shed load when queueing would make calls miss their deadlines.
-            Shed calls are retried on other instances. Don't enable this if handlers usually need
-            more than half their timeout. Defaults to False.
+        shed_load: Whether an instance refuses the calls that it can't finish in time, with
+            `OverloadedError`, before their handlers start. Defaults to True. Without it, calls
+            queue until they time out.
 
     Raises:
         TypeError: If `name` or `version` is not a string.
@@ -154,7 +154,7 @@ class Service:
         *,
         version: str = "0",
         labels: Mapping[str, str] | None = None,
-        adaptive_limit: bool = False,
+        shed_load: bool = True,
     ) -> None:
         require_str("the service name", name)
         require_str("the service version", version)
@@ -174,7 +174,7 @@ class Service:
         """The version that this instance announces."""
         self.labels: Mapping[str, str] = MappingProxyType(dict(labels or {}))
         """The labels that this instance announces."""
-        self.adaptive_limit: bool = adaptive_limit
+        self.shed_load: bool = shed_load
         """Whether the service sheds load when queueing would make calls miss their deadlines."""
 
         # What the decorators have declared so far.

@@ -53,7 +53,7 @@ from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import describe_error, log_event
 from microos._base.telemetry.span_recorder import current_span
 from microos._endpoints.endpoint import Endpoint
-from microos._endpoints.protection import BY_SERVICE, ConcurrencyLimiter, RateLimiter
+from microos._endpoints.protection import BY_SERVICE, RateLimiter
 from microos._endpoints.types import is_async, require_awaited
 from microos._kernel.calls.incoming import NO_METADATA, Handler, HandlerStreams, IncomingCall
 from microos._kernel.calls.streams import ItemReceiver, ItemSender
@@ -230,10 +230,6 @@ def serve_endpoints(
             remote_traceback=settings.remote_traceback,
             passes_errors_through=service._passes_errors_through,
         )
-        # The concurrency limit covers the whole service, whereas each endpoint has its own rate.
-        concurrency_limiter = (
-            ConcurrencyLimiter(service.name, clock) if service.adaptive_limit else None
-        )
 
         for endpoint in service._endpoints.values():
             if not is_served(service, endpoint):
@@ -249,7 +245,6 @@ def serve_endpoints(
                 idle=settings.idle,
                 access=access,
                 rate_limiter=rate_limiter,
-                concurrency_limiter=concurrency_limiter,
             )
             handlers[endpoint.name] = server.limited_handler()
     return handlers
@@ -287,7 +282,6 @@ class _EndpointServer:
         node: The object that `current_node()` returns inside middleware.
         idle: Seconds for which a stream may wait for its next item.
         rate_limiter: The endpoint's rate limiter, if it has one.
-        concurrency_limiter: The service's concurrency limiter, if it has one.
     """
 
     def __init__(
@@ -302,7 +296,6 @@ class _EndpointServer:
         idle: float,
         access: Authorizer,
         rate_limiter: RateLimiter | None,
-        concurrency_limiter: ConcurrencyLimiter | None,
     ) -> None:
         self._endpoint = endpoint
         self._name = endpoint.name
@@ -312,7 +305,6 @@ class _EndpointServer:
         self._idle = idle
         self._access = access
         self._rate_limiter = rate_limiter
-        self._concurrency_limiter = concurrency_limiter
 
         # Whatever is the same for all calls is decided here, to keep `respond` fast.
         self._has_keyed_limit = endpoint.limit is not None and endpoint.limit.key is not None
@@ -360,16 +352,10 @@ class _EndpointServer:
             self._serve = in_task_thread(serve, self._serve)
 
     def limited_handler(self) -> Handler:
-        """Return `respond`, wrapped in the limits that apply before a call is authorized."""
-        handler: Handler = self.respond
-        if self._has_keyed_limit:
-            return handler  # `_run_in_steps` applies both limits.
-        if self._concurrency_limiter is not None:
-            handler = self._concurrency_limiter.protect(handler)
-        # The rate limit is outermost, so that a call that waits for its turn doesn't count as load.
-        if self._rate_limiter is not None:
-            handler = self._rate_limiter.protect(handler)
-        return handler
+        """Return `respond`, wrapped in the rate limit if that applies before authorization."""
+        if self._rate_limiter is None or self._has_keyed_limit:
+            return self.respond
+        return self._rate_limiter.protect(self.respond)
 
     async def respond(self, incoming: IncomingCall) -> bytes | HandlerResponse:
         """Authorize a call, run its handler, and return the encoded result."""
@@ -515,16 +501,10 @@ class _EndpointServer:
         if not self._has_keyed_limit:
             return await self._run_decoded(call, await self._decode(incoming), incoming)
         # Unlike other limits, a keyed one applies after authorization, so that a denied call can't
-        # use up someone else's allowance. The concurrency limit comes after it, so that one key's
-        # waiting calls can't crowd out the others.
+        # use up someone else's allowance.
         assert self._rate_limiter is not None
-        concurrency = self._concurrency_limiter
-        if concurrency is not None:
-            concurrency.check(incoming)  # Shed the call before it uses up its key's allowance.
         arguments = await self._decode_within_limit(self._rate_limiter, call, incoming)
-        if concurrency is None:
-            return await self._run_decoded(call, arguments, incoming)
-        return await concurrency.run(incoming, partial(self._run_decoded, call, arguments))
+        return await self._run_decoded(call, arguments, incoming)
 
     async def _decode_within_limit(
         self, limiter: RateLimiter, call: Call, incoming: IncomingCall
@@ -534,7 +514,7 @@ class _EndpointServer:
         if self._endpoint.rate_key is not None:
             keyed: tuple[int, tuple[Any, ...]] = await self._decode_keyed(incoming)
             key, decoded = keyed
-            await limiter.admit(key, call.deadline)
+            await limiter.admit(key, incoming)
             return decoded
         assert self._endpoint.limit is not None
         if self._endpoint.limit.key == BY_SERVICE:
@@ -542,7 +522,7 @@ class _EndpointServer:
         else:
             # The limit is by account, and all anonymous callers share one allowance.
             key = None if call.identity is None else call.identity.name
-        await limiter.admit(key, call.deadline)
+        await limiter.admit(key, incoming)
         arguments: tuple[Any, ...] = await self._decode(incoming)
         return arguments
 

@@ -10,6 +10,7 @@ from math import inf
 import trio
 
 from microos._base import limits
+from microos._base.shedding import Admission, LoadShedder
 from microos._base.task_pool import JobRunner
 from microos._kernel.calls.call_streams import CallStreams
 from microos._kernel.calls.incoming import NO_METADATA, Handler, IncomingCall
@@ -59,6 +60,8 @@ class HandlerSupervisor:
         """The same for the node's other supervisor, which runs in another thread."""
         self.workers: JobRunner | None = None
         """The worker pool, or None if the node isn't running."""
+        self.shedders: dict[str, LoadShedder] = {}
+        """The load shedder of each endpoint that has one."""
         self.undrained: dict[str, None] = {}
         """The endpoints that continue to be served during shutdown."""
         self.scopes: dict[Cancellable, bool] = {}
@@ -78,16 +81,27 @@ class HandlerSupervisor:
         other._running_elsewhere = self._running
 
     def accept(self, peer: CallPeer, call: CallArrived, handler: Handler) -> None:
-        """Start the handler of a call, or reject the call if the node is stopping."""
+        """Start the handler of a call, or reject the call if the node is stopping or full."""
         if (self.draining and call.endpoint not in self.undrained) or self.workers is None:
             load = LoadReport(in_flight=self.running, service_us=0, flags=DRAINING)
             peer.connection.fail(call.id, self.rejection(call.endpoint), load)
-        else:
-            peer.scopes[call.id] = None
-            if call.flags & STREAMS:
-                # Register the stream now, because the first pull request follows immediately.
-                peer.streams[FROM_HANDLER, call.id] = ItemSender(call.endpoint, self._scheduler)
-            self.workers.start(self._handle, peer, call, handler)
+            return
+
+        # Shed the call here, before it has cost a task, a span or the decoding of its arguments.
+        admission = None
+        if (shedder := self.shedders.get(call.endpoint)) is not None:
+            now = self._scheduler.now()
+            admission = shedder.admit(now, call.deadline - now)
+            if admission is None:
+                load = LoadReport(in_flight=shedder.running, service_us=0)
+                peer.connection.fail(call.id, shedder.rejection(), load)
+                return
+
+        peer.scopes[call.id] = None
+        if call.flags & STREAMS:
+            # Register the stream now, because the first pull request follows immediately.
+            peer.streams[FROM_HANDLER, call.id] = ItemSender(call.endpoint, self._scheduler)
+        self.workers.start(self._handle, peer, call, handler, admission)
 
     def start(self, endpoint: str, handler: Handler) -> None:
         """Run a handler outside any call, and discard its result.
@@ -98,7 +112,7 @@ class HandlerSupervisor:
         if self.draining or self.workers is None:
             raise self.rejection(endpoint)
         call = CallArrived(_NO_CALL, endpoint, body=b"", deadline=inf, attempt=1, metadata=None)
-        self.workers.start(self._handle, self._nobody, call, handler)
+        self.workers.start(self._handle, self._nobody, call, handler, None)
 
     @property
     def running(self) -> int:
@@ -111,13 +125,20 @@ class HandlerSupervisor:
         return dict(Counter(dict(self._running)) + Counter(dict(self._running_elsewhere)))
 
     async def _handle(
-        self, scope: Cancellable, peer: CallPeer, call: CallArrived, handler: Handler
+        self,
+        scope: Cancellable,
+        peer: CallPeer,
+        call: CallArrived,
+        handler: Handler,
+        admission: Admission | None,
     ) -> None:
         """Run one handler, and send its result or exception to the caller."""
         started = self._scheduler.now()
         has_streams = call.flags & STREAMS
         is_call = call.id != _NO_CALL  # A handler from `start` has no caller, and always runs.
         if is_call and not self._try_to_begin(scope, peer, call, started):
+            if admission is not None:
+                admission.end(started, is_finished=False)
             return
 
         service = call.endpoint.rpartition(".")[0]
@@ -144,6 +165,7 @@ class HandlerSupervisor:
                 streams,
                 source,
                 call.token,
+                admission,
             )
             result = await handler(incoming)
         except MicroosError as error:
@@ -152,6 +174,8 @@ class HandlerSupervisor:
             result = self.remote_error(call.endpoint, error)
         finally:
             self._running[service] -= 1
+            if admission is not None:
+                admission.end(self._scheduler.now(), result is not None)
             if has_streams:
                 peer.streams.pop((FROM_HANDLER, call.id), None)
                 peer.readers.pop(call.id, None)

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from microos._base.shedding import Admission
 from microos._base.types import NodeId
 from microos._kernel.calls.streams import ItemReceiver, ItemSender
 from microos.rpc.messages import HandlerResponse
@@ -38,6 +39,8 @@ class IncomingCall(msgspec.Struct, frozen=True):
     """
     token: str = ""
     """The unverified token of the account on whose behalf the call is made."""
+    admission: Admission | None = None
+    """The call's place in its endpoint's backlog, if the endpoint sheds load."""
     is_own: bool = False
     """Whether this node started the handler itself, to deliver a message or an event."""
     on_start: Callable[[], object] | None = None

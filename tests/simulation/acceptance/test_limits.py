@@ -1,4 +1,4 @@
-"""Acceptance tests for rate limits and adaptive load shedding on simulated clusters."""
+"""Acceptance tests for rate limits and sheds load shedding on simulated clusters."""
 
 from __future__ import annotations
 
@@ -76,23 +76,23 @@ def test_a_shared_rate_limit_holds_across_all_callers() -> None:
 
 @pytest.mark.guarantee("backpressure", "Immediate rejection")
 @pytest.mark.bench
-def test_adaptive_limit_preserves_the_throughput_of_an_overloaded_instance() -> None:
+def test_shedding_preserves_the_throughput_of_an_overloaded_instance() -> None:
     rates: Counter[bool] = Counter()
 
-    async def scenario(cluster: Cluster, *, adaptive: bool) -> None:
+    async def scenario(cluster: Cluster, *, sheds: bool) -> None:
         await known(cluster, 1)
         load = Load(cluster, timeout=0.4)
         assert await load.run({0: 45}, seconds=1.0) >= 42
         await load.run({0: 150}, seconds=1.0)
 
-        rates[adaptive] = int(await load.run({0: 150}, seconds=3.0))
+        rates[sheds] = int(await load.run({0: 150}, seconds=3.0))
 
-    for adaptive in (False, True):
-        services = api_on(1, adaptive_limit=adaptive, has_work=True)
-        run_cluster(partial(scenario, adaptive=adaptive), 2, services=services)
+    for sheds in (False, True):
+        services = api_on(1, shed_load=sheds, has_work=True)
+        run_cluster(partial(scenario, sheds=sheds), 2, services=services)
 
     # At 20 ms per call, a single worker can handle 50 calls per second.
-    print(f"{rates[True]} of 50 calls/s with an adaptive limit, {rates[False]} without")
+    print(f"{rates[True]} of 50 calls/s with shedding, {rates[False]} without")
     assert rates[True] >= 40
     assert rates[False] < 25
 

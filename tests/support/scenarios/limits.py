@@ -47,7 +47,7 @@ class Load:
 
 def api_on(
     *machines: int,
-    adaptive_limit: bool = False,
+    shed_load: bool = True,
     has_work: bool = False,
     **limit: float,
 ) -> Callable[[int], Sequence[Service]]:
@@ -56,7 +56,7 @@ def api_on(
     def services(machine: int) -> Sequence[Service]:
         if machine not in machines:
             return ()
-        service = Service("api", adaptive_limit=adaptive_limit)
+        service = Service("api", shed_load=shed_load)
         worker = trio.CapacityLimiter(1)
 
         @service.rpc(**limit)  # type: ignore[call-overload, untyped-decorator]

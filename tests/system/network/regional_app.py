@@ -15,7 +15,7 @@ REGION = os.environ.get("MICROOS_RING__ZONE", "").partition("/")[0]
 
 TASK_SLOTS = 2
 
-atlas = microos.Service("atlas", adaptive_limit=True)
+atlas = microos.Service("atlas")
 
 broken = asyncio.Event()
 released = asyncio.Event()

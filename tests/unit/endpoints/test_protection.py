@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from ipaddress import IPv4Address
 from math import inf
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,9 +16,6 @@ from microos._base.codec import encode
 from microos._base.security.access import Authorizer, Identity
 from microos._base.telemetry.log_record import LogRecord
 from microos._endpoints.protection import (
-    INITIAL_LIMIT,
-    LIMIT_MIN,
-    ConcurrencyLimiter,
     RateLimit,
     RateLimiter,
     key_function,
@@ -93,30 +89,6 @@ async def test_a_waiting_call_does_not_delay_other_keys(autojump_clock: trio.abc
     assert finished == pytest.approx([0.0, 0.0, 10.0])
 
 
-async def test_waiting_calls_do_not_use_up_the_adaptive_limit(
-    autojump_clock: trio.abc.Clock,
-) -> None:
-    shop = Service("shop", adaptive_limit=True)
-
-    @shop.rpc(rate=10.0, burst=1, rate_key="user", wait=True)
-    async def order(user: str) -> None:
-        await trio.sleep(0.01)
-
-    node = Node(shop)
-    async with trio.open_nursery() as nursery:
-        for _ in range(50):
-            nursery.start_soon(node.send, sent("ann"))
-        await trio.sleep(0.05)
-        await node.send(sent("bob"))
-
-    async with trio.open_nursery() as nursery:
-        for user in range(20):
-            nursery.start_soon(node.send, sent(str(user)))
-        await trio.sleep(0.005)
-        with pytest.raises(OverloadedError, match="shedding load"):
-            await node.send(sent("carl"))
-
-
 class User(BaseModel):
     name: str
     team: str = ""
@@ -169,25 +141,3 @@ def test_memory_is_bounded_without_freeing_a_busy_key(monkeypatch: pytest.Monkey
 def test_an_invalid_key_is_rejected_when_declared(key: Any, message: str) -> None:
     with pytest.raises(TypeError, match=message):
         node_with(rate_key=key)
-
-
-async def test_a_few_calls_with_too_little_time_do_not_reduce_the_limit() -> None:
-    clock: Any = SimpleNamespace(time=0.0, now=lambda: clock.time)
-    limiter = ConcurrencyLimiter("api", clock)
-
-    async def work(_: Any) -> bytes:
-        clock.time += 0.01
-        return b""
-
-    response = limiter.protect(work)
-
-    async def call(timeout: float) -> None:
-        call: Any = SimpleNamespace(endpoint="api.use", deadline=clock.time + timeout)
-        await response(call)
-
-    for number in range(400):
-        await call(0.015 if number % 4 == 0 else 1.0)
-    assert limiter.limit == INITIAL_LIMIT
-    for _ in range(400):
-        await call(0.015)
-    assert limiter.limit == LIMIT_MIN
