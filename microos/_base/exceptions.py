@@ -11,7 +11,9 @@ from typing import Literal, Self, TypeVar
 from microos import errors
 from microos.errors import (
     MicroosError,
+    OverloadedError,
     RejectedError,
+    RemoteError,
     SettingsError,
     ShutdownError,
     UnavailableError,
@@ -60,6 +62,16 @@ def public_error_name(error: MicroosError) -> str:
 def is_raised_as(error: BaseException, kinds: type | tuple[type, ...]) -> bool:
     """Like `isinstance`, but go by the provider's class, since a caller's may have other bases."""
     return issubclass(vars(error).get(RAISED_AS, type(error)), kinds)
+
+
+def is_overload(error: BaseException | None) -> bool:
+    """Return whether an operation, or one that its handler needed, was refused for lack of room.
+
+    Rate limits and quotas don't count, because they apply however idle the callee is.
+    """
+    if isinstance(error, OverloadedError):
+        return error.reason not in ("rate_limit", "quota")
+    return isinstance(error, RemoteError) and error.reason == "overloaded"
 
 
 def importable_name(module: str) -> str:
