@@ -19,7 +19,7 @@ import msgspec
 
 from microos._base.codec import Decoder, encode, encode_in_order
 from microos._base.platform import resident_memory
-from microos._base.telemetry.durations import FAILED, REJECTED
+from microos._base.telemetry.durations import FAILED, REJECTED, SHED
 from microos._base.telemetry.metric import OVERFLOW
 from microos._base.telemetry.process_metrics import cpu_time
 from microos._base.telemetry.span import CANCELLED
@@ -350,6 +350,9 @@ class History(Handle):
                 continue
             name = self._name_of(kind, "@".join(names))
             calls = into.calls.setdefault(kind, {}).setdefault(name, CallStatistics())
+            if outcome == SHED:
+                calls.shed += latencies.count
+                continue
             errors = latencies.count if outcome == FAILED else 0
             rejections = latencies.count if outcome == REJECTED else 0
             calls.add(CallStatistics(errors, latencies, rejections))

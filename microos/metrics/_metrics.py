@@ -14,7 +14,7 @@ import msgspec
 from microos._base.clock import next_second
 from microos._base.exceptions import error_from_name
 from microos._base.telemetry.distribution import Distribution
-from microos._base.telemetry.durations import FAILED, OK
+from microos._base.telemetry.durations import FAILED, OK, SHED
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.metric_registry import MetricFamily, Sample, process_registry
 from microos._base.telemetry.span import CANCELLED
@@ -328,6 +328,8 @@ def _check_query(name: str, labels: dict[str, str], report: ClusterReport) -> No
 
 
 def _distribution_for_outcome(calls: EndpointCalls, outcome: str, error: str) -> Distribution:
+    if outcome == SHED:
+        return calls.dropped
     if outcome != FAILED:
         return calls.success if outcome == OK else calls.rejected
     was_dropped = isinstance(error_from_name(error, "", ""), UnavailableError)

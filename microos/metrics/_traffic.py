@@ -69,18 +69,21 @@ class CallStatistics(msgspec.Struct, array_like=True, gc=False):
     errors: _Count = 0
     """The number of calls that failed, as defined in `_base/telemetry/durations.py`."""
     durations: Distribution = msgspec.field(default_factory=lambda: Distribution(factor=FACTOR))
-    """The latencies of all calls, including failed ones, in seconds."""
+    """The latencies of the calls that weren't shed, including failed ones, in seconds."""
     rejections: _Count = 0
+    shed: _Count = 0
+    """The number of calls that were shed. In `durations`, they would make overload look fast."""
 
     def add(self, other: CallStatistics) -> None:
         """Merge `other` into these statistics."""
         self.errors += other.errors
         self.rejections += other.rejections
+        self.shed += other.shed
         self.durations.merge(other.durations)
 
     @property
     def count(self) -> int:
-        return self.durations.count
+        return self.durations.count + self.shed
 
 
 class HistoryPoint(msgspec.Struct, array_like=True):
@@ -244,6 +247,11 @@ class CallSeries:
     def rejection_rate(self) -> float | None:
         """The fraction of calls that were rejected, from 0 to 1."""
         return _ratio(self.total.rejections, self.total.count)
+
+    @property
+    def shed_rate(self) -> float | None:
+        """The fraction of calls that were shed, from 0 to 1."""
+        return _ratio(self.total.shed, self.total.count)
 
     def quantile(self, fraction: float) -> float | None:
         """Return a latency quantile over the whole period, in milliseconds."""
@@ -492,4 +500,4 @@ def _ratio(part: float, whole: float) -> float | None:
 
 
 def _milliseconds(calls: CallStatistics, fraction: float) -> float | None:
-    return 1000.0 * calls.durations.quantile(fraction) if calls.count else None
+    return 1000.0 * calls.durations.quantile(fraction) if calls.durations.count else None

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import msgspec
 
 from microos._base.telemetry.distribution import Distribution
-from microos._base.telemetry.durations import FAILED
+from microos._base.telemetry.durations import FAILED, SHED
 from microos._base.telemetry.metric_registry import MetricFamily
 from microos._base.telemetry.span import CANCELLED
 from microos.discovery._record import is_internal
@@ -136,7 +136,7 @@ def _handler_usage(durations: MetricFamily) -> Iterator[HandlerUsage]:
     totals: dict[str, Distribution] = {}
     counts: Counter[tuple[str, str]] = Counter()
     for (endpoint, outcome, error), duration in durations.samples:
-        if not is_internal(endpoint):
+        if not is_internal(endpoint) and outcome != SHED:
             assert isinstance(duration, Distribution)
             totals.setdefault(endpoint, Distribution()).merge(duration)
             counted_as = CANCELLED if error == "UncertainError" else outcome

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from microos._base import limits, shared_state
-from microos._base.telemetry.durations import SpanDurations
+from microos._base.telemetry.durations import CallDurations
 from microos._base.telemetry.span_recorder import RecordedSpan
 from microos._base.telemetry.trace_context import RemoteParent
 from microos._base.types import is_in_region
@@ -85,13 +85,13 @@ class Routing:
         """The fraction of this region's callers that are in our zone."""
 
         # The latency histograms. The arguments after the description name the labels.
-        call_durations = SpanDurations(
+        call_durations = CallDurations(
             kernel.telemetry.metrics,
             "microos_rpc_duration_seconds",
             "Client-side call latency, including all retries.",
             "endpoint",
         )
-        self._attempt_durations = SpanDurations(
+        self._attempt_durations = CallDurations(
             kernel.telemetry.metrics,
             "microos_attempt_duration_seconds",
             "Client-side latency of each attempt, by the instance that it was sent to.",

@@ -200,6 +200,7 @@ class ServiceHost:
         is_served: EndpointFilter = every_endpoint,
     ) -> dict[str, Handler]:
         """Build the handlers for one thread's call driver, and return them by endpoint name."""
+        calls.handlers.count_shed = self._durations.add_shed
         middleware = [adapt_middleware(each, runner.adapter) for each in self._middleware]
         handlers = serve_endpoints(
             services,

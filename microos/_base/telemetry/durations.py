@@ -4,6 +4,7 @@
 |---|---|---|
 | `ok` | returned, however many retries or hedges that took | 2xx |
 | `rejected` | raised a `RejectedError` or any subclass, or exceeded a keyed rate limit | 4xx |
+| `shed` | was refused by an overloaded server before it started, so it has no latency | 503 |
 | `failed` | raised any other exception | 5xx |
 | `cancelled` | was abandoned by its caller, so it neither succeeded nor failed | none |
 
@@ -36,6 +37,7 @@ from microos.errors import OverloadedError, RejectedError, RemoteProtocolError
 OK = "ok"
 REJECTED = "rejected"
 FAILED = "failed"
+SHED = "shed"
 
 CLIENT_ERROR = 400
 """The lowest HTTP status code of a rejection."""
@@ -177,7 +179,7 @@ class SpanDurations(Histogram):
             error: The exception that ended the operation, or None if it succeeded.
             duration: The duration in seconds.
         """
-        key = name if error is None else _ErrorKey(name, *_error_labels(error))
+        key = name if error is None else _ErrorKey(name, *self._error_labels(error))
         try:
             buffer = self._buffers[key]
         except KeyError:
@@ -194,6 +196,19 @@ class SpanDurations(Histogram):
         key: _BufferKey = route
         if status >= CLIENT_ERROR:
             key = _ErrorKey(route, outcome_of_status(status), str(status))
+        self._append(key, duration)
+
+    def add_shed(self, name: str) -> None:
+        """Count a request to an endpoint or route that this process has shed."""
+        self._append(_ErrorKey(name, SHED, ""), 0.0)
+
+    def _error_labels(self, error: BaseException) -> tuple[str, str]:
+        outcome = outcome_of(error)
+        if outcome == CANCELLED:
+            return outcome, ""
+        return outcome, type(unwrap_group(error)).__name__
+
+    def _append(self, key: _BufferKey, duration: float) -> None:
         try:
             self._buffers[key].append(duration)  # The next history sample merges it.
         except KeyError:
@@ -266,11 +281,16 @@ class SpanDurations(Histogram):
             return super().collect()
 
 
-def _error_labels(error: BaseException) -> tuple[str, str]:
-    outcome = outcome_of(error)
-    if outcome == CANCELLED:
-        return outcome, ""
-    return outcome, type(unwrap_group(error)).__name__
+class CallDurations(SpanDurations):
+    """The latencies of outgoing calls, which count as shed if their callee says so.
+
+    A handler that raises the same error has started, and so it has failed.
+    """
+
+    def _error_labels(self, error: BaseException) -> tuple[str, str]:
+        if isinstance(error, OverloadedError) and error.reason == SHED:
+            return SHED, ""
+        return super()._error_labels(error)
 
 
 def _bounded(labels: Labels, existing: Collection[Labels]) -> Labels:

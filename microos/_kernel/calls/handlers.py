@@ -62,6 +62,8 @@ class HandlerSupervisor:
         """The worker pool, or None if the node isn't running."""
         self.shedders: dict[str, LoadShedder] = {}
         """The load shedder of each endpoint that has one."""
+        self.count_shed: Callable[[str], None] = lambda endpoint: None
+        """Adds a call that has been shed to the metrics."""
         self.undrained: dict[str, None] = {}
         """The endpoints that continue to be served during shutdown."""
         self.scopes: dict[Cancellable, bool] = {}
@@ -93,6 +95,7 @@ class HandlerSupervisor:
             now = self._scheduler.now()
             admission = shedder.admit(now, call.deadline - now)
             if admission is None:
+                self.count_shed(call.endpoint)
                 load = LoadReport(in_flight=shedder.running, service_us=0)
                 peer.connection.fail(call.id, shedder.rejection(), load)
                 return
