@@ -32,7 +32,6 @@ from urllib.parse import quote
 
 import anyio
 from starlette.applications import Starlette
-from starlette.concurrency import run_in_threadpool
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
 from starlette.middleware.gzip import GZipMiddleware
@@ -87,6 +86,8 @@ from microos.http._clients import forwarded_scope, hide_error
 from microos.http._health import HEALTH_ENDPOINTS, check_health, health_response
 from microos.http._openapi import document, endpoint_schemas
 from microos.http._scrapes import scrape_cluster, scrape_process
+from microos.http._shedding import node_if_open
+from microos.http._shedding_middleware import SheddingMiddleware
 
 T = TypeVar("T")
 
@@ -104,6 +105,9 @@ TOKEN_SCOPE_KEY = "microos.token"
 
 FORM_MAX = 64 * KIB
 """The maximum size of an OAuth request's body, which anyone may send."""
+
+QUICK_THREADS = 40
+"""The size of a pool that stands in for anyio's default one."""
 
 HEALTH_REQUESTS_MAX = 4
 HEALTH_REQUESTS_WAITING = 1024
@@ -150,13 +154,21 @@ def create_app(node: Any = None) -> Starlette:
     def get_node() -> Any:
         return blocking.current_node() if node is None else node
 
+    def get_open_node() -> Any:
+        if hasattr(type(node), "_opened"):  # It is lazy.
+            return node._node
+        return node_if_open() if node is None else node
+
     monitoring = _MonitoringApp(get_node)
-    api = Router(_AdminApi(get_node).routes(), redirect_slashes=False)
     logins = OAuthApp(get_node)
-    return Starlette(
+    admin = _AdminApi(get_node)
+    guarded = GuardMiddleware(Router(admin.routes(), redirect_slashes=False), get_node, logins)
+    # All calls share one route, but a slow endpoint mustn't get the others shed.
+    api = SheddingMiddleware(guarded, admin.traffic, get_open_node, split_by="endpoint")
+    app = Starlette(
         routes=[
             *monitoring.routes(),
-            Mount("/api/v1", GuardMiddleware(api, get_node, logins)),
+            Mount("/api/v1", api),
             *logins.routes(),
             *_ConsoleApp(get_node).routes(),
         ],
@@ -167,6 +179,8 @@ def create_app(node: Any = None) -> Starlette:
             ClientDisconnect: lambda request, error: Response(status_code=400),
         },
     )
+    app.state.is_microos_api = True
+    return app
 
 
 class _MonitoringApp:
@@ -182,7 +196,7 @@ class _MonitoringApp:
     def routes(self) -> list[BaseRoute]:
         return [
             *[Route(f"/health/{name}", partial(self._health, name)) for name in HEALTH_ENDPOINTS],
-            Route("/metrics", lambda request: _response(scrape_process(request.headers))),
+            Route("/metrics", partial(_OwnThreads().run, self._process_metrics)),
             Route("/metrics/cluster", self._cluster_metrics),
         ]
 
@@ -192,6 +206,9 @@ class _MonitoringApp:
             return _response(await self._health_threads.run(check))
         except OverloadedError as error:
             return _response(health_response(hide_error(error)))
+
+    def _process_metrics(self, request: Request) -> Response:
+        return _response(scrape_process(request.headers))
 
     async def _cluster_metrics(self, request: Request) -> Response:
         def scrape() -> RawResponse:
@@ -207,7 +224,7 @@ class _MonitoringApp:
 
 
 class _ConsoleApp:
-    """Serves the web console. The handlers may block, so Starlette runs them in its thread pool."""
+    """Serves the web console. The handlers may block, so they run in threads."""
 
     def __init__(self, get_node: Callable[[], Any]) -> None:
         self._get_node = get_node
@@ -215,10 +232,13 @@ class _ConsoleApp:
 
     def routes(self) -> list[BaseRoute]:
         compression = Middleware(GZipMiddleware)
+        run = _OwnThreads().run
         return [
-            Route("/", self._page),
-            Route("/console/login", self._log_in, methods=["POST"]),
-            Route("/console/{digest}/{name:path}", self._file, middleware=[compression]),
+            Route("/", partial(run, self._page)),
+            Route("/console/login", partial(run, self._log_in), methods=["POST"]),
+            Route(
+                "/console/{digest}/{name:path}", partial(run, self._file), middleware=[compression]
+            ),
         ]
 
     def _page(self, request: Request) -> Response:
@@ -259,6 +279,21 @@ def _handle_routing_error(request: Request, error: Exception) -> Response:
     response.status_code = error.status_code
     response.headers.update(error.headers or {})
     return response
+
+
+class _OwnThreads:
+    """Runs quick functions outside the default thread pool.
+
+    An application that mounts us fills that pool when it is overloaded, which is just when its
+    operator needs the console and the metrics.
+    """
+
+    @cached_property
+    def _limiter(self) -> anyio.CapacityLimiter:
+        return anyio.CapacityLimiter(QUICK_THREADS)
+
+    async def run(self, function: Callable[..., T], *arguments: Any) -> T:
+        return await anyio.to_thread.run_sync(function, *arguments, limiter=self._limiter)
 
 
 class SlowRequestThreads:
@@ -321,6 +356,7 @@ class OAuthApp:
         self._get_node = get_node
         self._server = oauth.AuthorizationServer(get_node)
         self._threads = SlowRequestThreads(LOGINS_MAX, LOGINS_WAITING)
+        self._quick_threads = _OwnThreads()
         self._pending: Counter[str] = Counter()
         """The number of running and queued requests per client network."""
 
@@ -368,7 +404,7 @@ class OAuthApp:
         """Return the request with the client and scheme that the trusted proxies report."""
         if "x-forwarded-for" not in request.headers:
             return request
-        node = await run_in_threadpool(lambda: handle_of_node(self._get_node()))
+        node = await self._quick_threads.run(lambda: handle_of_node(self._get_node()))
         proxies = features_of(node).kernel.settings.http.trusted_proxies
         return Request(forwarded_scope(request.scope, proxies))
 
@@ -391,6 +427,7 @@ class GuardMiddleware:
     def __init__(self, app: ASGIApp, get_node: Callable[[], Any], logins: OAuthApp) -> None:
         self._app = app
         self._logins = logins
+        self._quick_threads = _OwnThreads()
         self._get_node = get_node
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -413,7 +450,7 @@ class GuardMiddleware:
 
     async def _authenticate(self, scope: Scope) -> str:
         try:
-            return await run_in_threadpool(authenticate, scope, self._get_node)
+            return await self._quick_threads.run(authenticate, scope, self._get_node)
         except UnauthorizedError:
             # Traefik can't renew a token, so its one path also takes an account's name and secret.
             login = basic_login(scope)
@@ -443,19 +480,26 @@ class _AdminApi:
     def __init__(self, get_node: Callable[[], Any]) -> None:
         self._get_node = get_node
         self._read_threads = SlowRequestThreads(READS_MAX, READS_WAITING)
-        self._write_threads = SlowRequestThreads(ACTIONS_MAX, ACTIONS_WAITING)
         self._bindings = bindings()
+        # Applications have threads of their own, so that operators don't queue behind them.
+        traffic_reads = SlowRequestThreads(READS_MAX, READS_WAITING)
+        self.traffic = Router(list(self._operation_routes(traffic_reads, is_traffic=True)))
 
     def routes(self) -> list[BaseRoute]:
-        routes: list[BaseRoute] = [
+        return [
             Route("/", partial(self._serve, self._index)),
             Route("/openapi.json", partial(self._serve, self._describe)),
+            *self._operation_routes(self._read_threads, is_traffic=False),
+            *self.traffic.routes,
         ]
+
+    def _operation_routes(self, reads: SlowRequestThreads, *, is_traffic: bool) -> Iterator[Route]:
+        writes = SlowRequestThreads(ACTIONS_MAX, ACTIONS_WAITING)
         for binding in self._bindings:
-            threads = self._read_threads if binding.method == "GET" else self._write_threads
-            app = OperationApp(binding, self._find_node, threads)
-            routes.append(Route(binding.path, app, methods=[binding.method]))
-        return routes
+            if binding.operation.is_traffic == is_traffic:
+                threads = reads if binding.method == "GET" else writes
+                app = OperationApp(binding, self._find_node, threads)
+                yield Route(binding.path, app, methods=[binding.method])
 
     def _find_node(self) -> Node:
         return handle_of_node(self._get_node())

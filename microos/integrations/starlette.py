@@ -1,7 +1,7 @@
 """The Starlette integration, which FastAPI applications use through `microos.integrations.fastapi`.
 
     lifespan   open the node ─▶ the application's own lifespan ─▶ stop the node
-    request    tracing ─▶ health, node, errors ─▶ its middleware ─▶ errors ─▶ its handlers ─▶ route
+    request    shedding ─▶ tracing ─▶ health, node, errors ─▶ its middleware ─▶ errors ─▶ its routes
 
 Errors are mapped by middleware rather than by an exception handler, so that the application's
 handlers always come first. The inner layer lets middleware such as CORS process the response, and
@@ -46,6 +46,7 @@ try:
     from starlette.routing import Router
     from starlette.types import ASGIApp, Receive, Scope, Send
 
+    from microos.http._shedding_middleware import SheddingMiddleware
     from microos.integrations._push import EventStreams, WatchedResponse, push_to_websocket
 except ImportError as error:
     raise ImportError(missing_extra(__name__, "http")) from error
@@ -67,6 +68,7 @@ def install(app: Starlette, *services: Service, **options: Any) -> None:
     The health endpoints are served under `/microos/health/`. If the node fails, the worker exits,
     so that the server or the process manager replaces it. When uvicorn shuts down, the server-sent
     event streams of GET requests are ended, so that their clients reconnect to another worker.
+    An overloaded route responds with 503 and `Retry-After`, unless `http.shed_load` is off.
 
     Args:
         app: The application, which must not have started yet.
@@ -137,6 +139,7 @@ class _Installation:
         layers.insert(0, node_layer)
         if all(layer.cls is not AsgiTracingMiddleware for layer in layers):  # type: ignore[comparison-overlap]
             layers.insert(0, Middleware(AsgiTracingMiddleware))
+        layers.insert(0, Middleware(SheddingMiddleware, router=app, get_node=lambda: self.node))
         return self._original_build()
 
 

@@ -7,7 +7,7 @@ from microos._base.fields import Section
 
 
 class HttpSettings(Section, frozen=True, kw_only=True):
-    """How HTTP requests reach `microos-node --http`, `create_app` and your own login routes.
+    """How HTTP requests reach `microos-node --http`, `create_app` and your web application.
 
     Example:
         >>> settings = microos.Settings.lan(http={"trusted_proxies": ["10.0.1.0/24"]})
@@ -19,6 +19,11 @@ class HttpSettings(Section, frozen=True, kw_only=True):
     """The IP addresses or CIDR networks of your reverse proxies and load balancers. Login limits
     use the client address that these proxies append to `X-Forwarded-For`; that header and
     `X-Forwarded-Proto` are ignored from anyone else. A Unix socket counts as 127.0.0.1.
+    """
+
+    shed_load: bool = True
+    """Whether an overloaded route responds with 503 to the requests that it couldn't serve within
+    `rpc.timeout`. This applies to FastAPI, Starlette, Django under ASGI, and the HTTP API.
     """
 
 

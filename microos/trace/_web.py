@@ -44,6 +44,9 @@ ASGI_NAMES = frozenset(name.encode() for name in TRACE_HEADERS)
 
 METHODS = frozenset(HTTPMethod.__members__)
 
+SHED_SCOPE_KEY = "microos.shed"
+"""Marks the ASGI scope of a request that has been shed, and has already been counted as such."""
+
 NO_RESPONSE = 0
 """The status of a request that has had no response, as when its client abandons it."""
 
@@ -196,7 +199,8 @@ class _TracedAsgiRequest(TracedRequest):
 
     async def send(self, message: Any) -> None:
         if message["type"] == "http.response.start":
-            self.record_status(message["status"])
+            if SHED_SCOPE_KEY not in self._request:  # A failure's trace would be stored.
+                self.record_status(message["status"])
             # Leave the span visible, because servers write their access log entry during this call,
             # and the entry should include the request's trace ID.
             await self.server_send(message)

@@ -126,6 +126,8 @@ class AdminOperation:
     """A predicate that identifies "not found" results, which the HTTP API reports as 404."""
     readers: int = 8
     """The maximum number of HTTP clients that can read the operation's stream concurrently."""
+    is_traffic: bool = False
+    """Whether applications send this in bulk, so that the HTTP API sheds it under overload."""
     has_envelope: bool = True
     """Whether the HTTP API wraps the result in an object with the keys `meta` and `data`."""
     cloudevents: bool = False

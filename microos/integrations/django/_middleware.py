@@ -1,35 +1,92 @@
-"""Opens a web server's node, traces its requests and serves its health endpoints.
+"""Opens a web server's node, sheds and traces its requests and serves its health endpoints.
 
 Django has no signal for the start of a server, but every server creates a handler, which creates
-its middleware. The app therefore adds this one to `MIDDLEWARE`.
+its middleware. The app therefore adds ours to `MIDDLEWARE`.
 """
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from contextlib import nullcontext
 from io import StringIO
 from typing import Any
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
+from django.core.exceptions import MiddlewareNotUsed
 from django.core.handlers.asgi import ASGIHandler
 from django.core.handlers.wsgi import WSGIHandler
 from django.core.management import call_command
 from django.http import HttpRequest, HttpResponse
+from django.utils import translation
 
 from microos._base import app_server
 from microos._kernel.execution.current_node import lazy_substitutes
 from microos.http._health import PATHS, check_health
+from microos.http._shedding import REJECTION, RouteShedders, node_if_open
 from microos.integrations._frameworks import open_if_available, process_node
 from microos.integrations.django._connections import disconnect
 from microos.integrations.django._node import close_node, is_called_by, project_node
 from microos.integrations.django._project import project_options
 from microos.task._loaded_code import remember_code
-from microos.trace._web import TracedRequest, connect_exception_signals, wsgi_parent
+from microos.trace._web import (
+    METHODS,
+    TracedRequest,
+    _django_route,
+    connect_exception_signals,
+    wsgi_parent,
+)
+
+
+class AsgiSheddingMiddleware:
+    """Responds with 503 to the requests that would be late (`http/_shedding.py`).
+
+    This can't be part of `NodeMiddleware`, which Django moves to a thread if any other middleware
+    is synchronous. Django receives the body before it calls us, and sends the response afterward.
+    """
+
+    sync_capable = False
+    async_capable = True
+
+    def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
+        if not is_called_by(ASGIHandler.__init__):
+            raise MiddlewareNotUsed("only the queue of an ASGI server is visible to microos")
+        markcoroutinefunction(self)
+        self._get_response = get_response
+        self._shedders = RouteShedders()
+
+    async def __call__(self, request: HttpRequest) -> Any:
+        is_enabled = self._shedders.is_enabled_for(node_if_open())
+        route = _route_to_shed(request) if is_enabled else None
+        if route is None:
+            return await self._get_response(request)
+
+        admitted = self._shedders.admit(request.scope, route)
+        if admitted is None:
+            rejection = HttpResponse(REJECTION.body, status=503, headers=REJECTION.headers)
+            rejection._has_been_logged = True  # Django would log it, and mail it to the `ADMINS`.
+            return rejection
+        try:
+            await admitted.queue()
+            response = await self._get_response(request)
+            admitted.end(response.status_code)
+        finally:
+            admitted.end()
+        return response
+
+
+def _route_to_shed(request: HttpRequest) -> str | None:
+    path = request.path_info
+    if path in PATHS or request.method not in METHODS:
+        return None
+    # `i18n_patterns` only match in the active language, and `LocaleMiddleware` hasn't run yet.
+    language = translation.get_language_from_path(path)
+    with translation.override(language) if language else nullcontext():
+        return _django_route(path)
 
 
 class NodeMiddleware:
-    """The outermost middleware of every handler, including that of the test client."""
+    """Wraps the project's middleware in every handler, including that of the test client."""
 
     sync_capable = True
     async_capable = True

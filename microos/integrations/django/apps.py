@@ -28,6 +28,7 @@ from microos.task._cron import CronSchedule
 from microos.trace._instrumentation import instrument
 
 MIDDLEWARE = f"{APP}._middleware.NodeMiddleware"
+SHEDDING_MIDDLEWARE = f"{APP}._middleware.AsgiSheddingMiddleware"
 
 
 class MicroosConfig(AppConfig):  # type: ignore[misc]
@@ -49,6 +50,8 @@ class MicroosConfig(AppConfig):  # type: ignore[misc]
         watch_connections()
         manage_connections()
         register_checks()
-        # It comes first, so that a load balancer's health requests needn't pass `ALLOWED_HOSTS`.
+        # Ours come first, so that a load balancer's health requests needn't pass `ALLOWED_HOSTS`.
         if MIDDLEWARE not in settings.MIDDLEWARE:
             settings.MIDDLEWARE = [MIDDLEWARE, *settings.MIDDLEWARE]
+        if SHEDDING_MIDDLEWARE not in settings.MIDDLEWARE:
+            settings.MIDDLEWARE = [SHEDDING_MIDDLEWARE, *settings.MIDDLEWARE]

@@ -39,7 +39,11 @@ class CallOutcome(Struct):
 
 
 @http_operation(
-    "call.collect", "POST /calls/{endpoint}", scope="microos:service:write", resource="call"
+    "call.collect",
+    "POST /calls/{endpoint}",
+    scope="microos:service:write",
+    resource="call",
+    is_traffic=True,
 )
 async def call(
     node: Node,

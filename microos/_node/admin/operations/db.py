@@ -94,6 +94,7 @@ async def tables(node: Node, database: DatabaseName, *, timeout: float) -> list[
     http="GET /databases/{database}/{table}/{id:path}",
     show=value_only,
     not_found=if_empty("record {id!r} not found in table {table!r}"),
+    is_traffic=True,
 )
 async def read(
     node: Node, database: DatabaseName, table: TableName, id: RecordId, *, timeout: float
@@ -178,6 +179,7 @@ async def count(
     scope="microos:db:write",
     http="PUT /databases/{database}/{table}/{id:path}",
     show="{table} {id} is at version {version}",
+    is_traffic=True,
 )
 async def put(
     node: Node,
@@ -212,6 +214,7 @@ async def put(
     http="DELETE /databases/{database}/{table}/{id:path}",
     confirm="record {id} will be deleted from {table}",
     show="{table} {id} deleted",
+    is_traffic=True,
 )
 async def delete(
     node: Node,

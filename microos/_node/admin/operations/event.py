@@ -116,6 +116,7 @@ class RetentionPolicy(Struct):
     scope="microos:event:write",
     http="POST /messages/{topic}",
     show="{subscribers} subscribers",
+    is_traffic=True,
 )
 async def publish_message(node: Node, topic: TopicName, message: Json) -> MessagePublished:
     """Publish a transient message to a topic.
@@ -562,6 +563,7 @@ class NewEvent(Struct):
     scope="microos:event:write",
     resource="event.publish",
     cloudevents=True,
+    is_traffic=True,
 )
 async def publish_batch(node: Node, events: list[NewEvent], *, caller: AdminCaller) -> None:
     """Publish durable events. They are deduplicated by ID, so the request is safe to retry."""

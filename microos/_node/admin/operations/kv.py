@@ -119,6 +119,7 @@ async def scan(
         else ""
     ),
     show=value_only,
+    is_traffic=True,
 )
 async def get(
     node: Node, bucket: BucketName, key: Key, *, one: bool = False, timeout: float
@@ -159,6 +160,7 @@ async def watch(node: Node, bucket: BucketName, key: Key) -> AsyncIterator[KeySt
     http="PUT /store/{bucket}/{key:path}",
     show="{bucket} {key} is at version {version}",
     check=_check_condition,
+    is_traffic=True,
 )
 async def put(
     node: Node,
@@ -208,7 +210,11 @@ async def put(
 
 
 @operation(
-    "kv.incr", scope="microos:kv:write", http="POST /counters/{bucket}/{key:path}", show="{value}"
+    "kv.incr",
+    scope="microos:kv:write",
+    http="POST /counters/{bucket}/{key:path}",
+    show="{value}",
+    is_traffic=True,
 )
 async def increment(
     node: Node,
@@ -240,6 +246,7 @@ async def increment(
     confirm="key {key} will be deleted from {bucket}",
     show="{bucket} {key} deleted",
     check=_check_condition,
+    is_traffic=True,
 )
 async def delete(
     node: Node,

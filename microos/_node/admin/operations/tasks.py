@@ -85,7 +85,7 @@ class EnqueuedTask(Struct):
     """False if an earlier request with the same idempotency key has enqueued the task."""
 
 
-@operation("task.enqueue", scope=WRITE, http="POST /tasks", show="{id}")
+@operation("task.enqueue", scope=WRITE, http="POST /tasks", show="{id}", is_traffic=True)
 async def enqueue(
     node: Node,
     name: TaskName,

@@ -1,0 +1,157 @@
+"""Load shedding for web requests, which Starlette, Django and the HTTP API share.
+
+Each method and route template has its own `LoadShedder`, so a slow route never gets another one
+shed. A request has no deadline, so its budget is `rpc.timeout`. It only counts while it is up to us
+how long it takes. Otherwise, a few slow visitors could get everyone else rejected:
+
+    admitted ──────── waits for its body ──────── response starts ──────── response ends
+              counts     doesn't count    counts               doesn't count
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+import trio
+
+from microos._base.shedding import RETRY_AFTER, Admission, LoadShedder
+from microos._base.telemetry.durations import SERVER_ERROR
+from microos._kernel.execution.current_node import hosting_node, nodes
+from microos._kernel.execution.portal.proxy import handle_of
+from microos._node.internals import features_of
+from microos._node.web.responses import error_response
+from microos.errors import OverloadedError
+from microos.trace._web import SHED_SCOPE_KEY, Message
+
+ROUTES_MAX = 4096
+
+TRIVIAL_LATENCY = 0.0005
+"""Rejecting a request that takes fewer seconds than this costs almost as much as serving it."""
+
+REJECTION = error_response(
+    OverloadedError("the server is overloaded; retry later", reason="shed", retry_after=RETRY_AFTER)
+)
+REJECTION.status = 503
+
+
+class _RouteLoad(msgspec.Struct, gc=False):
+    shedder: LoadShedder
+    is_trivial: bool = False
+    """Whether the last request took less than `TRIVIAL_LATENCY`."""
+
+
+class AdmittedRequest(msgspec.Struct):
+    """Measures a request. Its `receive` and `send` can stand in for those of an ASGI server."""
+
+    route: _RouteLoad
+    _admission: Admission
+    _now: Callable[[], float]
+    _arrival: float
+    server_receive: Any = None
+    server_send: Any = None
+    _expects_body: bool = True
+    _paused_at: float | None = None
+    _has_ended: bool = False
+
+    async def queue(self) -> None:
+        """Let the other requests that have arrived be admitted before this one runs.
+
+        A route that never awaits would otherwise run one request at a time, and each would seem
+        quick and alone, however long it had waited in the event loop.
+        """
+        sleep = trio.sleep if trio.lowlevel.in_trio_run() else asyncio.sleep
+        await sleep(0)
+
+    async def receive(self) -> Any:
+        # After the body, an application only listens for a disconnect, and works in the meantime.
+        if not self._expects_body or self._has_ended or self._paused_at is not None:
+            return await self.server_receive()
+        self._paused_at = self._now()
+        self.route.shedder.running -= 1
+        try:
+            message = await self.server_receive()
+        finally:
+            waited = self._resume()
+        self._expects_body = message.get("more_body", False)
+        if message["type"] == "http.disconnect" and waited > TRIVIAL_LATENCY:
+            self._admission.discard()  # An abandoned upload isn't a request that we were late for.
+        return message
+
+    def send(self, message: Message) -> Any:
+        if message["type"] == "http.response.start":
+            self.end(message["status"])
+        return self.server_send(message)
+
+    def end(self, status: int = SERVER_ERROR) -> None:
+        """Record that the response starts, or that there is none. Only the first call counts."""
+        if self._has_ended:
+            return
+        self._has_ended = True
+        self._resume()
+        now = self._now()
+        self.route.is_trivial = now - self._arrival < TRIVIAL_LATENCY
+        # A dependency that is overloaded refuses quickly, which mustn't pass for work done.
+        self._admission.end(now, is_finished=status < SERVER_ERROR)
+
+    def _resume(self) -> float:
+        """Count the request again, and return how long it has waited for its client."""
+        if self._paused_at is None:
+            return 0.0
+        waited = self._now() - self._paused_at
+        self._paused_at = None
+        self.route.shedder.running += 1
+        if waited > 0.05:
+            self._admission.discard()
+        return waited
+
+
+def node_if_open() -> Any:
+    """Return the request's node or None. Unlike `current_node`, this never opens one."""
+    return hosting_node.get() or next(iter(nodes.copy()), None)
+
+
+class RouteShedders:
+    """Decides which of an application's requests to admit, in the server's event loop."""
+
+    def __init__(self) -> None:
+        self._node: Any = None
+        self._is_enabled = False
+        self._routes: dict[tuple[str, str], _RouteLoad] = {}
+
+    def is_enabled_for(self, node: Any) -> bool:
+        """Return whether to call `admit`, given the node that is open now, if any."""
+        if node is not self._node:
+            self._node = node
+            self._routes = {}
+            self._is_enabled = False
+            if node is not None:
+                self._kernel = features_of(handle_of(node)).kernel
+                self._is_enabled = self._kernel.settings.http.shed_load
+        return self._is_enabled
+
+    def admit(self, scope: Message, template: str, target: str = "") -> AdmittedRequest | None:
+        """Admit a request, or return None if it must get `REJECTION` as its response.
+
+        Args:
+            template: The route, as the metrics name it.
+            target: What tells this route from others with the same template.
+        """
+        name = f"{scope['method']} {template}"
+        route = self._routes.get((name, target))
+        if route is None:
+            if len(self._routes) >= ROUTES_MAX:
+                del self._routes[next(iter(self._routes))]
+            route = self._routes[name, target] = _RouteLoad(LoadShedder(name))
+
+        recorder = self._kernel.telemetry.recorder
+        now = recorder.now()
+        admission = route.shedder.admit(now, self._kernel.settings.rpc.timeout)
+        if admission is not None:
+            return AdmittedRequest(route, admission, recorder.now, now)
+        scope[SHED_SCOPE_KEY] = True
+        if recorder.requests is not None:
+            recorder.requests.add_shed(name)
+        return None
