@@ -4,16 +4,17 @@ A queue that is fed faster than it drains makes every request late, so nothing u
 The queue may be in the event loop, a thread pool or the application's own connection pool, so we
 don't look for it. We only watch how long an endpoint's requests take, a round of them at a time:
 
-                two rounds were much                 the backlog is more than
-                slower than usual                    one budget's worth of work
-    no limit ─────────────────────────▶ queueing ────────────────────────────────▶ shedding
-        ▲                                  │                                          │
-        └──────────── a round was as quick as usual, or shedding doesn't help ────────┘
+               two rounds were much slower than usual,
+               and a new request wouldn't finish within its budget
+    no limit ──────────────────────────────────────────────────────▶ shedding
+             ◀──────────────────────────────────────────────────────
+               the queue has gone, or the limit costs throughput
 
-A request's *budget* is the time from its arrival to its deadline. Both limits come from Little's
-law: at a given rate of completions, a backlog of `rate * delay` requests takes `delay` seconds. At
-first, the delay that we accept is the whole budget, so that a burst that can finish is left alone.
-Once that is exceeded, we accept much less, so that the requests we take finish with time to spare.
+A request's *budget* is the time from its arrival to its deadline, and the *backlog* is the number
+of requests that have been admitted and haven't ended. Little's law relates the two: at a given rate
+of completions, a backlog of `rate * delay` takes `delay` seconds. Until we shed, we accept a delay
+of the whole budget and assume the best recent rate, so that a burst that can finish is left alone.
+Once we do, we accept much less, so that the requests that we take finish with time to spare.
 
 Each endpoint is judged on its own, so a slow one never causes a quick one to be shed. Endpoints
 that share a queue all slow down, and then each sheds its part.
@@ -26,8 +27,8 @@ burst; Cardwell et al., "BBR" (ACM Queue, 2016), for taking the best recent rate
 
 from __future__ import annotations
 
-from collections import deque
-from math import inf
+from collections.abc import Sequence
+from math import inf, sqrt
 
 import msgspec
 
@@ -37,23 +38,32 @@ ROUND_REQUESTS = 5
 ROUND_SHARE = 0.05
 """A round has at least that many requests, and lasts at least this share of their budget."""
 
-ROUNDS = 10
-"""The number of recent rounds from which the rate of completions is measured."""
+ROUNDS = 8
+"""The number of recent rounds from which the rate of completions is estimated."""
 
-QUEUED_SHARE = 0.1
-"""A delay of less than this share of the budget is harmless."""
+HARMLESS_SHARE = 0.1
+"""A request is never shed because of a delay of less than this share of its budget."""
 
 TARGET_SHARE = 0.3
-"""While shedding, the share of its spare time that a request may spend in the queue."""
+"""While we shed, a request may spend this share of its spare time in the queue."""
 
-LATE_SHARE = 0.95
-"""A request that takes this share of its budget has timed out. Its caller's timer comes first."""
+LATE_SHARE = 0.9
+"""A request that uses more than this share of its budget is late, or about to be."""
+
+LATE_REQUESTS = 10
+"""An endpoint is timing out after this many late requests. A timely one makes up for two."""
 
 MEMORY = 20.0
 """The number of budgets that it takes for a higher latency to become the usual one."""
 
+EVIDENCE_LIFETIME = 5.0
+"""An endpoint forgets that it had a queue once it has been idle for this many budgets."""
+
 LIMIT_MIN = 2
 """This many requests are always admitted, so that we notice when the endpoint recovers."""
+
+TIME_MIN = 1e-6
+"""Shorter times are rounded up to this many seconds, so that we can divide by them."""
 
 RETRY_AFTER = 1.0
 
@@ -62,28 +72,63 @@ class _Round(msgspec.Struct, gc=False):
     """Some requests that ended one after the other."""
 
     start: float
-    seconds: float = 0.0
+    end: float = inf
     count: int = 0
-    late: int = 0
     finished: int = 0
+    """How many of them got a response, rather than being cancelled or timing out."""
+    late: int = 0
+    has_long_poll: bool = False
+    longest: float = 0.0
     total_latency: float = 0.0
-    total_budget: float = 0.0
+    total_share: float = 0.0
+    """The sum of the shares of their budgets that they used."""
+    total_backlog: int = 0
 
     @property
     def latency(self) -> float:
         return self.total_latency / self.count
 
     @property
-    def budget(self) -> float:
-        return self.total_budget / self.count
+    def backlog(self) -> float:
+        """The mean backlog that a request joined, including itself."""
+        return self.total_backlog / self.count
+
+    @property
+    def has_mostly_finished(self) -> bool:
+        return 2 * self.finished > self.count
+
+
+def _throughput(rounds: Sequence[_Round]) -> float:
+    """Return the number of responses per second in consecutive rounds."""
+    return sum(each.finished for each in rounds) / (rounds[-1].end - rounds[0].start)
+
+
+def _drain_rate(rounds: Sequence[_Round]) -> float:
+    """Return how many requests per second left the backlog, as seen by those that joined it.
+
+    Unlike the throughput, this isn't lowered by pauses in the traffic.
+    """
+    latency = sum(each.total_latency for each in rounds)
+    return sum(each.total_backlog for each in rounds) / max(latency, TIME_MIN)
+
+
+class _Overload(msgspec.Struct, gc=False):
+    """A period in which we shed."""
+
+    budget: float
+    """The budget of the request that was shed first, which is our unit of time."""
+    start: float
+    calm_since: float = inf
+    """When the first request was admitted after the last one that was shed."""
 
 
 class Admission(msgspec.Struct, gc=False):
     """A request that has been admitted. Only the first call of `end` or `discard` counts."""
 
     _shedder: LoadShedder | None
-    _arrival: float
-    _budget: float
+    arrival: float
+    budget: float
+    backlog: int
 
     def end(self, now: float, is_finished: bool = True) -> None:
         """Record that the request has a response, or that it was cancelled before it had one."""
@@ -91,7 +136,7 @@ class Admission(msgspec.Struct, gc=False):
         if shedder is not None:
             self._shedder = None
             shedder.running -= 1
-            shedder._measure(self._arrival, now, self._budget, is_finished)
+            shedder._measure(self, now, is_finished)
 
     def discard(self) -> None:
         """Stop counting the request, because its latency says nothing about our load."""
@@ -104,28 +149,45 @@ class LoadShedder:
     """Decides which of one endpoint's requests to admit. It must only be used by one thread.
 
     Args:
-        name: The endpoint or route, for errors and metrics.
+        name: The endpoint or route, for errors.
     """
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.running = 0
-        """The number of admitted requests that haven't ended, whether or not they have started."""
-        self._usual = inf
-        self._round = _Round(-inf)
-        self._rounds: deque[_Round] = deque(maxlen=ROUNDS)
-        self._slow_rounds = 0
-        self._shed_at = -inf
+        """The backlog, which includes the requests that have yet to start."""
+        self._usual = 0.0
+        """The mean latency without a queue, or 0 until that is known."""
+        self._round: _Round | None = None
+        self._rounds: list[_Round] = []
+        self._ended = -inf
+        """When a request last ended."""
+        self._timely_arrival = -inf
+        """The arrival of the request that last finished in time."""
+        self._since = -inf
+        """Requests that arrived before this time met another limit, and are ignored."""
+        self._delay = 0.0
+        """The seconds by which the last two rounds took longer than usual, if that was by much."""
+        self._lateness = 0
+        """The count toward `LATE_REQUESTS`."""
+        self._rate = inf
+        """The requests per second that we expect the endpoint to complete."""
+        self._proven_throughput = 0.0
+        """The requests per second that it has completed before, or under, the current limit."""
+        self._overload: _Overload | None = None
 
     def admit(self, now: float, budget: float) -> Admission | None:
         """Admit a request that has `budget` seconds, or return None if it must be shed."""
-        if self._slow_rounds >= 2 and self.running >= self._limit(now, budget):
-            self._shed_at = now
+        if budget < TIME_MIN:
+            budget = TIME_MIN
+        if self._overload is not None:
+            if self._exceeds_limit(self._overload, now, budget):
+                return None
+        elif self._delay > HARMLESS_SHARE * budget and self._would_be_late(now, budget):
+            self._begin_shedding(now, budget)
             return None
-        if not self.running and not self._round.count:
-            self._round.start = now
         self.running += 1
-        return Admission(self, now, budget)
+        return Admission(self, now, budget, self.running)
 
     def rejection(self) -> OverloadedError:
         """Return the error for a request that has been shed."""
@@ -136,25 +198,161 @@ class LoadShedder:
             retry_after=RETRY_AFTER,
         )
 
-    def _limit(self, now: float, budget: float) -> float:
-        rounds = self._rounds
-        if now < self._shed_at + budget or (rounds[-1].latency > 0.8 * budget and rounds[-1].late):
-            rate = sum(each.finished for each in rounds) / sum(each.seconds for each in rounds)
-            return max(LIMIT_MIN, rate * (self._usual + TARGET_SHARE * (budget - self._usual)))
-        return max(LIMIT_MIN, budget * max(each.count / each.seconds for each in rounds))
+    # Without a limit.
 
-    def _measure(self, arrival: float, now: float, budget: float, is_finished: bool) -> None:
-        latency = now - arrival
+    def _would_be_late(self, now: float, budget: float) -> bool:
+        """Return whether a new request would miss its deadline, given that there is a queue."""
+        last = self._rounds[-1]
+        if not self.running and now > self._ended + EVIDENCE_LIFETIME * budget:
+            self._start_over(now)  # That queue has drained, and says nothing about the next burst.
+        if self.running < ROUND_REQUESTS:
+            return False
+        if self._is_timing_out() and last.longest > LATE_SHARE * budget:
+            return True  # Timeouts keep the backlog from growing, so the test below would miss it.
+
+        # Random arrivals make a backlog of n vary by up to twice the square root of n.
+        backlog = self.running - 2 * sqrt(self.running)
+        is_growing = self.running > last.backlog + 1
+        return is_growing and backlog > self._rate * max(budget, 2 * self._usual)
+
+    def _is_timing_out(self) -> bool:
+        last = self._rounds[-1]
+        return self._lateness >= LATE_REQUESTS and last.finished < last.count
+
+    def _begin_shedding(self, now: float, budget: float) -> None:
+        last = self._rounds[-1]
+        usual_budget = last.total_latency / last.total_share
+        if budget < usual_budget / 2:
+            return  # This caller is much less patient than the others, who may all be in time.
+        self._rate = min(_drain_rate([each]) for each in self._rounds[-2:])
+        self._overload = _Overload(budget, now)
+
+    def _look_for_queue(self, budget: float) -> None:
+        rounds = self._rounds
+        self._delay = 0.0
+        if len(rounds) < 2:
+            return
+        latency = min(each.latency for each in rounds[-2:])
+        # A latency that has settled at a higher level is no reason to refuse a burst.
+        is_rising = (
+            latency > 1.1 * min(each.latency for each in rounds)
+            or rounds[-1].latency > LATE_SHARE * budget
+        )
+        if (latency > 2 * self._usual and is_rising) or self._is_timing_out():
+            self._delay = latency - self._usual
+            # When a dependency slows down, responses pause and the backlog grows, although nothing
+            # queues. By the rate from before that pause, the backlog is still harmless.
+            best_throughput = max(_throughput([each]) for each in rounds)
+            self._rate = max(best_throughput, _drain_rate(rounds[-2:]))
+
+    def _learn_usual(self, last: _Round, budget: float) -> None:
+        """Follow a falling latency quickly, but a rising one slowly, since that may be a queue."""
+        if not self._usual or last.has_long_poll:
+            weight = 1.0
+        elif last.latency < self._usual:
+            weight = 0.25
+        else:
+            weight = min(1.0, (last.end - last.start) / budget) / MEMORY
+        self._usual += weight * (max(last.latency, TIME_MIN) - self._usual)
+        if last.latency < 2 * self._usual:
+            self._proven_throughput = _throughput(self._rounds)
+
+    # While shedding.
+
+    def _exceeds_limit(self, overload: _Overload, now: float, budget: float) -> bool:
+        calm_since = overload.calm_since if self.running else min(overload.calm_since, self._ended)
+        is_over = now > calm_since + overload.budget
+        # A very low limit yields too few responses to show that it is wrong, so it is tried anew.
+        is_due = self.running <= 2 * ROUND_REQUESTS and now > overload.start + MEMORY * budget
+        if is_over or is_due:
+            self._overload = None  # The evidence stays, until the next round replaces it.
+            if not self._rounds:
+                self._start_over(now)
+            return False
+        limit = self._rate * (self._usual + self._accepted_wait(budget))
+        if self.running < max(limit, LIMIT_MIN):
+            overload.calm_since = min(overload.calm_since, now)
+            return False
+        overload.calm_since = inf
+        return True
+
+    def _accepted_wait(self, budget: float) -> float:
+        return TARGET_SHARE * max(budget - self._usual, HARMLESS_SHARE * budget)
+
+    def _adjust_limit(self, overload: _Overload, last: _Round) -> None:
+        recent = self._rounds[-3:]
+        rate = _drain_rate(recent)
+        # Requests that time out also leave the backlog, which makes the rate look too high.
+        self._rate = min(self._rate, rate) if last.finished < last.count and last.late else rate
+        if not last.has_mostly_finished:
+            self._rounds.clear()  # Once requests finish again, these mustn't hold the limit down.
+            return
+        if len(recent) < 2 or recent[0].start - recent[0].longest < overload.start:
+            return  # It is too early to see what the limit does.
+
+        wait = max(each.longest for each in recent) - self._usual
+        has_drained = wait < self._accepted_wait(overload.budget) / 10
+        # Shortening a queue costs no throughput. But if requests are slow for another reason, each
+        # lower limit would give a lower rate, and with that a lower limit still.
+        is_harmful = max(self._rate, _throughput(recent)) < self._proven_throughput / 3
+        if has_drained or is_harmful:
+            self._proven_throughput = 0.0
+            self._start_over(last.end)
+        elif len(self._rounds) == ROUNDS:
+            self._proven_throughput = max(self._proven_throughput, _throughput(self._rounds))
+
+    # Measuring.
+
+    def _start_over(self, now: float) -> None:
+        """Drop the limit and the evidence, and only go by the requests that arrive from now on."""
+        self._overload = None
+        self._since = now
+        self._round = None
+        self._rounds = []
+        self._delay = 0.0
+        self._lateness = 0
+
+    def _measure(self, request: Admission, now: float, is_finished: bool) -> None:
+        self._ended = now
+        if request.arrival < self._since:
+            return
         current = self._round
+        if current is None:
+            current = self._round = _Round(now)
+        latency = now - request.arrival
+        share = latency / request.budget
         current.count += 1
         current.finished += is_finished
-        current.late += latency >= LATE_SHARE * budget
         current.total_latency += latency
-        current.total_budget += budget
-        if now - current.start > ROUND_SHARE * budget and current.count >= ROUND_REQUESTS:
-            current.seconds = now - current.start
-            self._rounds.append(current)
-            self._round = _Round(now)
-            self._usual = min(self._usual, current.latency)
-            is_slow = current.latency > self._usual + QUEUED_SHARE * current.budget
-            self._slow_rounds = self._slow_rounds + 1 if is_slow else 0
+        current.total_share += share
+        current.total_backlog += request.backlog
+        if share > LATE_SHARE:
+            current.late += 1
+            current.has_long_poll |= is_finished and share > 1.0 and self._is_out_of_turn(request)
+        elif is_finished:
+            self._timely_arrival = request.arrival
+        if latency > current.longest:
+            current.longest = latency
+        if now - current.start >= ROUND_SHARE * request.budget and current.count >= ROUND_REQUESTS:
+            current.end = now
+            self._end_round(current, request.budget)
+
+    def _is_out_of_turn(self, request: Admission) -> bool:
+        """Return whether a request has outlasted its budget without standing in line.
+
+        Nothing cancels a web request, so a long poll does that all the time.
+        """
+        was_overtaken = self._timely_arrival > request.arrival + request.budget / 2
+        return was_overtaken or (request.backlog <= LIMIT_MIN and not self._delay)
+
+    def _end_round(self, last: _Round, budget: float) -> None:
+        self._round = _Round(last.end)
+        self._rounds = [*self._rounds, last][-ROUNDS:]
+        lateness = self._lateness + last.late - 2 * (last.count - last.late)
+        self._lateness = min(max(lateness, 0), 2 * LATE_REQUESTS)
+        if self._overload is not None:
+            self._adjust_limit(self._overload, last)
+            return
+        if last.has_mostly_finished:
+            self._learn_usual(last, budget)
+        self._look_for_queue(budget)

@@ -1,0 +1,140 @@
+"""The rule for shedding, against models of queues. All times are in budgets."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from random import Random
+
+import pytest
+
+from tests.support.queueing import EventLoop, Server, TimeSharing, tally
+
+CAPACITY = 200
+COST = 1 / CAPACITY
+
+SERVERS: dict[str, Callable[[int], Server]] = {
+    "pool": partial(Server, workers=1),
+    "time sharing": TimeSharing,
+    "event loop": EventLoop,
+    "web, time sharing": partial(TimeSharing, cancels=False),
+    "web, event loop": partial(EventLoop, cancels=False),
+}
+
+SLOW_HANDLERS: dict[str, Callable[[Random], float]] = {
+    "constant": lambda random: 0.7,
+    "hits and misses": lambda random: random.choice([0.001, 0.7]),
+    "uniform": lambda random: random.uniform(0.1, 0.9),
+    "long tail": lambda random: random.expovariate(4),
+    "some hang": lambda random: 9.0 if random.random() < 0.2 else 0.01,
+}
+
+
+@pytest.mark.parametrize("endpoints", [1, 5])
+@pytest.mark.parametrize("kind", SERVERS)
+def test_an_overloaded_server_serves_what_it_can_and_recovers_at_once(
+    kind: str, endpoints: int, seed: int
+) -> None:
+    server = SERVERS[kind](seed)
+    offer = partial(server.offer, cost=COST, endpoints=endpoints)
+    before = offer(0, 2, 0.6 * CAPACITY)
+    offer(2, 7, 3 * CAPACITY)
+    peak = offer(7, 12, 3 * CAPACITY)
+    after = offer(12, 20, 0.7 * CAPACITY)
+
+    server.run()
+
+    assert tally(before, "ok") == len(before)
+    assert tally(peak, "ok") >= 0.9 * 5 * CAPACITY
+    assert tally(peak, "late") <= 0.05 * tally(peak, "shed")
+    assert tally(after, "ok") >= 0.93 * len(after)
+
+
+def test_cache_hits_do_not_hide_the_queue_of_the_misses(seed: int) -> None:
+    server = Server(seed, workers=1)
+    server.offer(0, 12, CAPACITY / 2, cost=0.0)
+    misses = server.offer(0, 12, 3 * CAPACITY, COST)
+
+    server.run()
+
+    assert tally(misses, "ok") >= 0.9 * 12 * CAPACITY
+    assert tally(misses, "late") <= 0.2 * tally(misses, "shed")
+
+
+@pytest.mark.parametrize("history", ["none", "quicker", "quieter"])
+@pytest.mark.parametrize("handler", SLOW_HANDLERS)
+def test_a_slow_but_healthy_handler_is_not_shed(handler: str, history: str, seed: int) -> None:
+    server = Server(seed)
+    if history == "quicker":
+        server.offer(0, 5, 100, cost=0.01)
+    elif history == "quieter":
+        server.offer(0, 5, 20, SLOW_HANDLERS[handler])
+    server.offer(5, 12, 100, SLOW_HANDLERS[handler])
+
+    server.run()
+
+    assert tally(server.requests, "shed") == 0
+
+
+@pytest.mark.parametrize("length", [0.001, 0.1, 0.4])
+def test_bursts_that_can_finish_are_not_shed_even_beside_impatient_callers(
+    length: float, seed: int
+) -> None:
+    server = Server(seed, workers=1)
+    server.offer(0, 8, 10, COST, budget=0.02)
+    rate = CAPACITY + 0.6 * CAPACITY / length
+    bursts = [server.offer(start, start + length, rate, COST) for start in (1, 3, 5)]
+
+    server.run()
+
+    assert all(tally(burst, "ok") == len(burst) for burst in bursts)
+
+
+def test_a_burst_is_not_shed_after_a_dependency_has_become_slow(seed: int) -> None:
+    server = Server(seed)
+    server.offer(0, 2, 50, cost=0.01)
+    server.offer(2, 6, 50, cost=0.5)
+    server.offer(5, 5.01, 50_000, cost=0.5)
+
+    server.run()
+
+    assert tally(server.requests, "shed") == 0
+
+
+@pytest.mark.parametrize(("cost", "recovery"), [(0.01, 2), (0.6, 10)])
+def test_all_traffic_returns_after_a_dependency_has_hung(
+    cost: float, recovery: float, seed: int
+) -> None:
+    server = Server(seed)
+    server.offer(0, 3, 50, cost=0.01)
+    hung = server.offer(3, 9, 50, cost=100.0)
+    server.offer(9, 9 + recovery, 50, cost)
+    after = server.offer(9 + recovery, 25, 50, cost)
+
+    server.run()
+
+    assert tally(hung, "shed") > 0
+    assert tally(after, "ok") == len(after)
+
+
+@pytest.mark.parametrize("has_events", [False, True])
+def test_long_polls_are_not_shed(has_events: bool, seed: int) -> None:
+    server = Server(seed, cancels=False)
+    server.offer(0, 2, 30, cost=0.01)
+    server.offer(2, 30, 30, lambda random: min(6, random.expovariate(0.25)) if has_events else 6)
+
+    server.run()
+
+    assert tally(server.requests, "shed") == 0
+
+
+def test_a_request_without_a_deadline_is_never_shed(seed: int) -> None:
+    server = Server(seed, workers=1)
+    others = server.offer(0, 5, 3 * CAPACITY, COST)
+    patient = server.offer(0, 5, 10, COST, budget=inf)
+
+    server.run()
+
+    assert tally(others, "shed") > 0
+    assert tally(patient, "ok") == len(patient)
