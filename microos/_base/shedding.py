@@ -80,8 +80,8 @@ class _Round(msgspec.Struct, gc=False):
     has_long_poll: bool = False
     longest: float = 0.0
     total_latency: float = 0.0
-    total_share: float = 0.0
-    """The sum of the shares of their budgets that they used."""
+    budget: float = 0.0
+    """The budget of the last one."""
     total_backlog: int = 0
 
     @property
@@ -115,8 +115,6 @@ def _drain_rate(rounds: Sequence[_Round]) -> float:
 class _Overload(msgspec.Struct, gc=False):
     """A period in which we shed."""
 
-    budget: float
-    """The budget of the request that was shed first, which is our unit of time."""
     start: float
     calm_since: float = inf
     """When the first request was admitted after the last one that was shed."""
@@ -158,6 +156,11 @@ class LoadShedder:
         """The backlog, which includes the requests that have yet to start."""
         self._usual = 0.0
         """The mean latency without a queue, or 0 until that is known."""
+        self._budget = inf
+        """The budget of the more patient requests, which is our unit of time.
+
+        If we used each request's own, one that is about to expire would make the evidence look old.
+        """
         self._round: _Round | None = None
         self._rounds: list[_Round] = []
         self._ended = -inf
@@ -203,7 +206,7 @@ class LoadShedder:
     def _would_be_late(self, now: float, budget: float) -> bool:
         """Return whether a new request would miss its deadline, given that there is a queue."""
         last = self._rounds[-1]
-        if not self.running and now > self._ended + EVIDENCE_LIFETIME * budget:
+        if not self.running and now > self._ended + EVIDENCE_LIFETIME * self._budget:
             self._start_over(now)  # That queue has drained, and says nothing about the next burst.
         if self.running < ROUND_REQUESTS:
             return False
@@ -220,39 +223,35 @@ class LoadShedder:
         return self._lateness >= LATE_REQUESTS and last.finished < last.count
 
     def _begin_shedding(self, now: float, budget: float) -> None:
-        last = self._rounds[-1]
-        usual_budget = last.total_latency / last.total_share
-        if budget < usual_budget / 2:
+        if budget < self._budget / 2:
             return  # This caller is much less patient than the others, who may all be in time.
         self._rate = min(_drain_rate([each]) for each in self._rounds[-2:])
-        self._overload = _Overload(budget, now)
+        self._overload = _Overload(now)
 
-    def _look_for_queue(self, budget: float) -> None:
+    def _look_for_queue(self) -> None:
         rounds = self._rounds
         self._delay = 0.0
         if len(rounds) < 2:
             return
         latency = min(each.latency for each in rounds[-2:])
         # A latency that has settled at a higher level is no reason to refuse a burst.
-        is_rising = (
-            latency > 1.1 * min(each.latency for each in rounds)
-            or rounds[-1].latency > LATE_SHARE * budget
-        )
-        if (latency > 2 * self._usual and is_rising) or self._is_timing_out():
+        is_rising = latency > 1.1 * min(each.latency for each in rounds)
+        is_unsettled = is_rising or latency > LATE_SHARE * self._budget
+        if (latency > 2 * self._usual and is_unsettled) or self._is_timing_out():
             self._delay = latency - self._usual
             # When a dependency slows down, responses pause and the backlog grows, although nothing
             # queues. By the rate from before that pause, the backlog is still harmless.
             best_throughput = max(_throughput([each]) for each in rounds)
             self._rate = max(best_throughput, _drain_rate(rounds[-2:]))
 
-    def _learn_usual(self, last: _Round, budget: float) -> None:
+    def _learn_usual(self, last: _Round) -> None:
         """Follow a falling latency quickly, but a rising one slowly, since that may be a queue."""
         if not self._usual or last.has_long_poll:
             weight = 1.0
         elif last.latency < self._usual:
             weight = 0.25
         else:
-            weight = min(1.0, (last.end - last.start) / budget) / MEMORY
+            weight = min(1.0, (last.end - last.start) / self._budget) / MEMORY
         self._usual += weight * (max(last.latency, TIME_MIN) - self._usual)
         if last.latency < 2 * self._usual:
             self._proven_throughput = _throughput(self._rounds)
@@ -261,13 +260,12 @@ class LoadShedder:
 
     def _exceeds_limit(self, overload: _Overload, now: float, budget: float) -> bool:
         calm_since = overload.calm_since if self.running else min(overload.calm_since, self._ended)
-        is_over = now > calm_since + overload.budget
+        is_over = now > calm_since + self._budget
         # A very low limit yields too few responses to show that it is wrong, so it is tried anew.
-        is_due = self.running <= 2 * ROUND_REQUESTS and now > overload.start + MEMORY * budget
+        is_very_low = self._rate * self._accepted_wait(self._budget) <= 2 * ROUND_REQUESTS
+        is_due = is_very_low and now > overload.start + MEMORY * self._budget
         if is_over or is_due:
             self._overload = None  # The evidence stays, until the next round replaces it.
-            if not self._rounds:
-                self._start_over(now)
             return False
         limit = self._rate * (self._usual + self._accepted_wait(budget))
         if self.running < max(limit, LIMIT_MIN):
@@ -280,18 +278,18 @@ class LoadShedder:
         return TARGET_SHARE * max(budget - self._usual, HARMLESS_SHARE * budget)
 
     def _adjust_limit(self, overload: _Overload, last: _Round) -> None:
-        recent = self._rounds[-3:]
+        # Once requests finish again, those that timed out mustn't hold the limit down.
+        recent = [each for each in self._rounds[-3:-1] if each.has_mostly_finished] + [last]
         rate = _drain_rate(recent)
         # Requests that time out also leave the backlog, which makes the rate look too high.
         self._rate = min(self._rate, rate) if last.finished < last.count and last.late else rate
         if not last.has_mostly_finished:
-            self._rounds.clear()  # Once requests finish again, these mustn't hold the limit down.
             return
         if len(recent) < 2 or recent[0].start - recent[0].longest < overload.start:
             return  # It is too early to see what the limit does.
 
         wait = max(each.longest for each in recent) - self._usual
-        has_drained = wait < self._accepted_wait(overload.budget) / 10
+        has_drained = wait < self._accepted_wait(self._budget) / 10
         # Shortening a queue costs no throughput. But if requests are slow for another reason, each
         # lower limit would give a lower rate, and with that a lower limit still.
         is_harmful = max(self._rate, _throughput(recent)) < self._proven_throughput / 3
@@ -324,7 +322,6 @@ class LoadShedder:
         current.count += 1
         current.finished += is_finished
         current.total_latency += latency
-        current.total_share += share
         current.total_backlog += request.backlog
         if share > LATE_SHARE:
             current.late += 1
@@ -335,7 +332,8 @@ class LoadShedder:
             current.longest = latency
         if now - current.start >= ROUND_SHARE * request.budget and current.count >= ROUND_REQUESTS:
             current.end = now
-            self._end_round(current, request.budget)
+            current.budget = request.budget
+            self._end_round(current)
 
     def _is_out_of_turn(self, request: Admission) -> bool:
         """Return whether a request has outlasted its budget without standing in line.
@@ -345,14 +343,15 @@ class LoadShedder:
         was_overtaken = self._timely_arrival > request.arrival + request.budget / 2
         return was_overtaken or (request.backlog <= LIMIT_MIN and not self._delay)
 
-    def _end_round(self, last: _Round, budget: float) -> None:
+    def _end_round(self, last: _Round) -> None:
         self._round = _Round(last.end)
         self._rounds = [*self._rounds, last][-ROUNDS:]
+        self._budget = max(each.budget for each in self._rounds)
         lateness = self._lateness + last.late - 2 * (last.count - last.late)
         self._lateness = min(max(lateness, 0), 2 * LATE_REQUESTS)
         if self._overload is not None:
             self._adjust_limit(self._overload, last)
             return
         if last.has_mostly_finished:
-            self._learn_usual(last, budget)
-        self._look_for_queue(budget)
+            self._learn_usual(last)
+        self._look_for_queue()
