@@ -22,6 +22,7 @@ from microos._base.telemetry.durations import SERVER_ERROR
 from microos._kernel.execution.current_node import hosting_node, nodes
 from microos._kernel.execution.portal.proxy import handle_of
 from microos._node.internals import features_of
+from microos._node.node import Node
 from microos._node.web.responses import error_response
 from microos.errors import OverloadedError
 from microos.trace._web import SHED_SCOPE_KEY, Message
@@ -49,7 +50,6 @@ class AdmittedRequest(msgspec.Struct):
     route: _RouteLoad
     _admission: Admission
     _now: Callable[[], float]
-    _arrival: float
     server_receive: Any = None
     server_send: Any = None
     _expects_body: bool = True
@@ -92,7 +92,7 @@ class AdmittedRequest(msgspec.Struct):
         self._has_ended = True
         self._resume()
         now = self._now()
-        self.route.is_trivial = now - self._arrival < TRIVIAL_LATENCY
+        self.route.is_trivial = now - self._admission.arrival < TRIVIAL_LATENCY
         # A dependency that is overloaded refuses quickly, which mustn't pass for work done.
         self._admission.end(now, is_finished=status < SERVER_ERROR)
 
@@ -103,8 +103,9 @@ class AdmittedRequest(msgspec.Struct):
         waited = self._now() - self._paused_at
         self._paused_at = None
         self.route.shedder.running += 1
-        if waited > 0.05:
-            self._admission.discard()
+        self._admission.arrival += waited
+        if waited > TRIVIAL_LATENCY:
+            self._admission.backlog = self.route.shedder.running  # It rejoins the queue at the end.
         return waited
 
 
@@ -127,7 +128,7 @@ class RouteShedders:
             self._node = node
             self._routes = {}
             self._is_enabled = False
-            if node is not None:
+            if isinstance(handle_of(node), Node):  # A test may have substituted a fake.
                 self._kernel = features_of(handle_of(node)).kernel
                 self._is_enabled = self._kernel.settings.http.shed_load
         return self._is_enabled
@@ -150,7 +151,7 @@ class RouteShedders:
         now = recorder.now()
         admission = route.shedder.admit(now, self._kernel.settings.rpc.timeout)
         if admission is not None:
-            return AdmittedRequest(route, admission, recorder.now, now)
+            return AdmittedRequest(route, admission, recorder.now)
         scope[SHED_SCOPE_KEY] = True
         if recorder.requests is not None:
             recorder.requests.add_shed(name)

@@ -160,7 +160,7 @@ def simulate(monkeypatch: pytest.MonkeyPatch, seed: int) -> Simulate:
 
 @pytest.mark.sim
 @pytest.mark.repetitive
-@pytest.mark.parametrize(("prefix", "upload"), [("/mounted/*", 0), ("/included", 0)])
+@pytest.mark.parametrize(("prefix", "upload"), [("/mounted/*", 0), ("/included", 0.2)])
 def test_only_the_overloaded_route_is_shed(simulate: Simulate, prefix: str, upload: float) -> None:
     async def scenario(visitors: Visitors) -> None:
         order = partial(visitors.visit, f"{prefix}/orders/*", upload=upload)
@@ -210,6 +210,7 @@ def test_slow_visitors_get_nothing_shed(
 
 
 @pytest.mark.sim
+@pytest.mark.slow
 def test_long_polls_and_a_slow_third_party_get_no_other_route_shed(simulate: Simulate) -> None:
     async def scenario(visitors: Visitors) -> None:
         quick = partial(visitors.visit, "/wait")
