@@ -242,7 +242,7 @@ busy = microos.Service("busy")
 
 @busy.rpc
 def compute() -> None:
-    WorkClock.now += BUDGET / 20
+    pass
 
 
 @busy.rpc
@@ -251,7 +251,6 @@ def idle() -> None:
 
 
 async def view(request: object, id: int) -> HttpResponse:
-    WorkClock.now += BUDGET / 20
     return HttpResponse()
 
 
@@ -263,7 +262,16 @@ urlpatterns = [django_path("compute/<int:id>", view)]
 
 
 def client_of(app: Any, **options: Any) -> httpx.AsyncClient:
-    transport = httpx.ASGITransport(app)
+    async def timed(scope: Any, receive: Any, send: Any) -> None:
+        async def work_and_send(message: Any) -> None:
+            # Time passes here, in the event loop, so that the order of threads can't matter.
+            if "compute" in scope["path"] and message.get("status") == 200:
+                WorkClock.now += BUDGET / 20
+            await send(message)
+
+        await app(scope, receive, work_and_send)
+
+    transport = httpx.ASGITransport(timed)
     return httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1", **options)
 
 
@@ -295,7 +303,7 @@ def test_a_route_that_never_awaits_is_shed_unless_that_is_turned_off(shed_load: 
 
     @app.post("/compute/{id}")
     async def route() -> None:
-        WorkClock.now += BUDGET / 20
+        WorkClock.now += 0.01
 
     async def main() -> None:
         async with app.router.lifespan_context(app), client_of(app) as client:
