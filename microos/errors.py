@@ -199,8 +199,8 @@ class NoQuorumError(UnavailableError):
 class OverloadedError(UnavailableError):
     """This node or the callee is overloaded. Back off before you retry.
 
-    `reason` is `queue_full`, `pending`, `rate_limit` or `shed`. If a keyed rate limit was exceeded,
-    `facts["rate_key"]` names what it is keyed by.
+    `reason` is `queue_full`, `pending`, `rate_limit`, `quota`, `contention` or `shed`. If a keyed
+    rate limit was exceeded, `facts["rate_key"]` names what it is keyed by.
 
     Example:
         >>> recommend = microos.remote("offers.recommend", returns=list[str])
@@ -342,6 +342,9 @@ class RemoteError(MicroosError):
     class, and `facts["id"]` identifies the callee's log record. `reason` is normally `handler`; it
     is `caller` if the exception came from the caller's input stream. A background task that has no
     result also uses `timeout`, `crashed`, `interrupted`, `cancelled`, `expired` and `dropped`.
+
+    The reason `overloaded` means that something the handler needed, at any depth, was overloaded.
+    Back off as for `OverloadedError`. Such a failure isn't logged, so it has no `facts["id"]`.
 
     Example:
         >>> math = microos.Service("math")

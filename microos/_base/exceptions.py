@@ -37,6 +37,9 @@ TASK_OUTCOME = "_task_outcome"
 RESULT_MISMATCH = "result_mismatch"
 """The fact that a handler has returned, but its result doesn't fit a declared type."""
 
+TIMED_OUT_IN_QUEUE = "timed_out_in_queue"
+"""The fact that a call has missed its deadline because its instance is overloaded."""
+
 _BY_NAME = {
     name: kind
     for name, kind in vars(errors).items()
@@ -67,10 +70,10 @@ def is_raised_as(error: BaseException, kinds: type | tuple[type, ...]) -> bool:
 def is_overload(error: BaseException | None) -> bool:
     """Return whether an operation, or one that its handler needed, was refused for lack of room.
 
-    Rate limits and quotas don't count, because they apply however idle the callee is.
+    Rate limits, quotas and contention for a record don't count, because the callee may be idle.
     """
     if isinstance(error, OverloadedError):
-        return error.reason not in ("rate_limit", "quota")
+        return error.reason not in ("rate_limit", "quota", "contention")
     return isinstance(error, RemoteError) and error.reason == "overloaded"
 
 

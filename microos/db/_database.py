@@ -454,7 +454,8 @@ class Database:
     def _overloaded(self, schema: TableDefinition, id: str) -> OverloadedError:
         return OverloadedError(
             f"table {schema.name!r}, record {id!r}: the write was aborted after repeated "
-            "conflicts with concurrent writes; reduce contention on this record"
+            "conflicts with concurrent writes; reduce contention on this record",
+            reason="contention",
         )
 
     def now(self) -> int:

@@ -556,7 +556,8 @@ class OperationApp:
         if self._open_streams >= streams_max:
             raise OverloadedError(
                 f"too many concurrent streams for {request.url.path} ({self._open_streams} open); "
-                "close an existing stream and retry"
+                "close an existing stream and retry",
+                reason="quota",
             )
 
         self._open_streams += 1

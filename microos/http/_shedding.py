@@ -35,7 +35,6 @@ TRIVIAL_LATENCY = 0.0005
 REJECTION = error_response(
     OverloadedError("the server is overloaded; retry later", reason="shed", retry_after=RETRY_AFTER)
 )
-REJECTION.status = 503
 
 
 class _RouteLoad(msgspec.Struct, gc=False):

@@ -15,8 +15,14 @@ from http import HTTPStatus
 from typing import Any
 
 from microos import blocking
-from microos._base.exceptions import origin_of
-from microos._base.telemetry.durations import FAILED, MISMATCH_STATUSES, OUTCOME_HEADER, REJECTED
+from microos._base.exceptions import is_overload, origin_of
+from microos._base.telemetry.durations import (
+    FAILED,
+    MISMATCH_STATUSES,
+    OUTCOME_HEADER,
+    OVERLOADED,
+    REJECTED,
+)
 from microos._base.values import InvalidValueError
 from microos._kernel.execution.current_node import lazy_nodes, nodes
 from microos._kernel.execution.portal.front_ends import front_ends_of
@@ -53,7 +59,7 @@ def public_response(error: MicroosError, method: str, path: str) -> RawResponse:
     kind, api_status = classify(error)
     status = _public_status(error, api_status)
     failure: dict[str, object] = {"kind": kind, "message": _phrase(status)}
-    if status >= 500:
+    if status >= 500 and not is_overload(error):  # A traceback each would add to the load.
         logger.error("%s %r failed with status %d", method, path, status, exc_info=error)
         _record_handled_exception()
     elif kind == "rejected":
@@ -65,10 +71,12 @@ def public_response(error: MicroosError, method: str, path: str) -> RawResponse:
         headers["WWW-Authenticate"] = "Bearer"
     if status in MISMATCH_STATUSES:
         headers[OUTCOME_HEADER] = REJECTED  # Callers would otherwise suspect a broken contract.
+    elif status == HTTPStatus.TOO_MANY_REQUESTS:
+        headers[OUTCOME_HEADER] = REJECTED  # One visitor's rate limit doesn't mean that we're full.
     elif status == HTTPStatus.SERVICE_UNAVAILABLE:
         # What is unavailable is something that we have called. If callers opened our circuit, its
         # outage would spread to all our routes, and from there up the chain.
-        headers[OUTCOME_HEADER] = FAILED
+        headers[OUTCOME_HEADER] = OVERLOADED if is_overload(error) else FAILED
     return RawResponse(status, headers | retry_headers(error), encode({"error": failure}))
 
 

@@ -85,8 +85,7 @@ class WindowHalf(msgspec.Struct, gc=False):
     """The outcomes in one half of a circuit's sliding window."""
 
     calls: int = 0
-    failures: float = 0.0
-    """The total weight of the failures."""
+    failures: int = 0
 
 
 class Circuit:
@@ -109,8 +108,7 @@ class Circuit:
         """How often the circuit has opened since it last closed. Each time doubles the cooldown."""
 
         # The outcomes since the last state change.
-        self._consecutive_failures = 0.0
-        """The total weight of the failures since the last success."""
+        self._consecutive_failures = 0
         self._successes = 0
         """The number of trial calls that have succeeded while the circuit is half-open."""
         self._half_ends_at = 0.0
@@ -152,7 +150,7 @@ class Circuit:
     def succeed(self, now: float) -> bool:
         """Record the success of a call sent since the last state change."""
         if self.state == CircuitState.CLOSED:
-            self._consecutive_failures = 0.0
+            self._consecutive_failures = 0
             if now >= self._half_ends_at:
                 self._begin_half(now)
             self._current.calls += 1
@@ -166,18 +164,14 @@ class Circuit:
                 return True
         return False
 
-    def fail(self, now: float, weight: float, random: RandomSource) -> bool:
-        """Record the failure of a call sent since the last state change.
-
-        Args:
-            weight: The severity relative to an ordinary failure, in (0, 1].
-        """
+    def fail(self, now: float, random: RandomSource) -> bool:
+        """Record the failure of a call sent since the last state change."""
         if self.state == CircuitState.CLOSED:
-            self._consecutive_failures += weight
+            self._consecutive_failures += 1
             if now >= self._half_ends_at:
                 self._begin_half(now)
             self._current.calls += 1
-            self._current.failures += weight
+            self._current.failures += 1
             if self._consecutive_failures >= self._settings.consecutive or self._is_ratio_reached():
                 self._open(now, random)
                 return True
@@ -199,7 +193,7 @@ class Circuit:
         self.state = state
         self.generation += 1
         self.trial_calls = self._successes = 0
-        self._consecutive_failures = 0.0
+        self._consecutive_failures = 0
         self._current = WindowHalf()
         self._previous = WindowHalf()
 
@@ -222,7 +216,7 @@ class Circuit:
         assert 0 <= self.trial_calls <= self._settings.trial_calls
         assert self.trial_calls == 0 or self.state == CircuitState.HALF_OPEN
         assert 0 <= self._successes < SUCCESSES_TO_CLOSE
-        assert 0.0 <= self._consecutive_failures < self._settings.consecutive
+        assert 0 <= self._consecutive_failures < self._settings.consecutive
         assert all(half.failures <= half.calls for half in (self._current, self._previous))
         assert (self._openings == 0) == (self.state == CircuitState.CLOSED)
 
@@ -244,12 +238,12 @@ class CircuitPermit(msgspec.Struct, eq=False):
         if circuit.succeed(now):
             self._circuits.report_transition(self._node, circuit, CircuitState.HALF_OPEN, now)
 
-    def failed(self, now: float, weight: float = 1.0) -> None:
-        """Record that the instance didn't respond or is overloaded."""
+    def failed(self, now: float) -> None:
+        """Record that the instance didn't respond."""
         circuit = self._take_circuit()
         if circuit is not None:
             before = circuit.state
-            if circuit.fail(now, weight, self._circuits.random):
+            if circuit.fail(now, self._circuits.random):
                 self._circuits.report_transition(self._node, circuit, before, now)
 
     def dropped(self) -> None:

@@ -25,7 +25,7 @@ from typing import Any
 import msgspec
 
 from microos._base import shared_state
-from microos._base.exceptions import is_raised_as
+from microos._base.exceptions import is_overload, is_raised_as
 from microos._base.security.access import Authorizer, actor
 from microos._base.telemetry.durations import SpanDurations, is_mismatch
 from microos._base.telemetry.log_record import safe_str
@@ -339,6 +339,8 @@ class CallDispatcher:
                     await self._scheduler.sleep_until(retry_at)
                 with shared_state.lock:
                     attempt = _route_retry(encoded, failure, self._scheduler.now())
+                    if attempt is None:
+                        raise encoded.retry_state.final_error(failure)
                     call._latest_attempt = attempt
                 call.attempt += 1
                 call.instance = attempt.instance
@@ -385,7 +387,8 @@ class CallDispatcher:
             )
         if delay is None:
             return None
-        endpoint.retries += 1
+        if not is_overload(error):  # `_route_retry` may yet find that no instance has room.
+            endpoint.retries += 1
         return now + delay
 
     async def _try_to_renew_token(self, call: OutgoingCall) -> bool:
@@ -555,7 +558,8 @@ def _is_hedge_due(encoded: EncodedCall, newest: RoutedAttempt, now: float) -> bo
     if newest.is_orphaned:
         return bool(endpoint.candidates)  # Its own instance is no longer among them.
     delay = endpoint.hedge_delay(encoded.call.deadline - newest.since)
-    return len(endpoint.candidates) > 1 and now - newest.since >= delay
+    is_overdue = now - newest.since >= delay and not newest.is_queued(now)
+    return len(endpoint.candidates) > 1 and is_overdue
 
 
 def _set_repeatable(call: OutgoingCall, *, is_repeatable: bool) -> None:
@@ -566,24 +570,28 @@ def _set_repeatable(call: OutgoingCall, *, is_repeatable: bool) -> None:
         call._flags &= ~REPEATABLE
 
 
-def _route_retry(encoded: EncodedCall, failure: MicroosError, now: float) -> RoutedAttempt:
-    """Choose the instance for a call's next attempt, or raise the call's final error."""
+def _route_retry(encoded: EncodedCall, failure: MicroosError, now: float) -> RoutedAttempt | None:
+    """Choose the instance for a call's next attempt, or return None if `failure` is final."""
     call = encoded.call
     retry_state = encoded.retry_state
     endpoint = encoded.endpoint
     declined = retry_state.declined
     if call._may_have_run and call.idempotent:
         declined = declined | endpoint.not_idempotent
+    was_shed = is_overload(failure)
+    choose = endpoint.choose_with_room if was_shed or retry_state.has_spilled else endpoint.choose
     try:
-        candidate = endpoint.choose(
-            now, call.key, call._selector, tried=retry_state.nodes, declined=declined
-        )
+        candidate = choose(now, call.key, call._selector, retry_state.nodes, declined)
     except MicroosError as error:
         if retry_state.last is not None:
             error.__cause__ = retry_state.last
         raise retry_state.final_error(error)  # noqa: B904 - `from` would replace a handler's cause
-    if candidate is None:  # Every instance has declined the call.
-        raise retry_state.final_error(failure)
+    if candidate is None:  # Every instance has declined the call, or has no room for it.
+        return None
+    if was_shed:
+        retry_state.has_spilled = True
+        retry_state.retries += 1
+        endpoint.retries += 1
     attempt = endpoint.begin(candidate, now, call.key, call._selector, is_retry=True)
     if not call._may_have_run:
         claim = False if encoded.was_refused else call._contract.idempotent
@@ -684,4 +692,4 @@ def _no_response_error(call: OutgoingCall, timeout: float, error: UncertainError
         )
     else:
         message = f"{call.endpoint} on node {node!r}: {error}"
-    return UncertainError(message, reason=error.reason)
+    return UncertainError(message, reason=error.reason, **error.facts)

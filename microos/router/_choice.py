@@ -24,6 +24,7 @@ from microos._base.telemetry.durations import (
     FAILED,
     MISMATCH_STATUSES,
     OUTCOME_HEADER,
+    OVERLOADED,
     REJECTED,
     outcome_of_status,
 )
@@ -32,6 +33,7 @@ from microos._base.telemetry.trace_context import RemoteParent
 from microos.discovery._instance import Instance
 from microos.errors import (
     MicroosError,
+    OverloadedError,
     RejectedError,
     RemoteError,
     UnavailableError,
@@ -44,6 +46,9 @@ from microos.router._routing import Routing
 from microos.router._selection import InstanceSelector
 from microos.router._state import RoutedAttempt, RoutedEndpoint
 from microos.rpc.messages import LoadReport
+
+SHED_STATUSES = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.TOO_MANY_REQUESTS)
+"""The status codes that stand for overload if they come with `Retry-After`."""
 
 
 class SelectedInstance:
@@ -96,6 +101,8 @@ class SelectedInstance:
         """The error that an RPC call with the same outcome would have raised."""
         self._is_excused = False
         """Whether that error says nothing about the instance."""
+        self._was_shed = False
+        """Whether the response says that the instance or one of its dependencies is overloaded."""
         self._is_streamed = False
         """Whether the body arrives at its source's pace, which may be a visitor's."""
         self._status: int | None = None
@@ -163,7 +170,7 @@ class SelectedInstance:
                 at fault, as with HTTP 500 or 502. Its circuit then stays closed, and it only loses
                 its traffic if it fails more often than its peers. Defaults to False.
         """
-        self._error = RemoteError(error) if upstream else UnavailableError(error)
+        self._error = RemoteError(error) if upstream else UnavailableError(error, reason="failed")
 
     def __exit__(
         self,
@@ -225,6 +232,8 @@ class SelectedInstance:
         error = self._error
         if self._is_excused:
             attempt.excuse(now)
+        elif self._was_shed and error is not None:
+            attempt.record_overload(error, now, was_shed=True)
         elif isinstance(error, UnavailableError | UncertainError):
             attempt.failed(error, now)
         elif self._is_streamed and isinstance(error, MicroosError | None):
@@ -244,11 +253,18 @@ def record_status(choice: SelectedInstance, status: int, headers: Mapping[str, s
     choice._status = int(status)
     message = f"status {status}"
     outcome = outcome_of_status(status)
-    if outcome == FAILED:
+    marker = headers.get(OUTCOME_HEADER)
+    asks_to_wait = status in SHED_STATUSES and "Retry-After" in headers
+    choice._was_shed = asks_to_wait and marker not in (FAILED, REJECTED)
+    if choice._was_shed and marker == OVERLOADED:
+        choice._error = RemoteError(message, reason="overloaded")
+    elif choice._was_shed and outcome == FAILED:
+        choice._error = OverloadedError(message, reason="shed")
+    elif outcome == FAILED:
         # Only 503 says that the instance itself can't serve requests.
-        is_passed_on = headers.get(OUTCOME_HEADER) == FAILED
+        is_passed_on = marker == FAILED
         choice.fail(message, upstream=is_passed_on or status != HTTPStatus.SERVICE_UNAVAILABLE)
-    elif status in MISMATCH_STATUSES and headers.get(OUTCOME_HEADER) != REJECTED:
+    elif status in MISMATCH_STATUSES and marker != REJECTED:
         # Naming the endpoint makes this a mismatch (see `is_mismatch`).
         choice._error = RejectedError(message, endpoint=choice._endpoint.name)
     elif outcome == REJECTED:

@@ -29,6 +29,7 @@ class Demotion(IntEnum):
     REPORTED = auto()
     EJECTED = auto()
     AVOIDED = auto()
+    OVERLOADED = auto()
     PROBATION = auto()
     SMALL_SHARE = auto()
     REMOTE = auto()
@@ -166,6 +167,10 @@ def _endpoint_demotions(endpoint: RoutedEndpoint, candidate: Candidate, now: flo
     """Yield the demotions that only apply to this endpoint of an instance."""
     if candidate not in endpoint.candidates:
         yield Demotion.LACKS_ENDPOINT, "does not serve this endpoint"
+
+    backlog = endpoint.overloaded.get(candidate.node_id)
+    if backlog is not None and backlog.is_avoided(now):
+        yield Demotion.OVERLOADED, "overloaded; avoided while another instance has room"
 
     if endpoint.circuits is not None:
         circuit = endpoint.circuits.circuit_for(candidate.node_id)

@@ -7,6 +7,9 @@ Only idempotent calls are hedged. Each hedge counts as an attempt and is charged
 budget, so a service that has slowed down receives at most about 10% extra load. The first response
 wins. If one request fails while another is in flight, the remaining request determines the outcome.
 
+Overload causes no hedges: a request that waits in a moving queue isn't overdue, and an instance
+that sheds gets none (`_overload.py`).
+
 A request is also hedged as soon as gossip declares the target instance dead. The original request
 isn't cancelled, because the instance may merely be busy and could still deliver the first, or only,
 response.
@@ -24,6 +27,7 @@ import msgspec
 
 from microos._base import shared_state
 from microos._base.callbacks import do_nothing
+from microos._base.exceptions import is_overload
 from microos._base.telemetry.span import CANCELLED
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.outgoing import Outcome, OutcomeWaiter
@@ -122,6 +126,9 @@ class HedgedRequest:
         for attempt in unanswered:
             tried[attempt.node_id] = False
         declined = retry_state.declined | endpoint.not_idempotent
+        for node_id in endpoint.full_nodes(now):
+            if node_id not in declined:
+                tried.setdefault(node_id, True)
         try:
             candidate = endpoint.choose(
                 now, call.key, call._selector, tried=tried, declined=declined
@@ -184,7 +191,9 @@ class HedgedRequest:
         has_others = self._is_request_in_flight or bool(self._in_flight)
         if not has_others or not isinstance(outcome, MicroosError):
             return False
-        if not (never_started(outcome) or retry_state.is_retryable(outcome)):
+        if not (
+            never_started(outcome) or is_overload(outcome) or retry_state.is_retryable(outcome)
+        ):
             return False
         retry_state.failed(attempt.node_id, outcome)
         return True

@@ -40,6 +40,7 @@ stale load information.
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 
@@ -47,6 +48,7 @@ from microos._base.backoff import Backoff
 from microos._base.callbacks import do_nothing
 from microos._base.hashing import u64
 from microos._base.types import NodeId, RandomSource
+from microos.router._overload import Backlog
 from microos.rpc.messages import DRAINING, LoadReport
 
 CANDIDATES_MAX = 32
@@ -116,9 +118,9 @@ SERVICE_MAX = 3600.0
 
 
 class EndpointLatency:
-    """Moving averages of one endpoint's latency across all instances."""
+    """Moving averages of one endpoint's latency across all instances, and its queue on each."""
 
-    __slots__ = ("latency", "sampled_at", "service_time")
+    __slots__ = ("backlogs", "latency", "sampled_at", "service_time")
 
     def __init__(self) -> None:
         self.service_time = 0.0
@@ -127,6 +129,8 @@ class EndpointLatency:
         """Round-trip time in seconds as measured by this node, or 0 before the first response."""
         self.sampled_at = -math.inf
         """The time at which `latency` was last updated."""
+        self.backlogs: defaultdict[str, Backlog] = defaultdict(Backlog)
+        """Keyed by node ID."""
 
     def add_latency(self, latency: float, now: float) -> None:
         """Add the round-trip time of a successful call, in seconds."""
@@ -385,26 +389,19 @@ class LoadBalancer:
 
     def mark_draining(self, candidate: Candidate, now: float) -> None:
         """Avoid an instance that is rejecting new calls because it is shutting down."""
-        self.avoid(candidate, now + DRAIN_WAIT)
+        candidate.suspect_until = max(candidate.suspect_until, now + DRAIN_WAIT)
 
-    def avoid(self, candidate: Candidate, until: float) -> None:
-        """Deprioritize an instance until the given time."""
-        candidate.suspect_until = max(candidate.suspect_until, until)
-
-    def failed(self, candidate: Candidate, now: float, weight: float = 1.0) -> None:
+    def failed(self, candidate: Candidate, now: float) -> None:
         """Mark an instance as suspect for a period that grows with each consecutive failure.
 
         If the instance is already suspect, the period is not extended.
-
-        Args:
-            weight: The severity relative to an ordinary failure, in (0, 1].
         """
         has_failed_before = candidate.suspicions > 0
         if not has_failed_before:
             candidate.failing_since = now
         if now >= candidate.suspect_until:
             wait = SUSPICION_BACKOFF.jittered_delay(candidate.suspicions, self._random)
-            candidate.suspect_until = now + weight * wait
+            candidate.suspect_until = now + wait
             candidate.suspicions += 1
 
         # If no instance responds, our requests or a common dependency are the likelier cause.
@@ -430,7 +427,8 @@ class LoadBalancer:
             * averages.service_time
             * (1.0 + candidate.queue / candidate.cap)
         )
-        if now - since > LATE_MIN + LATE_FACTOR * expected:
+        is_late = now - since > LATE_MIN + LATE_FACTOR * expected
+        if is_late and not averages.backlogs[candidate.node_id].explains_wait(since, now):
             self.failed(candidate, now)
 
     def prefers_local(self, candidates: Sequence[Candidate], now: float) -> bool:

@@ -22,6 +22,10 @@ The first retry is immediate if there is an untried instance. Later retries wait
 between 0 and min(1 s, 25 ms·2ⁿ), but never less than the `retry_after` delay that the callee
 requested.
 
+A call that was shed gets one immediate retry if another instance has room, and otherwise fails at
+once. That retry isn't charged to the budget, which would fail calls while a whole region is idle.
+A dependency's overload isn't retried, because the handler's own call has already looked for room.
+
 `UnavailableError` guarantees that no handler started, so a call raises this error only if none of
 its attempts can have started a handler. Otherwise the call raises an earlier attempt's
 `RemoteError`, or an `UncertainError`.
@@ -33,7 +37,7 @@ Reliability Engineering" (2016), ch. 22, retries.
 from __future__ import annotations
 
 from microos._base.backoff import Backoff
-from microos._base.exceptions import is_raised_as
+from microos._base.exceptions import is_overload, is_raised_as
 from microos._base.types import RandomSource
 from microos.errors import (
     LeaseLostError,
@@ -62,6 +66,8 @@ class RetryState:
 
     last: MicroosError | None = None
     retries = 0
+    has_spilled = False
+    """Whether the call has had its one retry after being shed."""
     _uncertain: UncertainError | None = None
     _handler_failure: RemoteError | None = None
 
@@ -90,7 +96,7 @@ class RetryState:
     @property
     def has_spare_attempt(self) -> bool:
         """Whether the call may be attempted again even if a handler has already started."""
-        return self.idempotent and 1 + self.retries < self._retry.attempts
+        return self.idempotent and not self.has_spilled and 1 + self.retries < self._retry.attempts
 
     def hedge(self, now: float, budget: RetryBudget, *, futile_max: float) -> bool:
         """Reserve a retry for hedging an overdue request. Return False if none is available."""
@@ -117,13 +123,16 @@ class RetryState:
         if has_declined(error):
             return 0.0  # This costs neither an attempt nor any of the budget.
         attempts_made = 1 + self.retries
-        if attempts_made >= self._retry.attempts:
+        if attempts_made >= self._retry.attempts or self.has_spilled:
             return None
 
         # The callee may ask for a minimum delay, or forbid retries with a negative one.
         min_delay = _retry_after(root_cause(error))
         if not min_delay >= 0.0:  # Unlike `<`, this also rejects NaN.
             return None
+        if is_overload(error):
+            # The retry is only counted once an instance with room has been found.
+            return 0.0 if never_started(error) else None
         backoff = RETRY_BACKOFF.jittered_delay(self.retries, random)
         # One instance's failure says little about another, so the first failover is immediate.
         skips_backoff = self.retries == 0 and has_untried

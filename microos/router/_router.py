@@ -16,7 +16,7 @@ from collections.abc import Container
 from microos._base import shared_state
 from microos._base.telemetry.span_recorder import current_span
 from microos._kernel.execution.handle import Handle
-from microos.errors import MicroosError, UnavailableError
+from microos.errors import MicroosError, RemoteError, UnavailableError
 from microos.router._choice import SelectedInstance
 from microos.router._explain import RankedInstance, rank
 from microos.router._policy import Policy
@@ -133,7 +133,8 @@ class Router(Handle):
                 endpoint.service.budget.record_call(now)
             else:
                 earlier = (*after._earlier, after)
-                _charge_retry(endpoint, len(earlier), now)
+                if not after._was_shed:
+                    _charge_retry(endpoint, earlier, now)
 
             # A traffic split may restrict the request to some of the instances.
             selector = endpoint.select(selector, key, tags)
@@ -143,6 +144,16 @@ class Router(Handle):
             if among is not None:
                 declined = {each: None for each in endpoint.service.instances if each not in among}
                 tried |= dict.fromkeys(declined, False)  # This makes a split fall back.
+            if after is not None and after._was_shed:
+                best = endpoint.choose_with_room(now, key, selector, tried, declined)
+                if best is None or isinstance(after._error, RemoteError):
+                    raise UnavailableError(
+                        f"the request to {service!r} was not retried: the service or one of its "
+                        "dependencies is overloaded; retry later",
+                        reason="retries",
+                    )
+                _charge_retry(endpoint, earlier, now)
+                return SelectedInstance(endpoint, best, self._routing, earlier, key, selector)
             try:
                 best = endpoint.choose(now, key, selector, tried, declined)
             except MicroosError as error:
@@ -179,11 +190,20 @@ def select_among(router: Router, service: str, node_ids: Container[str]) -> Sele
     return router._select(service, among=node_ids)
 
 
-def _charge_retry(endpoint: RoutedEndpoint, attempts: int, now: float) -> None:
-    """Count a retry after `attempts` failures, or raise `UnavailableError` if none is allowed."""
+def _charge_retry(
+    endpoint: RoutedEndpoint, earlier: tuple[SelectedInstance, ...], now: float
+) -> None:
+    """Count a retry after these attempts, or raise `UnavailableError` if none is allowed."""
     retry = endpoint.policy.retry
     service = endpoint.service
-    if retry is None or attempts >= retry.attempts or not service.budget.take(now, retry.budget):
+    # As with RPC, a request that was shed gets one retry, which the budget doesn't pay for.
+    has_spilled = any(each._was_shed for each in earlier[:-1])
+    if (
+        retry is None
+        or len(earlier) >= retry.attempts
+        or has_spilled
+        or not (earlier[-1]._was_shed or service.budget.take(now, retry.budget))
+    ):
         raise UnavailableError(
             f"the request to {service.name!r} was not retried: the retry limit or retry "
             "budget is exhausted; increase the limits with Policy(retry=...)",

@@ -23,6 +23,7 @@ import msgspec
 
 from microos._base import shared_state
 from microos._base.callbacks import do_nothing
+from microos._base.exceptions import TIMED_OUT_IN_QUEUE, is_overload, origin_of
 from microos._base.fields import closest_name
 from microos._base.telemetry.durations import FAILED, SpanDurations, is_mismatch, outcome_of
 from microos._base.telemetry.log_record import log_event
@@ -41,10 +42,12 @@ from microos.errors import (
     RemoteError,
     UnavailableError,
     UncertainError,
+    root_cause,
 )
 from microos.router._breaker import NO_PENALTIES, CircuitPermit, CircuitState, EndpointCircuits
 from microos.router._budget import RetryBudget
 from microos.router._outliers import InstanceEjected, Outliers
+from microos.router._overload import Backlog
 from microos.router._pick import Candidate, EndpointLatency, LoadBalancer
 from microos.router._policy import LeastLoad, Policy, RoundRobin
 from microos.router._retry import has_declined, lacks_endpoint, refuses_repeats
@@ -52,9 +55,6 @@ from microos.router._selection import ANY, InstanceSelector
 from microos.router._split import TrafficSplit, oldest_version
 from microos.rpc.failure import load_of
 from microos.rpc.messages import LoadReport
-
-OVERLOAD_WEIGHT = 0.5
-"""The weight of an overload rejection, relative to an ordinary failure."""
 
 HEDGE_MIN = 0.1
 HEDGE_FACTOR = 4.0
@@ -85,16 +85,10 @@ SUGGESTION_CANDIDATES_MAX = 256
 
 Pick = Callable[[Sequence[Candidate], float, Mapping[str, float]], Candidate]
 
-Evidence = Literal["works", "fails", "mismatch", "unavailable", "lost"]
-
-THROTTLING_REASONS = ("pending", "rate_limit", "shed")
-"""`OverloadedError` reasons that indicate deliberate throttling, not an unhealthy instance."""
+Evidence = Literal["works", "fails", "mismatch", "unavailable", "lost", "overloaded"]
 
 UPSTREAM_ERRORS = (NoQuorumError, NoMemberError, CircuitOpenError)
 """Handler errors caused by other nodes, such as a key's replicas or a downstream service."""
-
-SHED_WAIT = 0.1
-"""Seconds for which an instance is avoided after it rejects a call to shed load."""
 
 
 class LocalityPreference(NamedTuple):
@@ -308,6 +302,8 @@ class RoutedEndpoint:
         self.averages = EndpointLatency()
         """The mean handler time and round-trip time, across all instances."""
         self.outliers = Outliers(random, report)
+        self.overloaded: dict[str, Backlog] = {}
+        """The backlogs that have recently overflowed, keyed by node ID. Usually empty."""
 
         # Statistics.
         self.calls = 0
@@ -423,6 +419,8 @@ class RoutedEndpoint:
         self._read_options()
         for node in removed:
             self.outliers.forget(node)
+            self.overloaded.pop(node, None)
+            self.averages.backlogs.pop(node, None)
             if self.circuits is not None:
                 self.circuits.forget(node)
 
@@ -609,6 +607,9 @@ class RoutedEndpoint:
                 usable = self._without_outliers(usable, avoided)
             penalties = NO_PENALTIES if self.circuits is None else self.circuits.penalties(now)
 
+        if self.overloaded and len(usable) > 1:
+            usable = self._without_overloaded(usable, now, is_keyed=key is not None)
+
         # Then choose among the rest, by key, by proximity and finally by the policy's strategy.
         if len(usable) == 1:
             return usable[0]
@@ -626,6 +627,51 @@ class RoutedEndpoint:
             # This halves the traffic to instances with a health warning.
             usable = self._without_warnings(usable)
         return self._pick(usable, now, penalties)
+
+    def choose_with_room(
+        self,
+        now: float,
+        key: str | None,
+        selector: InstanceSelector | None,
+        tried: Mapping[str, bool],
+        declined: Mapping[str, None],
+    ) -> Candidate | None:
+        """Like `choose`, but for a shed call, which only a healthy instance with room may get."""
+        full = {node: True for node in self.full_nodes(now) if node not in declined}
+        excluded = {**full, **tried}
+        if all(each.node_id in excluded for each in self.candidates):
+            return None
+        try:
+            candidate = self.choose(now, key, selector, excluded, declined)
+        except MicroosError:
+            return None
+        if candidate is None or candidate.node_id in excluded:
+            return None
+        return candidate if self._may_take_overflow(candidate, now) else None
+
+    def full_nodes(self, now: float) -> Mapping[str, Backlog]:
+        """Return the backlogs of the instances that have no room, keyed by node ID."""
+        self.overloaded = {
+            node: backlog for node, backlog in self.overloaded.items() if backlog.is_full(now)
+        }
+        return self.overloaded
+
+    def _without_overloaded(
+        self, candidates: Sequence[Candidate], now: float, *, is_keyed: bool
+    ) -> Sequence[Candidate]:
+        """Filter out the instances that have just shed a call, unless no healthy one is left."""
+        full = self.full_nodes(now)
+        avoided = {node for node in full if full[node].is_avoided(now, is_keyed=is_keyed)}
+        others = [each for each in candidates if each.node_id not in avoided]
+        return others if any(self._may_take_overflow(each, now) for each in others) else candidates
+
+    def _may_take_overflow(self, candidate: Candidate, now: float) -> bool:
+        # A quick rejection is better than a timeout on an instance that only looks idle.
+        return (
+            self._is_healthy(candidate)
+            and not self.service.balancer.is_suspect(candidate, now)
+            and not self.outliers.is_known_to_fail(candidate.node_id)
+        )
 
     def _must_fall_back(self, selector: InstanceSelector, avoided: Collection[str]) -> bool:
         """Return whether a call should look beyond its selector, whose instances are failing."""
@@ -663,10 +709,21 @@ class RoutedEndpoint:
         instance = service.instances[node_id]
         permit = None if self.circuits is None else self.circuits.begin(node_id, now)
         number = service.balancer.sent(candidate, self.averages, now)
+        backlog = self.averages.backlogs[node_id]
         if self.outliers.probations:
             self.outliers.sent(node_id, now)
         return RoutedAttempt(
-            node_id, instance, now, self, candidate, permit, number, key, selector, is_retry
+            node_id,
+            instance,
+            now,
+            backlog,
+            self,
+            candidate,
+            permit,
+            number,
+            key,
+            selector,
+            is_retry,
         )
 
     def preferred_local(self, usable: Sequence[Candidate], now: float) -> Candidate | None:
@@ -678,6 +735,8 @@ class RoutedEndpoint:
         if not (self._may_prefer_local and isinstance(self.policy.pick, LeastLoad)):
             return None
         if local.node_id in self.service.unhealthy or local.node_id in self._unhealthy_circuits:
+            return None
+        if local.node_id in self.overloaded and self.overloaded[local.node_id].is_avoided(now):
             return None
         return local if balancer.prefers_local(usable, now) else None
 
@@ -892,6 +951,7 @@ class RoutedAttempt(msgspec.Struct, eq=False):
     instance: Instance
     since: float
     """The time at which the request was sent."""
+    _backlog: Backlog
     _endpoint: RoutedEndpoint
     _candidate: Candidate
     _permit: CircuitPermit | None
@@ -915,6 +975,10 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         """Whether the instance has left the service catalog since the request was sent."""
         return self.node_id not in self._endpoint.service.instances
 
+    def is_queued(self, now: float) -> bool:
+        """Return whether the instance's overload explains why there has been no response."""
+        return self._backlog.explains_wait(self.since, now)
+
     def record_response(self, load: LoadReport | None, now: float) -> None:
         """Record a response and close the attempt. Once it is decoded, call `record_outcome`."""
         if self._is_settled:
@@ -934,12 +998,26 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         if is_load_stale or is_latency_stale or len(candidate.calls) <= 1:
             averages.add_latency(now - self.since, now)
             service.balancer.record_response(candidate, averages, load, now)
+            self._record_completion(load, now)
 
         if self._permit is not None:
             self._permit.succeeded(now)
         # This is `close`, except that the caller already holds the lock and the permit is spent.
         service.balancer.ended(candidate, self._number)
         self._is_closed = True
+
+    def _record_completion(self, load: LoadReport | None, now: float) -> None:
+        reported = 0 if load is None else load.in_flight
+        self._backlog.completed(self.since, now, max(reported, len(self._candidate.calls) - 1))
+
+    def record_overload(self, error: BaseException, now: float, *, was_shed: bool) -> None:
+        """Record a call that was shed or timed out in a queue, which isn't the instance's fault."""
+        self._is_settled = True
+        self._backlog.overflowed(now, was_shed=was_shed)
+        self._endpoint.overloaded[self.node_id] = self._backlog
+        self.record_duration(error, now)
+        for split in self._endpoint.service.splits:
+            self._count_for_version(split, "overloaded")
 
     def excuse(self, now: float) -> None:
         """Record that the caller is at fault, so that no later outcome counts for anything."""
@@ -951,7 +1029,7 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         """Record a timeout that was too short to count against the circuit."""
         endpoint = self._endpoint
         is_usually_enough = now - self.since >= endpoint.fair_timeout(is_imposed=False)
-        if not (endpoint.averages.latency and is_usually_enough):
+        if not (endpoint.averages.latency and is_usually_enough) or self.is_queued(now):
             self.excuse(now)
         elif not self._is_settled:
             # Compare the instance with its peers, as if its handler had raised. If all deadlines
@@ -972,6 +1050,14 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         load = load_of(error)
         if load is not None:
             self._balancer.record_load(self._candidate, load, now)
+        if is_overload(error):
+            self.record_overload(error, now, was_shed=True)
+            return
+        # A handler that starts late fails as soon as one of its own operations runs out of time.
+        if _is_timeout(error) and self.is_queued(now):
+            error.facts[TIMED_OUT_IN_QUEUE] = True
+            self.record_overload(error, now, was_shed=False)
+            return
         # Only the instance itself can have attached a load report.
         self._judge_instance(error, now, has_responded=load is not None)
         if not has_declined(error):  # Instances decline calls during every rolling deployment.
@@ -991,19 +1077,16 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             self._record_circuit_success(now)  # Only our catalog is out of date.
         elif isinstance(error, UnavailableError) and error.reason == "draining":
             self._balancer.mark_draining(self._candidate, now)
-        elif _is_throttling(error):
-            if error.reason == "shed":  # Give it a moment to work off its queue.
-                self._balancer.avoid(self._candidate, now + SHED_WAIT)
-            # Throttling is deliberate, so it mustn't open the circuit.
-            self._record_circuit_success(now)
         elif isinstance(error, OverloadedError):
-            self._record_failure(weight=OVERLOAD_WEIGHT, now=now, failure=str(error))
+            pass  # A rate limit or a quota applies whether or not the handlers work.
         elif _is_unavailable(error):
-            self._record_failure(weight=1.0, now=now, failure=str(error))
+            self._record_failure(now, str(error))
         elif has_responded:
             # The request, the handler or one of its dependencies is at fault. Only a comparison
             # with the other instances can tell which, so the circuit stays closed.
             self._record_circuit_success(now)
+            if outcome_of(error) != FAILED:
+                self._record_completion(load_of(error), now)
         else:
             pass  # The error has no load report, and says nothing about the instance's health.
 
@@ -1075,6 +1158,8 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         tally = split.tally(endpoint.function, rule)
         if evidence == "lost":
             tally.has_lost_calls = True
+        elif evidence == "overloaded":
+            tally.shed += 1
         elif evidence != "works":
             tally.add_failure(None, is_mismatch=evidence == "mismatch")
         else:
@@ -1099,9 +1184,12 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             self._is_settled = True
             # The metrics count anything that isn't an `Exception` as a cancellation.
             outcome = BaseException() if is_overtaken else UncertainError()
+            if self.is_queued(now):
+                self.record_overload(outcome, now, was_shed=False)
+                return
             self.record_duration(outcome, now)
             self.record_evidence(UncertainError(), now)
-            self._record_failure(1.0, now, f"node {self.instance.name!r} did not respond in time")
+            self._record_failure(now, f"node {self.instance.name!r} did not respond in time")
 
     def close(self) -> None:
         """Release the attempt's in-flight count and circuit permit. This method is idempotent."""
@@ -1113,18 +1201,18 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             if self._permit is not None:
                 self._permit.dropped()
 
-    def _record_failure(self, weight: float, now: float, failure: str) -> None:
+    def _record_failure(self, now: float, failure: str) -> None:
         self._endpoint.last_failure = failure
-        self._balancer.failed(self._candidate, now, weight)
+        self._balancer.failed(self._candidate, now)
         if self._permit is not None:
-            self._permit.failed(now, weight)
+            self._permit.failed(now)
 
 
 def _evidence_of(error: MicroosError | None, endpoint: str) -> Evidence | None:
     """Return what an attempt's outcome shows about its instance, if anything."""
     if error is None:
         return "works"
-    if _is_throttling(error):
+    if isinstance(error, OverloadedError):
         return None  # No handler ran.
     if is_mismatch(error, endpoint):
         return "mismatch"
@@ -1135,8 +1223,10 @@ def _evidence_of(error: MicroosError | None, endpoint: str) -> Evidence | None:
     return "lost" if error.reason == "connection_lost" else "unavailable"
 
 
-def _is_throttling(error: MicroosError) -> bool:
-    return isinstance(error, OverloadedError) and error.reason in THROTTLING_REASONS
+def _is_timeout(error: MicroosError) -> bool:
+    cause = root_cause(error)
+    # `deadline` is also the default reason of the errors that an application raises.
+    return cause.reason == "deadline" and origin_of(cause) == "microos"
 
 
 def _is_unavailable(error: MicroosError) -> bool:

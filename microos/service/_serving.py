@@ -13,7 +13,8 @@ to the caller unchanged:
 Any other exception is wrapped in a `RemoteError` that carries an error ID, and the same ID is
 logged with the traceback. Errors from nested calls, locks and the KV store are also wrapped, and
 become the `RemoteError`'s cause. If such errors were sent unchanged, the caller would wrongly
-conclude that its call had no effect, or that its request was invalid.
+conclude that its call had no effect, or that its request was invalid. If a dependency is
+overloaded, the reason is `overloaded` and nothing is logged, since that would only add to the load.
 
 `MicroosError.__new__` records where an error was created by inspecting the calling frame
 (`sys._getframe(1)`): an error created in a `microos.*` module is attributed to microos, and any
@@ -42,6 +43,8 @@ from microos._base.codec import encode
 from microos._base.exceptions import (
     RESULT_MISMATCH,
     TASK_OUTCOME,
+    TIMED_OUT_IN_QUEUE,
+    is_overload,
     is_raised_as,
     leaves_of,
     mark_as_request_error,
@@ -410,18 +413,18 @@ class _EndpointServer:
                 else:
                     body = await self._serve(incoming)
             except Exception as error:
-                raise await self._report(error)  # noqa: B904 - it has its cause
+                raise await self._report(error, incoming)  # noqa: B904 - it has its cause
             except BaseException as error:
                 # `to_failure` re-raises the call's cancellation, which is no failure to report.
                 failure = self._runner.to_failure(error)
-                raise await self._report(failure)  # noqa: B904 - it has its cause
+                raise await self._report(failure, incoming)  # noqa: B904 - it has its cause
         return HandlerResponse(body, reply_metadata) if reply_metadata else body
 
-    async def _report(self, cause: Exception | SystemExit) -> MicroosError:
+    async def _report(self, cause: Exception | SystemExit, incoming: IncomingCall) -> MicroosError:
         """Report a handler's exception, and return the error for the caller."""
-        failure = self._boundary.error_for_caller(self._endpoint, cause)
-        # A rejection reaches the caller as it is, and a task's attempt reports itself.
-        is_for_caller = failure is unwrap_group(cause)
+        failure = self._boundary.error_for_caller(self._endpoint, cause, is_own=incoming.is_own)
+        # Rejections and overload are the caller's business, and a task's attempt reports itself.
+        is_for_caller = failure is unwrap_group(cause) or is_overload(failure)
         if not is_for_caller and not self._endpoint.is_task and sentry.is_active():
             await sentry.report(self._name, unwrap_group(cause), _sentry_tags(failure))
         # Serializing the application's own error classes can run its code, so it happens in the
@@ -898,7 +901,9 @@ class _ErrorBoundary(NamedTuple):
     remote_traceback: bool
     passes_errors_through: bool
 
-    def error_for_caller(self, endpoint: Endpoint, error: Exception | SystemExit) -> MicroosError:
+    def error_for_caller(
+        self, endpoint: Endpoint, error: Exception | SystemExit, *, is_own: bool
+    ) -> MicroosError:
         """Convert a handler's exception into the error that its caller should receive."""
         if endpoint.is_task and (declared := self._declared_error(endpoint, error)) is not None:
             vars(declared)[TASK_OUTCOME] = True
@@ -906,7 +911,11 @@ class _ErrorBoundary(NamedTuple):
         unwrapped = unwrap_group(error)  # Nurseries wrap exceptions in groups.
         if isinstance(unwrapped, MicroosError) and self._may_send_unchanged(endpoint, unwrapped):
             return unwrapped
-        failure = self._log_and_wrap(endpoint, error)
+        # An event or a task has no caller to tell, so its failure must always be logged.
+        if not is_own and all(map(_is_due_to_overload, leaves_of(error))):
+            failure = _wrap_overload(endpoint, leaves_of(error)[0])
+        else:
+            failure = self._log_and_wrap(endpoint, error)
         failure.__cause__ = _microos_error_in(error) or error
         failure.__context__ = error  # A task's worker takes the original exception from here.
         return failure
@@ -961,6 +970,20 @@ class _ErrorBoundary(NamedTuple):
         if self.remote_traceback:
             facts["traceback"] = traceback
         return RemoteError(f"{endpoint.name}: the handler raised {text}", reason="handler", **facts)
+
+
+def _is_due_to_overload(error: BaseException) -> bool:
+    has_queued = isinstance(error, MicroosError) and TIMED_OUT_IN_QUEUE in error.facts
+    return has_queued or is_overload(error)
+
+
+def _wrap_overload(endpoint: Endpoint, cause: BaseException) -> RemoteError:
+    text = describe_error(cause, limits.HANDLER_ERROR_LENGTH)
+    return RemoteError(
+        f"{endpoint.name}: the handler raised {text}",
+        reason="overloaded",
+        type=f"{type(cause).__module__}.{type(cause).__qualname__}",
+    )
 
 
 def _microos_error_in(error: BaseException) -> MicroosError | None:

@@ -52,7 +52,10 @@ OUTCOME_HEADER = "Microos-Outcome"
 """A response header whose value `rejected` marks such a status as the application's own choice.
 
 The value `failed` marks a 503 as the failure of one request, on an instance that serves others.
+The value `overloaded` says that a dependency's overload has caused that failure.
 """
+
+OVERLOADED = "overloaded"
 
 FACTOR = 8
 """Buckets per power of two for recent durations. Quantile estimates are accurate to 4.4%."""

@@ -5,10 +5,10 @@
 
 | kind | the request | status |
 |---|---|---|
-| `unavailable` | was not executed; retry it | 503; 429: too many requests; 404: no such service |
+| `unavailable` | was not executed; retry it | 503; 429: a limit or quota; 404: no such service |
 | `uncertain` | may have been executed | 504; 500: the node itself failed |
 | `rejected` | was rejected; a retry won't help | 401, 403, 404, 409, 412, 413, 422 |
-| `remote` | started a handler, which failed | 502 |
+| `remote` | started a handler, which failed | 502; 503: one of its dependencies is overloaded |
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from microos import errors
-from microos._base.exceptions import is_raised_as
+from microos._base.exceptions import is_overload, is_raised_as
+from microos._base.shedding import RETRY_AFTER
 from microos._node.admin.output import to_jsonable
 from microos.rpc.failure import shown_fields
 
@@ -133,13 +134,16 @@ def json_response(
 
 
 def classify(error: Exception) -> tuple[ErrorKind, int]:
-    """Return the kind and status code of an error's class."""
-    return next((kind, status) for of, kind, status in KINDS if is_raised_as(error, of))
+    """Return the kind and status code of an error."""
+    kind, status = next((kind, status) for of, kind, status in KINDS if is_raised_as(error, of))
+    return kind, 503 if is_overload(error) else status
 
 
 def retry_headers(error: Exception) -> dict[str, str]:
-    """Return a `Retry-After` header if the error is safe to retry and says when."""
+    """Return a `Retry-After` header for overload, or if the error says when to retry."""
     delay = error.facts.get("retry_after") if isinstance(error, errors.UnavailableError) else None
+    if delay is None and is_overload(error):
+        delay = RETRY_AFTER
     if isinstance(delay, int | float) and 0 <= delay < inf:
         return {"Retry-After": str(ceil(delay))}
     return {}

@@ -21,10 +21,12 @@ from django.http import HttpRequest, HttpResponse
 from django.utils import translation
 
 from microos._base import app_server
+from microos._base.exceptions import is_overload, unwrap_group
 from microos._kernel.execution.current_node import lazy_substitutes
+from microos.errors import MicroosError
 from microos.http._health import PATHS, check_health
 from microos.http._shedding import REJECTION, RouteShedders, node_if_open
-from microos.integrations._frameworks import open_if_available, process_node
+from microos.integrations._frameworks import open_if_available, process_node, public_response
 from microos.integrations.django._connections import disconnect
 from microos.integrations.django._node import close_node, is_called_by, project_node
 from microos.integrations.django._project import project_options
@@ -129,6 +131,16 @@ class NodeMiddleware:
             traced.end(_route_of(request), error)
             raise
         traced.end(_route_of(request))
+        return response
+
+    def process_exception(self, request: HttpRequest, exception: Exception) -> HttpResponse | None:
+        """Answer 503 if a view has met overload, and leave every other error to Django."""
+        error = unwrap_group(exception)
+        if not (isinstance(error, MicroosError) and is_overload(error)):
+            return None
+        raw = public_response(error, request.method, request.path)
+        response = HttpResponse(raw.body, status=raw.status, headers=raw.headers)
+        response._has_been_logged = True  # Django would mail each one to the `ADMINS`.
         return response
 
 

@@ -43,7 +43,7 @@ CAUSES: dict[str, type[Exception]] = {
     "nested failure": RemoteError,
     "store conflict": ConflictError,
 }
-TRANSIENT = list(CAUSES)[:5]
+TRANSIENT = list(CAUSES)[:4]  # The group is of overload errors, which a retry would make worse.
 
 
 async def fail(how: str) -> None:

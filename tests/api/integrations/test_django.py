@@ -512,3 +512,14 @@ def test_a_health_endpoint_has_no_body_in_response_to_head(node: blocking.Node) 
 
     assert (head.status_code, head.content) == (200, b"")
     assert head["Content-Length"] == str(len(get.content))
+
+
+def test_only_overload_is_taken_out_of_djangos_hands(node: blocking.Node) -> None:
+    middleware = NodeMiddleware(lambda request: HttpResponse())
+    request = RequestFactory().get("/")
+
+    response = middleware.process_exception(request, microos.RemoteError(reason="overloaded"))
+
+    assert response is not None
+    assert (response.status_code, response["Retry-After"]) == (503, "1")
+    assert middleware.process_exception(request, microos.RemoteError()) is None

@@ -75,6 +75,8 @@ CASES: dict[str, tuple[Any, int]] = {
     "full": (error_from_name("LimitError", "secret", "quota"), 500),
     "over_quota": (microos.LimitError("your plan allows three", reason="quota"), 413),
     "limited": (microos.OverloadedError("secret", reason="rate_limit", retry_after=1.2), 429),
+    "shed": (microos.OverloadedError("secret", reason="shed"), 503),
+    "shed_below": (microos.RemoteError("secret", reason="overloaded"), 503),
     "open": (microos.CircuitOpenError("secret", retry_after=15), 503),
     "uncertain": (microos.UncertainError("secret", retry_after=1), 504),
     "storage": (microos.StorageError("secret"), 500),
@@ -163,11 +165,17 @@ def test_errors_become_responses_and_are_traced(
     assert {case: delay for case, delay in delays.items() if delay} == {
         "limited": "2",
         "open": "15",
+        "shed": "1",
+        "shed_below": "1",
     }
+    assert json.loads(found["shed_below"].text)["error"]["kind"] == "remote"
+    assert found["shed"].headers["Microos-Outcome"] == "overloaded"
     assert found["open"].headers["Microos-Outcome"] == "failed"
     assert found["anonymous"].headers["WWW-Authenticate"] == "Bearer"
     logged = [each for each in caplog.records if each.name == "microos.http" and each.exc_info]
-    assert len(logged) == sum(status >= 500 for status in statuses.values())
+    assert len(logged) == sum(
+        status >= 500 for case, status in statuses.items() if "shed" not in case
+    )
     recorder = handle_of(blocking.current_node())._kernel.telemetry.recorder
     spans = [each for each in recorder.read(recorder.trace_ids()) if each.name.startswith("GET /")]
     assert sum("CircuitOpenError" in each.error for each in spans) == 1
@@ -329,7 +337,7 @@ def holding_the_ledger(node: BlockingNodeDep) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
-@pytest.mark.parametrize(("threads_max", "statuses"), [(1000, {200}), (5, {200, 429})])
+@pytest.mark.parametrize(("threads_max", "statuses"), [(1000, {200}), (5, {200, 503})])
 def test_requests_that_wait_for_a_lock_leave_threads_for_its_owner(
     backend: Any, threads_max: int, statuses: set[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -107,7 +107,7 @@ async def reorder() -> None:
 async def shed(call: Any, proceed: Callable[[Any], Awaitable[Any]]) -> Any:
     if call.endpoint == "stock.take" and next(arrivals) % 12 == 0:
         mishaps.labels("retried").inc()
-        raise microos.OverloadedError("try another instance")
+        raise microos.OverloadedError("try another instance", reason="rate_limit")
     return await proceed(call)
 
 

@@ -205,7 +205,7 @@ def test_an_endless_stream_is_cut_off_at_the_timeout(gateway: Gateway) -> None:
         (404, "unavailable", "", {"endpoint": "shpo.price"}),
         (403, "rejected", "", {"endpoint": "shop.order"}),
         (409, "rejected", "", {"endpoint": "shop.fail", "arguments": ["sold"]}),
-        (502, "remote", "", {"endpoint": "shop.fail", "arguments": ["busy"]}),
+        (503, "remote", "", {"endpoint": "shop.fail", "arguments": ["busy"]}),
         (502, "remote", "", {"endpoint": "shop.fail", "arguments": ["lost"]}),
         (504, "uncertain", "", {"endpoint": "shop.slow", "timeout_s": 0.5}),
         (

@@ -44,9 +44,9 @@ class Service:
     def begin(self, number: int = 0) -> CircuitPermit:
         return self.circuits.begin(f"n{number}", self.now)
 
-    def fail(self, times: int, number: int = 0, weight: float = 1.0) -> None:
+    def fail(self, times: int, number: int = 0) -> None:
         for _ in range(times):
-            self.begin(number).failed(self.now, weight)
+            self.begin(number).failed(self.now)
             self.circuits.check()
 
     def succeed(self, times: int, number: int = 0) -> None:
@@ -87,16 +87,6 @@ def test_a_success_resets_the_consecutive_failures() -> None:
     service.fail(4)
 
     assert service.state() == CircuitState.CLOSED
-
-
-def test_failures_count_by_their_weight() -> None:
-    service = Service()
-
-    service.fail(9, weight=0.5)
-    assert service.state() == CircuitState.CLOSED
-    service.fail(1, weight=0.5)
-
-    assert service.state() == CircuitState.OPEN
 
 
 def test_a_circuit_opens_when_half_of_twenty_calls_fail() -> None:
@@ -349,7 +339,7 @@ def test_a_removed_instance_leaves_no_state() -> None:
 
 STEP = st.tuples(
     st.integers(0, 3),
-    st.sampled_from(["begin", "succeed", "fail", "half", "drop", "wait", "forget"]),
+    st.sampled_from(["begin", "succeed", "fail", "drop", "wait", "forget"]),
     st.floats(0.0, 3.0),
 )
 
@@ -385,7 +375,7 @@ def test_the_rules_hold_in_random_schedules(
             elif step == "drop":
                 permit.dropped()
             else:
-                permit.failed(service.now, 0.5 if step == "half" else 1.0)
+                permit.failed(service.now)
         service.circuits.check()
         states = service.circuits.states()
         usable = service.usable()

@@ -183,7 +183,9 @@ async def test_if_all_instances_were_tried_one_that_responded_is_retried(
 
 async def test_a_retry_waits_for_the_retry_after_of_the_callee(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 3))
-    kernel.default = raises(lambda: OverloadedError("full", retry_after=0.5), LOAD)
+    kernel.default = raises(
+        lambda: OverloadedError("full", reason="rate_limit", retry_after=0.5), LOAD
+    )
 
     error = await fails(router_on(kernel, policy=Policy(retry=Retry(attempts=2))))
 
@@ -359,7 +361,9 @@ async def test_an_uncertain_error_raised_by_the_handler_is_unchanged(
 
 async def test_no_delay_extends_beyond_the_deadline(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 2))
-    kernel.default = raises(lambda: OverloadedError("full", retry_after=1.0), LOAD)
+    kernel.default = raises(
+        lambda: OverloadedError("full", reason="rate_limit", retry_after=1.0), LOAD
+    )
     began = trio.current_time()
 
     error = await fails(router_on(kernel), timeout=0.9)
@@ -933,6 +937,39 @@ async def test_which_errors_count_as_failures_for_the_breaker(
 
     state = router.statistics().instances[0].breakers["shop.buy"]
     assert state == ("open" if opens else "closed")
+
+
+@pytest.mark.parametrize("reason", ["shed", "queue_full", "pending"])
+async def test_a_shed_call_is_retried_once_and_only_where_there_is_room(
+    reason: str, autojump_clock: MockClock
+) -> None:
+    kernel = FakeKernel(range(1, 5))
+    kernel.default = raises(lambda: OverloadedError("full", reason=reason, retry_after=1.0), LOAD)
+    router = router_on(kernel)
+    began = trio.current_time()
+
+    for _ in range(60):
+        assert type(await fails(router, LOOK)) is OverloadedError
+
+    assert sorted(nodes(kernel)[:4]) == [1, 2, 3, 4]
+    assert [sent.attempt for sent in kernel.sent] == [1, 2, 1, 2] + [1] * 58
+    assert trio.current_time() - began < 0.1
+
+
+async def test_a_rejection_moves_neither_keys_nor_other_endpoints(
+    autojump_clock: MockClock,
+) -> None:
+    kernel = FakeKernel(range(1, 4))
+    router = router_on(kernel, policy=Policy(retry=None))
+    kernel.default = raises(lambda: OverloadedError("full", reason="shed"), LOAD)
+
+    for _ in range(5):
+        with pytest.raises(OverloadedError):
+            await router._routing.call(BUY, ("hat",), key="ann")
+
+    assert len(set(nodes(kernel))) == 1
+    assert "avoided" in str(router.explain("shop.buy"))
+    assert "avoided" not in str(router.explain("shop.look"))
 
 
 async def test_local_overload_opens_no_breaker(autojump_clock: MockClock) -> None:

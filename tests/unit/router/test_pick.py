@@ -281,14 +281,6 @@ def test_each_suspicion_lasts_twice_as_long() -> None:
         assert 0.5 * usual - 1e-9 <= wait <= 1.5 * usual + 1e-9
 
 
-def test_a_failure_of_half_weight_is_suspected_half_as_long() -> None:
-    instances = after_responses(3)
-
-    instances.balancer.failed(instances[0], instances.now, 0.5)
-
-    assert 0.25 <= instances[0].suspect_until - instances.now <= 0.75
-
-
 @pytest.mark.parametrize("count", [2, 5])
 def test_suspects_are_picked_only_if_all_instances_are_suspect(count: int) -> None:
     instances = after_responses(count)

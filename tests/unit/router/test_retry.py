@@ -128,19 +128,21 @@ def test_without_a_retry_policy_there_is_one_attempt() -> None:
 
 
 def test_the_callee_sets_the_minimum_delay() -> None:
-    assert FailingCall().fail(OverloadedError("full", retry_after=0.7)) == 0.7
+    assert FailingCall().fail(OverloadedError("full", reason="rate_limit", retry_after=0.7)) == 0.7
 
 
 @pytest.mark.parametrize("wait", [-1, -1.0, math.nan, math.inf, 11.0])
 def test_a_retry_after_that_is_negative_or_beyond_the_deadline_prevents_a_retry(
     wait: float,
 ) -> None:
-    assert FailingCall().fail(OverloadedError("full", retry_after=wait)) is None
+    assert (
+        FailingCall().fail(OverloadedError("full", reason="rate_limit", retry_after=wait)) is None
+    )
 
 
 @pytest.mark.parametrize("fact", ["soon", None, [1]])
 def test_an_invalid_retry_after_is_ignored(fact: object) -> None:
-    assert FailingCall().fail(OverloadedError("full", retry_after=fact)) == 0.0
+    assert FailingCall().fail(OverloadedError("full", reason="rate_limit", retry_after=fact)) == 0.0
 
 
 def test_there_is_no_retry_after_the_deadline() -> None:

@@ -264,3 +264,25 @@ async def test_a_422_only_counts_against_an_instance_if_its_framework_sent_it(
 
     is_demoted = any(each.reasons for each in router.explain("shop.*"))
     assert is_demoted != is_from_application
+
+
+@pytest.mark.parametrize("status", [429, 503])
+async def test_http_instances_that_ask_us_to_wait_get_one_retry_and_no_open_circuit(
+    status: int, autojump_clock: MockClock
+) -> None:
+    router = router_on(FakeKernel(range(1, 4)))
+
+    def shed(after: Any = None) -> Any:
+        choice = router.select("shop", after=after)
+        with choice:
+            record_status(choice, status, {"Retry-After": "1"})
+        return choice
+
+    retry = shed(after=shed())
+    with pytest.raises(UnavailableError, match="retry limit"):
+        shed(after=retry)
+    for _ in range(30):
+        with pytest.raises(UnavailableError, match="overloaded"):
+            shed(after=shed())
+
+    assert {each.breakers["shop.*"] for each in router.statistics().instances} == {"closed"}

@@ -159,17 +159,6 @@ def test_only_the_first_outcome_of_an_attempt_counts() -> None:
     assert not shop.buy.circuits.unhealthy
 
 
-def test_the_rejection_of_an_overloaded_instance_counts_half() -> None:
-    shop = Shop(3)
-
-    for _ in range(9):
-        shop.attempt(0, OverloadedError("full"))
-
-    assert shop.service.balancer.candidates[0].suspect_until - shop.now <= 0.75
-    assert shop.buy.circuits is not None
-    assert not shop.buy.circuits.unhealthy
-
-
 def test_a_draining_instance_is_avoided_but_its_circuit_stays_closed() -> None:
     shop = Shop(3, breaker=Breaker(consecutive=1))
 

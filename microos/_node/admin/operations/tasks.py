@@ -133,7 +133,7 @@ async def enqueue(
             if error.reason != "quota":
                 raise
             # Unlike an oversized request, this one succeeds once the backlog has shrunk.
-            raise OverloadedError(str(error)) from error
+            raise OverloadedError(str(error), reason="quota") from error
         except UncertainError as error:
             raise UncertainError(
                 f"task {name} may or may not have been enqueued; repeating the request is safe "
