@@ -1,4 +1,4 @@
-"""The README's shop, and an endpoint that reads one key. `embedded_vs_peers.py` serves it."""
+"""The README's shop, and an endpoint that reads one key. Several benchmarks serve it."""
 
 import os
 from functools import cache

@@ -43,6 +43,7 @@ from microos._cli.importing import split_target
 from microos._cli.run import WORKERS_MAX, ServiceProcess
 from microos._cli.supervisor import Supervisor, Worker, WorkerLink, describe_exit, exit_soon
 from microos._kernel.net.local import DEV_ADDRESS_FILE
+from microos._node.web.listener import BACKLOG
 from microos.auth._new_secret import generate_secret
 from microos.errors import MicroosError, SettingsError, UnavailableError
 from microos.log._formats import NODE_LOGGER
@@ -603,7 +604,7 @@ def _short_name(target: str) -> str:
 
 def _listen(app: DevApp) -> socket.socket:
     try:
-        return socket.create_server((HOST, app.port), backlog=1024)
+        return socket.create_server((HOST, app.port), backlog=BACKLOG)
     except OSError as error:
         raise UnavailableError(
             f"cannot listen on {HOST}:{app.port} for {app.app}: {os.strerror(error.errno or 0)}; "

@@ -22,6 +22,7 @@ from microos._cli.importing import TargetImportError, format_failure, import_tar
 from microos._cli.signals import STOP_SIGNALS, signal_handlers
 from microos._cli.supervisor import WorkerLink
 from microos._kernel.execution.current_node import lazy_nodes, nodes
+from microos._node.web.listener import BACKLOG
 from microos.errors import SettingsError
 from microos.settings import Settings
 from microos.trace._instrumentation import instrument
@@ -133,6 +134,7 @@ def _serve_asgi(
     config = uvicorn.Config(
         app,
         interface="asgi3",
+        backlog=BACKLOG,  # uvicorn calls `listen` again, which would lengthen the queue.
         log_config=None,  # Leave the process's logging configuration alone.
         timeout_graceful_shutdown=grace_period,  # type: ignore[arg-type]
     )

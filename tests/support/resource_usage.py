@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 PROC = Path("/proc")
@@ -98,3 +100,21 @@ def file_system(path: Path) -> str:
         _, mount_point, kind, *_ = line.split()
         types[Path(mount_point.replace("\\040", " "))] = kind
     return next(types[each] for each in (path, *path.parents) if each in types)
+
+
+def available_cores() -> list[int]:
+    """Return the cores that this thread may use, or none if the system doesn't let us choose."""
+    cores: set[int] = set()
+    if sys.platform == "linux":
+        cores = os.sched_getaffinity(0)
+    return sorted(cores)
+
+
+@contextmanager
+def confined_to(cores: Sequence[int]) -> Iterator[None]:
+    """Run the block on these cores. The threads and processes that it starts stay on them."""
+    with ExitStack() as stack:
+        if sys.platform == "linux":
+            stack.callback(os.sched_setaffinity, 0, available_cores())
+            os.sched_setaffinity(0, cores)
+        yield

@@ -62,4 +62,4 @@ createServer(async (request, response) => {
     return [500, {}];
   });
   response.writeHead(status, { "Content-Type": "application/json" }).end(JSON.stringify(body));
-}).listen(Number(PORT), "127.0.0.1");
+}).listen({ port: Number(PORT), host: "127.0.0.1", backlog: 128 });

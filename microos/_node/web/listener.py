@@ -5,7 +5,12 @@ import socket
 from microos._base.types import Address
 from microos.errors import UnavailableError
 
-BACKLOG = 2048
+BACKLOG = 128
+"""The number of connections that may wait to be accepted by any of our HTTP servers.
+
+Load shedding can't see this queue. If it were long, an overloaded server would spend its time on
+requests whose clients have already given up.
+"""
 
 
 def listen(address: Address) -> socket.socket:

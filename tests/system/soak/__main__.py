@@ -46,7 +46,7 @@ def main() -> int:
     add("--minutes", type=float, default=60.0, help="how long the load runs (default: 60)")
     add("--rate", type=float, default=10.0, help="requests per second (default: 10)")
     add("--port", type=int, default=14100, help="the first of 61 ports (default: 14100)")
-    add("--cores", type=int, help="confine everything, including the load, to this many cores")
+    add("--cores", type=int, help="confine the shop to this many cores, and the load to the others")
     add("--leak", action="store_true", help="plant a leak in a worker, which must fail the test")
     add("--folder", type=Path, help="where to put samples and logs (default: build/soak*)")
     add("--check", type=Path, metavar="FILE", help="only judge and plot the samples in this file")
@@ -56,12 +56,12 @@ def main() -> int:
     if not options.check:
         if not (system.PROC.is_dir() and probe.is_supported()):
             parser.error("the soak test needs Linux with glibc 2.33 or later, to measure memory")
-        if sys.platform == "linux" and options.cores is not None:
-            available = sorted(os.sched_getaffinity(0))
-            if not 1 <= options.cores <= len(available):
-                parser.error(f"--cores must be between 1 and {len(available)}")
-            # Every thread and process that we start inherits this.
-            os.sched_setaffinity(0, available[-options.cores :])
+        shop_cores = own_cores = available = system.available_cores()
+        if options.cores is not None:
+            if not 1 <= options.cores < len(available):
+                parser.error(f"--cores must leave one of the {len(available)} cores for the load")
+            shop_cores = available[-options.cores :]
+            own_cores = available[: -options.cores]
         file_system = system.file_system(samples.parent)
         if file_system in system.IN_MEMORY:
             parser.error(f"{samples.parent} is on {file_system}; choose a --folder on a real disk")
@@ -70,7 +70,8 @@ def main() -> int:
         samples.write_bytes(b"")
         for number in STOP_SIGNALS:
             signal.signal(number, _interrupt)
-        soak(_setup(options, file_system), samples, options.port)
+        with system.confined_to(own_cores):
+            soak(_setup(options, file_system), samples, options.port, shop_cores)
 
     run = Run(records.read(samples))
     report = run.report()
@@ -111,7 +112,7 @@ def _setup(options: argparse.Namespace, file_system: str) -> records.Setup:
     ]
     cores = f"{os.cpu_count()} cores"
     if options.cores:
-        cores = f"confined to {options.cores} of {cores}"
+        cores = f"the shop on {options.cores} of {cores} and the load on the rest"
     environment = (
         f"microos {microos.__version__}, Python {platform.python_version()}, "
         f"{platform.system()}, {cores}, data directories on {file_system}"

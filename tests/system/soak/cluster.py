@@ -14,6 +14,7 @@ from typing import IO
 
 from microos._kernel.net.local import NAME, listener_pid
 from microos._kernel.workers.siblings import live_processes
+from microos._node.web.listener import BACKLOG
 from microos.auth import generate_secret
 from microos.errors import MicroosError
 from tests.support import resource_usage as system
@@ -52,7 +53,17 @@ SHORTENED = {
 """The settings and limits whose defaults would keep memory growing after half an hour."""
 
 
-class Server(Process):
+class ShopProcess(Process):
+    """A process that runs on the shop's cores, as does everything that it starts."""
+
+    cores: Sequence[int]
+
+    def start(self, *arguments: str) -> None:
+        with system.confined_to(self.cores):
+            super().start(*arguments)
+
+
+class Server(ShopProcess):
     """A uvicorn server with a data directory, which stands for one machine.
 
     Its `address`, and therefore every admin operation, leads to the directory's member.
@@ -101,6 +112,7 @@ class Server(Process):
                 f"--app-dir={ROOT}",
                 f"--port={self.http_port}",
                 f"--workers={self.worker_count}",
+                f"--backlog={BACKLOG}",
                 # By default, uvicorn kills a worker that takes five seconds to start or to respond.
                 f"--timeout-worker-healthcheck={RECOVERY_TIMEOUT:.0f}",
                 *self._arguments,
@@ -162,7 +174,7 @@ class Server(Process):
         return measured
 
 
-class Canary(Process):
+class Canary(ShopProcess):
     """A client that runs `canary.py`."""
 
     def spawn(self, options: Sequence[str | Path], log: IO[bytes]) -> subprocess.Popen[bytes]:
@@ -183,7 +195,7 @@ def _is_worker(pid: int) -> bool:
 class Shop:
     """The three servers and the canary, which use `3 * PORTS + 1` ports, beginning with `port`."""
 
-    def __init__(self, folder: Path, port: int) -> None:
+    def __init__(self, folder: Path, port: int, cores: Sequence[int]) -> None:
         self.logs = folder / "logs"
         self.sent_mails = folder / "sent-mails.txt"
         self.exports = folder / "exports.jsonl"
@@ -213,6 +225,8 @@ class Shop:
         ]
         self.all = [self.steady, *self.restartable]
         self.canary = Canary("canary", port + 3 * PORTS, folder, (), environment, CLUSTER)
+        for process in (*self.all, self.canary):
+            process.cores = cores
 
     def end(self) -> None:
         self.canary.end()

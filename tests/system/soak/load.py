@@ -30,6 +30,7 @@ from tests.system.soak.records import (
     Export,
     FailedRequest,
     Purchase,
+    is_shed,
     mail_ids,
 )
 from tests.system.soak.verdict import CYCLE
@@ -56,7 +57,7 @@ CHECKOUT_AGE = 60.0
 TIMEOUT = 20.0
 
 LOGIN_INTERVAL = 30.0
-"""Seconds between logins. The customers take turns, well before their tokens expire."""
+"""Seconds between logins. The oldest token is renewed, so a failed login doesn't cost a turn."""
 
 BURST = 8
 """The number of extra orders that are sent just before a kill."""
@@ -95,12 +96,14 @@ class Customers:
         self._servers = servers
         self._pool = ThreadPoolExecutor(max_workers=512)
         self._tokens: dict[str, str] = {}
+        self._logged_in_at: dict[str, float] = {}
         self._order_numbers = itertools.count(1)
         self._unanswered: set[Future[None]] = set()
         self.outcomes: deque[tuple[float, FailedRequest | None]] = deque()
         """The latency in milliseconds and the error, if any, of each request not yet sampled."""
         self.acknowledged: list[Purchase] = []
         self.uncertain: list[Purchase] = []
+        self.shed: list[Purchase] = []
         self._unpaid: deque[Purchase] = deque(maxlen=BURST)
         self.checkouts: dict[str, Expectation] = {}
         self.exports: list[str] = []
@@ -152,6 +155,7 @@ class Customers:
     def _log_in(self, customer: str) -> None:
         token = self.request("POST", "/login", body={"email": customer, "password": PASSWORD})
         self._tokens[customer] = token["access_token"]
+        self._logged_in_at[customer] = time.monotonic()
 
     def _browse(self, customer: str) -> None:
         self.request("GET", "/products")
@@ -165,8 +169,11 @@ class Customers:
         cart = {"id": order_id, "item": purchase.item, "count": purchase.count}
         try:
             self.request("POST", "/orders", customer, cart)
-        except Exception:
-            self.uncertain.append(purchase)
+        except Exception as error:
+            if isinstance(error, RequestFailedError) and is_shed(error.kind):
+                self.shed.append(purchase)
+            else:
+                self.uncertain.append(purchase)
             raise
         self.acknowledged.append(purchase)
         self._unpaid.append(purchase)
@@ -244,12 +251,11 @@ class Customers:
         actions = itertools.cycle(
             [self._browse, self._order, self._browse, self._list_orders, self._order]
         )
-        logins = itertools.cycle(CUSTOMERS)
         due = logged_in = self._started = time.monotonic()
         while not stopping.wait(due - time.monotonic()):
             if due - logged_in >= LOGIN_INTERVAL:
                 logged_in = due
-                self._send(self._log_in, next(logins), due)
+                self._send(self._log_in, min(CUSTOMERS, key=self._logged_in_at.__getitem__), due)
             else:
                 self._send(next(actions), random.choice(CUSTOMERS), due)
             due += 1 / rate
@@ -362,6 +368,7 @@ class Bookkeeper:
         return Books(
             acknowledged=customers.acknowledged,
             uncertain=customers.uncertain,
+            shed=customers.shed,
             stored=stored,
             taken=taken,
             mails=sorted(self._mails()),

@@ -37,7 +37,7 @@ class Setup(msgspec.Struct, frozen=True, tag="setup"):
     environment: str
     shortened: list[str]
     cores: int | None = None
-    """The number of cores to which everything was confined, if it was."""
+    """The number of cores to which the shop was confined, if it was."""
     has_leak: bool = False
 
 
@@ -160,7 +160,9 @@ class Books(msgspec.Struct, frozen=True, tag="books"):
 
     acknowledged: list[Purchase]
     uncertain: list[Purchase]
-    """The orders whose requests failed, which the shop may or may not have accepted."""
+    """The orders that failed in a way that leaves open whether the shop has accepted them."""
+    shed: list[Purchase]
+    """The orders that were shed, which promises that they had no effect."""
     stored: list[Purchase]
     taken: dict[str, int]
     """How far the stock of each item has dropped."""
@@ -178,6 +180,16 @@ class Books(msgspec.Struct, frozen=True, tag="books"):
 
 
 Record = Setup | Sample | Fault | Recovery | Leak | Problem | Books
+
+
+def is_shed(kind: str) -> bool:
+    """Return whether this kind of failure means that the front door or a service shed the request.
+
+    The status alone doesn't tell, because a handler may have started before its own call was shed.
+    """
+    return kind.startswith(
+        ("503 the server is overloaded", "503 OverloadedError", "429 OverloadedError")
+    )
 
 
 def mail_ids(order_id: str) -> set[str]:

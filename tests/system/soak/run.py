@@ -9,16 +9,16 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from microos.errors import MicroosError
+from microos.errors import MicroosError, OverloadedError
 from tests.support import resource_usage as system
 from tests.support.processes import eventually, persistently
 from tests.system.soak import load, probe
-from tests.system.soak.cluster import RECOVERY_TIMEOUT, Server, Shop
+from tests.system.soak.cluster import POLL_INTERVAL, RECOVERY_TIMEOUT, Server, Shop
 from tests.system.soak.load import Bookkeeper, Customers, RequestFailedError
 from tests.system.soak.records import (
     CANARY_VERSION,
@@ -106,9 +106,17 @@ class Faults:
         def is_rolled_back() -> bool:
             return [each["share"] for each in steady.ask("routes", service="stock")] == ["0%"]
 
+        def is_served() -> bool:
+            """Repeat a call while it is shed, which says nothing about where it would have gone."""
+            deadline = time.monotonic() + RECOVERY_TIMEOUT
+            while time.monotonic() < deadline:
+                with suppress(OverloadedError):
+                    return bool(steady.ask("call", endpoint="stock.products"))
+                time.sleep(POLL_INTERVAL)
+            return False
+
         def is_avoided() -> bool:
-            call = partial(steady.ask, "call", endpoint="stock.products")
-            return all(call() for _ in range(CALLS_AFTER_ROLLBACK))
+            return all(is_served() for _ in range(CALLS_AFTER_ROLLBACK))
 
         self._record("bad canary", canary.name)
         split({CANARY_VERSION: CANARY_SHARE})
@@ -203,9 +211,9 @@ class Faults:
         return eventually(expendable, "the steady server has a third worker").pop()
 
 
-def soak(setup: Setup, samples: Path, port: int) -> None:
+def soak(setup: Setup, samples: Path, port: int, shop_cores: Sequence[int]) -> None:
     """Run the shop next to the file `samples`, and append the records of the run to that file."""
-    shop = Shop(samples.parent / "shop", port)
+    shop = Shop(samples.parent / "shop", port, shop_cores)
     shop.logs.mkdir(parents=True)
     shop.sent_mails.touch()
     shop.exports.touch()

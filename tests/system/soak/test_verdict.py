@@ -42,6 +42,7 @@ CHECKOUTS = {"a": DELIVERED, "b": REFUNDED, "c": DECLINED, "d": DELIVERED}
 BOOKS = Books(
     acknowledged=[PEN],
     uncertain=[BOOK, ABANDONED],
+    shed=[Purchase("o4", "ann", "book", 1)],
     stored=[PEN, BOOK],
     taken={"pen": 2, "book": 1},
     mails=MAILS,
@@ -148,13 +149,30 @@ def test_a_silent_probe_cannot_hide_a_leak() -> None:
     assert failure.endswith("agent 1: too many measurements are missing")
 
 
-@pytest.mark.parametrize(("percent", "passes"), [(2, True), (3, False)])
-def test_one_core_has_its_own_limit(percent: int, passes: bool) -> None:
-    _, *rest = hour(lambda minute: replace(healthy(minute), errors=[ERROR] * percent))
+@pytest.mark.parametrize(
+    ("quick", "slow", "expected"),
+    [
+        (0, 0, []),
+        (26, 24, []),
+        (51, 0, ["more than 50.0% of the requests failed"]),
+        (10, 11, ["most failures took more than 1 s"]),
+    ],
+)
+def test_on_one_core_half_must_succeed_and_most_others_fail_quickly(
+    quick: int, slow: int, expected: list[str]
+) -> None:
+    errors = [replace(ERROR, end=ERROR.start + 0.1)] * quick + [ERROR] * slow
+    _, *rest = hour(lambda minute: replace(healthy(minute), errors=errors))
 
-    failures = Run([Setup(60, 10, "", [], cores=1), *rest]).failures()
+    assert Run([Setup(60, 10, "", [], cores=1), *rest]).failures() == expected
 
-    assert failures == ([] if passes else ["more than 2.0% of the requests failed"])
+
+def test_an_order_that_was_shed_must_not_be_stored() -> None:
+    books = replace(BOOKS, uncertain=[], shed=[BOOK])
+
+    (failure,) = Run(hour(books=books)).failures()
+
+    assert failure == "orders that were shed but are stored: 1, such as o2"
 
 
 def test_failed_requests_are_attributed_to_faults() -> None:

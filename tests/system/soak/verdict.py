@@ -32,6 +32,7 @@ from tests.system.soak.records import (
     Sample,
     Setup,
     Usage,
+    is_shed,
     mail_ids,
 )
 
@@ -59,8 +60,13 @@ ROLES: tuple[Role, ...] = ("supervisor", *PROBED_ROLES)
 """At least one process in each of these roles must live through the second half."""
 
 FAILED_MAX = 0.005
-FAILED_MAX_ON_ONE_CORE = 0.02
 """The fraction of requests that may fail. Customers don't retry, so kills cost a few."""
+
+FAILED_MAX_ON_ONE_CORE = 0.5
+"""One core can't serve the whole load while it restarts servers, so the shop has to shed some."""
+
+QUICK_FAILURE = 1.0
+"""On one core, most failures must take at most this many seconds, rather than time out."""
 
 COVERAGE_MIN = 0.9
 """The fraction of the expected samples and requests that each half and window must have."""
@@ -168,6 +174,7 @@ class Run:
         self.trends = [self._trend(process) for process in self.lasting]
         self.requests = len(_latencies(self.samples))
         self.failed = [error for sample in self.samples for error in sample.errors]
+        self.quick_failures = sum(each.end - each.start <= QUICK_FAILURE for each in self.failed)
         self.is_on_one_core = self.setup.cores == 1
         self.failed_max = FAILED_MAX_ON_ONE_CORE if self.is_on_one_core else FAILED_MAX
 
@@ -236,6 +243,10 @@ class Run:
             found.append("nothing was written to the log files")
         if len(self.failed) > self.failed_max * self.requests:
             found.append(f"more than {self.failed_max:.1%} of the requests failed")
+        # A core that is fast enough sheds nothing, and its few failures come from the kills.
+        is_overloaded = self.is_on_one_core and len(self.failed) > FAILED_MAX * self.requests
+        if is_overloaded and self.quick_failures < len(self.failed) / 2:
+            found.append(f"most failures took more than {QUICK_FAILURE:g} s")
         if not any(fault.kind == "leader kill" and fault.in_flight for fault in self.faults):
             found.append("no leader was killed while requests were in flight")
         if not any(fault.kind == "canary rollback" for fault in self.faults):
@@ -280,13 +291,15 @@ class Run:
             f"Requests: {len(self.failed):,} of {self.requests:,} failed "
             f"({len(self.failed) / max(1, self.requests):.2%}, limit {self.failed_max:.1%}); "
             f"the slowest took {max(_latencies(self.samples), default=0):,.0f} ms",
+            self._failure_times(),
             *self._failed_requests(),
         ]
         if books := self.books:
             accepted = len(set(books.uncertain) & set(books.stored))
             lines += [
                 f"Orders: {len(books.acknowledged):,} acknowledged, {len(books.uncertain):,} "
-                f"uncertain (of which {accepted:,} went through), {len(books.stored):,} stored",
+                f"uncertain (of which {accepted:,} went through), {len(books.shed):,} shed, "
+                f"{len(books.stored):,} stored",
                 f"Items: {sum(order.count for order in books.stored):,} ordered, "
                 f"{sum(books.taken.values()):,} taken from stock",
                 f"Mails: {len(books.mails):,} sent (two are due per order)",
@@ -311,6 +324,15 @@ class Run:
         for pid, process in latest.items():
             used[process.role] = used.get(process.role, 0.0) + process.cpu - before.get(pid, 0.0)
         return ", ".join(f"{role} {seconds / self.seconds:.2f}" for role, seconds in used.items())
+
+    def _failure_times(self) -> str:
+        shed = sum(is_shed(each.kind) for each in self.failed)
+        quick = self.quick_failures / max(1, len(self.failed))
+        typical = median([each.end - each.start for each in self.failed] or [0.0])
+        return (
+            f"Failures: {shed:,} were shed; {quick:.0%} took at most {QUICK_FAILURE:g} s, "
+            f"and the median {typical:.2f} s"
+        )
 
     def _failed_requests(self) -> Iterator[str]:
         groups: dict[tuple[str, str], list[FailedRequest]] = {}
@@ -407,6 +429,7 @@ def _latencies(samples: Sequence[Sample]) -> list[float]:
 def imbalances(books: Books) -> Iterator[str]:
     """Yield what is wrong with the books. An uncertain order counts entirely or not at all."""
     stored, acknowledged = set(books.stored), set(books.acknowledged)
+    placed = {*books.acknowledged, *books.uncertain, *books.shed}
     copies = Counter(order.id for order in books.stored)
     due = {mail for order in stored for mail in mail_ids(order.id)}
     ordered: Counter[str] = Counter()
@@ -418,7 +441,8 @@ def imbalances(books: Books) -> Iterator[str]:
     wrong = {
         "acknowledged orders that are missing": {order.id for order in acknowledged - stored},
         "orders that are stored twice": {id for id, count in copies.items() if count > 1},
-        "orders that nobody placed": {o.id for o in stored - acknowledged - set(books.uncertain)},
+        "orders that nobody placed": {order.id for order in stored - placed},
+        "orders that were shed but are stored": {order.id for order in stored & set(books.shed)},
         "items whose stock doesn't match their orders": {
             item for item, taken in books.taken.items() if taken != ordered[item]
         },
