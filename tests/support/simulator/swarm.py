@@ -356,6 +356,9 @@ def draw(
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/workers")
     if layer == "node" and config.tail_ns and chance.random() < sharing:
         plan = _share_directories(chance, config, plan)
+        if any(fault.kind == "forget" for fault in plan):
+            # Siblings take each other's silence for load, and may wait 15 s before they redial.
+            config.overtime = 8
         if any(config.hosts.count(node) > 1 for each in release for node in each.numbers("nodes")):
             return config, plan  # An agent has no application code to release.
     return config, plan + release
