@@ -77,7 +77,7 @@ class _Round(msgspec.Struct, gc=False):
     finished: int = 0
     """How many of them got a response, rather than being cancelled or timing out."""
     late: int = 0
-    has_long_poll: bool = False
+    long_polls: int = 0
     longest: float = 0.0
     total_latency: float = 0.0
     budget: float = 0.0
@@ -165,8 +165,8 @@ class LoadShedder:
         self._rounds: list[_Round] = []
         self._ended = -inf
         """When a request last ended."""
-        self._timely_arrival = -inf
-        """The arrival of the request that last finished in time."""
+        self._latest_served = -inf
+        """The latest arrival among the finished requests, except quick ones such as cache hits."""
         self._since = -inf
         """Requests that arrived before this time met another limit, and are ignored."""
         self._delay = 0.0
@@ -242,11 +242,13 @@ class LoadShedder:
             # When a dependency slows down, responses pause and the backlog grows, although nothing
             # queues. By the rate from before that pause, the backlog is still harmless.
             best_throughput = max(_throughput([each]) for each in rounds)
-            self._rate = max(best_throughput, _drain_rate(rounds[-2:]))
+            self._rate = _drain_rate(rounds[-2:])
+            if latency <= self._budget:  # Otherwise, we know that it isn't.
+                self._rate = max(self._rate, best_throughput)
 
     def _learn_usual(self, last: _Round) -> None:
         """Follow a falling latency quickly, but a rising one slowly, since that may be a queue."""
-        if not self._usual or last.has_long_poll:
+        if not self._usual or last.long_polls:
             weight = 1.0
         elif last.latency < self._usual:
             weight = 0.25
@@ -325,9 +327,9 @@ class LoadShedder:
         current.total_backlog += request.backlog
         if share > LATE_SHARE:
             current.late += 1
-            current.has_long_poll |= is_finished and share > 1.0 and self._is_out_of_turn(request)
-        elif is_finished:
-            self._timely_arrival = request.arrival
+            current.long_polls += is_finished and share > 1.0 and self._is_out_of_turn(request)
+        if share > HARMLESS_SHARE and is_finished:
+            self._latest_served = max(self._latest_served, request.arrival)
         if latency > current.longest:
             current.longest = latency
         if now - current.start >= ROUND_SHARE * request.budget and current.count >= ROUND_REQUESTS:
@@ -340,8 +342,8 @@ class LoadShedder:
 
         Nothing cancels a web request, so a long poll does that all the time.
         """
-        was_overtaken = self._timely_arrival > request.arrival + request.budget / 2
-        return was_overtaken or (request.backlog <= LIMIT_MIN and not self._delay)
+        was_overtaken = self._latest_served > request.arrival + request.budget / 2
+        return was_overtaken or (request.backlog <= 2 * ROUND_REQUESTS and not self._delay)
 
     def _end_round(self, last: _Round) -> None:
         self._round = _Round(last.end)
@@ -349,6 +351,8 @@ class LoadShedder:
         self._budget = max(each.budget for each in self._rounds)
         lateness = self._lateness + last.late - 2 * (last.count - last.late)
         self._lateness = min(max(lateness, 0), 2 * LATE_REQUESTS)
+        if 2 * last.long_polls > last.count:
+            self._overload = None  # The first of them looked like a growing queue.
         if self._overload is not None:
             self._adjust_limit(self._overload, last)
             return
