@@ -243,7 +243,7 @@ class LoadShedder:
             # queues. By the rate from before that pause, the backlog is still harmless.
             best_throughput = max(_throughput([each]) for each in rounds)
             self._rate = _drain_rate(rounds[-2:])
-            if latency <= self._budget:  # Otherwise, we know that it isn't.
+            if latency <= self._budget or any(each.long_polls for each in rounds):
                 self._rate = max(self._rate, best_throughput)
 
     def _learn_usual(self, last: _Round) -> None:
@@ -261,8 +261,9 @@ class LoadShedder:
     # While shedding.
 
     def _exceeds_limit(self, overload: _Overload, now: float, budget: float) -> bool:
-        calm_since = overload.calm_since if self.running else min(overload.calm_since, self._ended)
-        is_over = now > calm_since + self._budget
+        # Silence has to last longer, because it may only mean that the event loop was blocked.
+        is_idle = not self.running and now > self._ended + 2 * self._budget
+        is_over = is_idle or now > overload.calm_since + self._budget
         # A very low limit yields too few responses to show that it is wrong, so it is tried anew.
         is_very_low = self._rate * self._accepted_wait(self._budget) <= 2 * ROUND_REQUESTS
         is_due = is_very_low and now > overload.start + MEMORY * self._budget
@@ -343,7 +344,7 @@ class LoadShedder:
         Nothing cancels a web request, so a long poll does that all the time.
         """
         was_overtaken = self._latest_served > request.arrival + request.budget / 2
-        return was_overtaken or (request.backlog <= 2 * ROUND_REQUESTS and not self._delay)
+        return was_overtaken or (request.backlog <= LIMIT_MIN and not self._delay)
 
     def _end_round(self, last: _Round) -> None:
         self._round = _Round(last.end)
