@@ -226,6 +226,28 @@ def test_long_polls_and_a_slow_third_party_get_no_other_route_shed(simulate: Sim
     simulate(scenario)
 
 
+@pytest.mark.sim
+@pytest.mark.slow
+def test_long_polls_that_begin_together_are_not_shed_for_good(simulate: Simulate) -> None:
+    async def scenario(visitors: Visitors) -> None:
+        async def keep_polling() -> None:
+            while True:
+                outcome = await visitors.visit("/poll", visitors.random.uniform(0, 30))
+                await trio.sleep(3 if outcome == "shed" else 0.5)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(100):
+                nursery.start_soon(keep_polling)
+            await trio.sleep(150)
+            visitors.rejection.clear()
+            await trio.sleep(30)
+            nursery.cancel_scope.cancel()
+
+        assert not visitors.rejection
+
+    simulate(scenario)
+
+
 # The remaining tests need threads. Their nodes are real, but only work makes their time pass.
 
 
