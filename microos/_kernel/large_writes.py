@@ -38,6 +38,7 @@ from microos._kernel.execution.handle import in_caller
 from microos._kernel.execution.portal.portal import Portal
 from microos._kernel.execution.scheduler import Scheduler, WaitQueue
 from microos._kernel.statistics import QueueStatistics
+from microos._kernel.write_shedding import WriteShedder
 from microos.errors import NoQuorumError, OverloadedError, RejectedError, UncertainError
 
 E = TypeVar("E")
@@ -99,6 +100,8 @@ class LargeWriteQueue:
         self._now = scheduler.now
         self._portal = portal
         self._paths = paths
+        self.shedder = WriteShedder(scheduler.now)
+        """Admits the destination's other writes, which don't wait here."""
 
         self._window = TransferWindow(window_max, QUEUEING_DELAY_MAX, baseline_max)
         self._window_min = window_min
@@ -124,6 +127,7 @@ class LargeWriteQueue:
         timeout: float | None,
         default_timeout: float,
         keys: Collection[str] = (),
+        kind: str | None = None,
     ) -> R:
         """Encode a value, write it once it is its turn, and return the result of `write`.
 
@@ -134,9 +138,10 @@ class LargeWriteQueue:
             timeout: The caller's own timeout in seconds, which includes the wait, or None.
             default_timeout: The seconds that a write is normally given.
             keys: However small it is, a write doesn't overtake one that has any of these keys.
+            kind: What a small write counts as in `shedder`, or None if it must never be refused.
 
         Raises:
-            OverloadedError: If the write gave up waiting, and so had no effect.
+            OverloadedError: If the write was refused or gave up waiting, and so had no effect.
             RuntimeError: If the value was changed while the write waited. It had no effect either.
         """
         encoded = encode()
@@ -144,7 +149,8 @@ class LargeWriteQueue:
         time_left = default_timeout if timeout is None else timeout
         must_follow = bool(self._held_keys) and any(key in self._held_keys for key in keys)
         if size <= limits.SMALL_WRITE_MAX and not must_follow:
-            return await write(encoded, time_left)
+            with self.shedder.admit(kind, time_left):
+                return await write(encoded, time_left)
 
         started_at = self._now()
         permit = _Permit(size, keys, time_left, waiting_since=started_at)

@@ -152,7 +152,10 @@ class ClusterDocuments:
         """Like `write`, for a change that has already been authorized."""
         require_seconds("timeout", timeout)
         command = self.build_command(path, data, namespace, if_version, reason, secret)
-        with self._kernel.telemetry.recorder.span("config", f"change {command.name}"):
+        with (
+            self._kernel.log.shedder.admit("config changes", timeout),
+            self._kernel.telemetry.recorder.span("config", f"change {command.name}"),
+        ):
             written = await self._kernel.log.execute(ConfigStateMachine, command, timeout=timeout)
         return written.version
 

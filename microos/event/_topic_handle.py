@@ -93,7 +93,7 @@ class Topic(Handle, Generic[T]):
 
         Raises:
             NoQuorumError: If there is no leader, so the event wasn't stored.
-            OverloadedError: If it timed out behind other large writes, and so wasn't stored.
+            OverloadedError: If it would time out behind other writes, and so wasn't stored.
             UncertainError: If the event may or may not have been stored. If you passed an `id`, it
                 is safe to retry.
             LimitError: If the event is too large, or the topic has reached its quota.

@@ -137,7 +137,7 @@ class EventWriter:
         if self._is_in_broker(topic):  # Its producer has a bounded queue of its own.
             return write(make_records(), TIMEOUT if timeout is None else timeout)
         queue = self._kernel.log.large_writes
-        return queue.run(make_records, _size_of, write, timeout, TIMEOUT, keys)
+        return queue.run(make_records, _size_of, write, timeout, TIMEOUT, keys, kind="events")
 
     @in_caller
     async def append(

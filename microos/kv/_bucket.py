@@ -143,6 +143,7 @@ class Bucket(Handle, Generic[T]):
         self._consistency = _validate_consistency(consistency)
         self._timeout = min(timeout, TIMEOUT_MAX)
         self._large_writes = large_writes
+        self._shedder = large_writes.shedder
         self._codec: Codec[T] = storage_codec_of(type, f"bucket {name!r}")
 
     # Reading.
@@ -392,6 +393,10 @@ class Bucket(Handle, Generic[T]):
 
     # Writing.
 
+    def _kind(self, operations: str) -> str | None:
+        """Return the `kind` for `WriteShedder.admit`."""
+        return f"{operations} in bucket {self.name}"
+
     def _encode_value(self, key: str | bytes, value: T) -> bytes:
         """Encode a value, checking that this bucket will be able to decode it again.
 
@@ -465,7 +470,9 @@ class Bucket(Handle, Generic[T]):
 
         encode = partial(self._encode_value, key, value)
         own_timeout = None if timeout is None else self._resolve_timeout(timeout)
-        return await self._large_writes.run(encode, len, write, own_timeout, self._timeout)
+        return await self._large_writes.run(
+            encode, len, write, own_timeout, self._timeout, kind=self._kind("puts")
+        )
 
     @in_caller
     async def put_many(
@@ -514,7 +521,9 @@ class Bucket(Handle, Generic[T]):
             return self._write_many(entries, ttl_ms, consistency, wait)
 
         own_timeout = None if timeout is None else self._resolve_timeout(timeout)
-        return await self._large_writes.run(encode, size_of, write, own_timeout, self._timeout)
+        return await self._large_writes.run(
+            encode, size_of, write, own_timeout, self._timeout, kind=self._kind("bulk puts")
+        )
 
     @in_caller
     async def _write_many(
@@ -573,15 +582,19 @@ class Bucket(Handle, Generic[T]):
                 of memory and can't store its tombstone.
         """
         condition = condition_of(if_absent=False, if_version=if_version)
-        return await self._put(
-            key,
-            value=None,
-            ttl_ms=0,
-            condition=condition,
-            version=None,
-            consistency=consistency,
-            wait=self._resolve_timeout(timeout),
-        )
+        wait = self._resolve_timeout(timeout)
+        # A conditional delete is how a claim is released, and refusing that would block others.
+        kind = self._kind("deletes") if condition is None else None
+        with self._shedder.admit(kind, wait):
+            return await self._put(
+                key,
+                value=None,
+                ttl_ms=0,
+                condition=condition,
+                version=None,
+                consistency=consistency,
+                wait=wait,
+            )
 
     @in_caller
     async def delete_many(
@@ -620,7 +633,8 @@ class Bucket(Handle, Generic[T]):
             raise TypeError(f"expected a list of keys, got {keys!r}; use delete() for a single key")
         entries = {key: (encode_key(key), None) for key in keys}
         wait = self._resolve_timeout(timeout)
-        return await self._write_many(entries, ttl_ms=0, consistency=consistency, wait=wait)
+        with self._shedder.admit(self._kind("bulk deletes"), wait):
+            return await self._write_many(entries, ttl_ms=0, consistency=consistency, wait=wait)
 
     @in_caller
     async def update(
@@ -698,7 +712,8 @@ class Bucket(Handle, Generic[T]):
             return pack_entry(NO_VERSION, expiry=ttl_ms, flags=0, value=data)
 
         wait = self._resolve_timeout(timeout)
-        await in_node(self._read_modify_write(encoded_key, apply_change, wait, executor))
+        with self._shedder.admit(self._kind("updates"), wait):
+            await in_node(self._read_modify_write(encoded_key, apply_change, wait, executor))
         # Each conflict leads to another attempt, so the last one is the one that was stored.
         return attempted_values[-1]
 
@@ -737,7 +752,8 @@ class Bucket(Handle, Generic[T]):
         if self._can_increment(amount):
             new_ttl = validate_ttl(ttl)
             wait = self._resolve_timeout(timeout)
-            return await in_node(self._increment(key, encode_key(key), amount, new_ttl, wait))
+            with self._shedder.admit(self._kind("increments"), wait):
+                return await in_node(self._increment(key, encode_key(key), amount, new_ttl, wait))
         # Converting a primitive value runs none of the application's code, so any thread may do it.
         executor = run_inline if self._codec.is_primitive else caller_executor()
         return await self._update(key, lambda count: count + amount, 0, ttl, timeout, executor)
@@ -770,7 +786,8 @@ class Bucket(Handle, Generic[T]):
         encoded_key = encode_key(key)
         wait = self._resolve_timeout(timeout)
         try:
-            await in_node(self._read_modify_write(encoded_key, with_ttl, wait, run_inline))
+            with self._shedder.admit(self._kind("updates"), wait):
+                await in_node(self._read_modify_write(encoded_key, with_ttl, wait, run_inline))
         except _KeyAbsentError:
             return False
         return True

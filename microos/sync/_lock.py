@@ -505,7 +505,7 @@ class Lock(Handle):
             shutting down (reason `stopped`).
         LimitError: On entry, if the cluster has too many locks.
         UnauthorizedError: On entry, if the access policy denies `lock.write/NAME`.
-        OverloadedError: On entry, if the lock has too many waiters.
+        OverloadedError: On entry, if the lock has too many waiters or the cluster is overloaded.
         LeaseLostError: On exit, if the lease was lost before the block finished.
 
     Example:
@@ -767,14 +767,18 @@ class Lock(Handle):
     async def _submit_acquire(self, session: NodeSession, deadline: float) -> None:
         """Request the lock, and return once it is granted or this owner is queued."""
         command = self._acquire_command()
+        log = self._kernel.log
+        timeout = deadline - self._clock.now()
+        kind = None if self._namespace == LEADERS else "lock requests"
 
         # Set the flags first, because the command may commit even if this task is cancelled.
         self._may_be_in_log = True
         self._is_request_applied = False
         try:
-            result = await self._kernel.log.execute(
-                LockStateMachine, command, timeout=deadline - self._clock.now(), session=session
-            )
+            with log.shedder.admit(kind, timeout):
+                result = await log.execute(
+                    LockStateMachine, command, timeout=timeout, session=session
+                )
         except UncertainError as error:
             # The caller needn't deal with the uncertainty. `_may_be_in_log` is still set, so
             # `_acquire_in` withdraws the request in case it was committed.

@@ -176,7 +176,7 @@ class Tasks(Handle):
 
         Raises:
             NoQuorumError: If there is no leader, so the task wasn't stored.
-            OverloadedError: If it timed out behind other large writes, and so wasn't stored.
+            OverloadedError: If it would time out behind other writes, and so wasn't stored.
             NoMemberError: If this is a script that has joined no cluster, where nothing would ever
                 run the task.
             UncertainError: If the task may or may not have been stored. It is safe to retry with
@@ -357,7 +357,7 @@ class Tasks(Handle):
             return self._enqueue(contract, request, time_left)
 
         handle = await self._kernel.log.large_writes.run(
-            encode_call, len, enqueue, timeout, TIMEOUT, keys=(id,) if id else ()
+            encode_call, len, enqueue, timeout, TIMEOUT, keys=(id,) if id else (), kind="enqueues"
         )
         if self._store.after_enqueue is not None:
             await in_node(self._store.after_enqueue(handle))

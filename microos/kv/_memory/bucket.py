@@ -401,6 +401,9 @@ class InternalBucket(RingBucket[T]):
     def _check(self, operation: str) -> None:
         pass
 
+    def _kind(self, operations: str) -> None:
+        """Exempt the platform's writes from being refused."""
+
 
 def _group_read_starter(
     slots_and_names: list[tuple[int, bytes]], consistency_one: bool, deadline: float

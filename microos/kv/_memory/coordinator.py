@@ -11,9 +11,11 @@ there are only a few, each one is sent immediately.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from math import inf
+from sys import maxsize
 
 from microos._base import limits
 from microos._base.callbacks import do_nothing
@@ -23,7 +25,9 @@ from microos._kernel.calls.capacity import WeightedSemaphore
 from microos._kernel.calls.driver import BATCH_THRESHOLD, CallDriver
 from microos._kernel.calls.store_connection import RequestOutcome
 from microos._kernel.execution.scheduler import Waiter
+from microos._kernel.write_shedding import SendWindow, refusal_deadline
 from microos.errors import (
+    ConflictError,
     MicroosError,
     NoQuorumError,
     OverloadedError,
@@ -36,6 +40,9 @@ from microos.ring.core import StoreCore, StoreEffects
 HISTORY_REPLACED = (
     "the cluster's history was replaced while the operation was in flight; retry the operation"
 )
+
+REQUEST_BYTES = 100
+"""Roughly the size of a request without its value."""
 
 BeginOperation = Callable[[StoreCore, float], int]
 """Starts an operation, given the core and the current time, and returns its number."""
@@ -74,6 +81,9 @@ class StoreCoordinator:
             "kv.operations", scheduler, limits.KV_OPERATIONS_MAX, scheduler.waiter
         )
         """Limits the operations in flight. A large write counts as several."""
+        self._window = SendWindow()
+        self._write_bytes = WeightedSemaphore("kv.operations", scheduler, maxsize, scheduler.waiter)
+        """Keeps the application's small writes within `_window`."""
 
     def _running_core(self) -> StoreCore:
         """Return the core on which to start an operation.
@@ -111,25 +121,67 @@ class StoreCoordinator:
             if not self.capacity.try_acquire(units):
                 await self.capacity.acquire(deadline, units)
             try:
-                core = self._running_core()
-                number = begin(core, self.scheduler.now())
-                waiter = self._waiting[number] = self.scheduler.waiter()
-
-                # The load is `capacity.used` rather than `len(_waiting)`, because only the former
-                # includes the callers that are about to resume, and that will probably start their
-                # next operations.
-                is_under_load = self.capacity.used >= BATCH_THRESHOLD
-                if is_under_load and not core.has_results:
-                    # Send at the end of this loop iteration, so that operations share frames.
-                    if not self._is_flush_scheduled:
-                        self._is_flush_scheduled = True
-                        self.scheduler.call_soon(self._flush)
-                else:
-                    # Waiting would gain little, or would hold up a result that is already known.
-                    self._pump(core)
-                return await waiter.wait(partial(self._cancel, core, number))
+                if self.capacity.used > units:  # A lone operation has no backlog.
+                    finish_by = refusal_deadline(deadline, self.scheduler.now())
+                    if finish_by < inf:
+                        return await self._write_in_turn(begin, deadline, finish_by, size)
+                return await self._start_operation(begin)
             finally:
                 self.capacity.release(units)
+
+    def _start_operation(self, begin: BeginOperation) -> Awaitable[object]:
+        """Start an operation for which there is capacity, and return its awaitable result."""
+        core = self._running_core()
+        number = begin(core, self.scheduler.now())
+        waiter = self._waiting[number] = self.scheduler.waiter()
+
+        # The load is `capacity.used` rather than `len(_waiting)`, because only the former
+        # includes the callers that are about to resume, and that will probably start their
+        # next operations.
+        is_under_load = self.capacity.used >= BATCH_THRESHOLD
+        if is_under_load and not core.has_results:
+            # Send at the end of this loop iteration, so that operations share frames.
+            if not self._is_flush_scheduled:
+                self._is_flush_scheduled = True
+                self.scheduler.call_soon(self._flush)
+        else:
+            # Waiting would gain little, or would hold up a result that is already known.
+            self._pump(core)
+        return waiter.wait(partial(self._cancel, core, number))
+
+    async def _write_in_turn(
+        self, begin: BeginOperation, deadline: float, finish_by: float, size: int
+    ) -> object:
+        """Run the application's write once the window has room, unless that is too late."""
+        size += REQUEST_BYTES
+        now = self.scheduler.now
+        room = self._write_bytes
+        must_wait = not room.try_acquire(size)
+        if must_wait:
+            window = self._window
+            try:
+                await room.acquire(deadline, size)
+            except OverloadedError:
+                raise window.refusal(now()) from None
+        is_full = self.capacity.used >= limits.KV_OPERATIONS_MAX
+        sent_at = now()
+        in_flight = room.used
+        try:
+            if (must_wait or is_full) and finish_by - sent_at < self._window.time_needed:
+                raise self._window.refusal(sent_at)
+            result = await self._start_operation(begin)
+            self._window.record_answer(sent_at, now(), in_flight)
+            return result
+        except ConflictError:
+            self._window.record_answer(sent_at, now(), in_flight)
+            raise
+        finally:
+            if self._window.size < inf:
+                room.resize(int(self._window.size))
+            room.release(size)
+            if not room.used:
+                self._window = SendWindow()
+                room.resize(maxsize)
 
     async def run_all(
         self, name: str, starters: Sequence[BeginOperation], deadline: float, size: int = 0

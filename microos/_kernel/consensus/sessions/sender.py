@@ -31,6 +31,7 @@ from microos._kernel.consensus.sessions.expiry import LogAccess
 from microos._kernel.consensus.sessions.session import NodeSession, abandoned_error
 from microos._kernel.consensus.state_machines import StateMachineRegistry
 from microos._kernel.execution.scheduler import Waiter
+from microos._kernel.write_shedding import QUICK, SendWindow, refusal_deadline
 from microos.errors import (
     MicroosError,
     NoQuorumError,
@@ -57,6 +58,9 @@ class _Command(msgspec.Struct, eq=False):
     waiter: Waiter[bytes]
     sequence: int = 0
     sent: _SentBatch | None = None
+    queued_at: float = inf
+    finish_by: float = inf
+    """See `refusal_deadline`."""
 
 
 class _SessionQueue:
@@ -66,6 +70,8 @@ class _SessionQueue:
         self.session = session
         self.waiting: dict[_Command, None] = {}
         self.in_flight = 0
+        self.bytes_in_flight = 0
+        self.window = SendWindow()
 
 
 class _SentBatch(msgspec.Struct, eq=False):
@@ -76,6 +82,9 @@ class _SentBatch(msgspec.Struct, eq=False):
     commands: list[_Command]
     callers: int
     """The number of commands whose callers are still waiting."""
+    sent_at: float
+    bytes_in_flight: int
+    """Those of its queue, just after the batch was sent."""
     log: LogAccess | None = None
     """The group to which the batch was last posted, or None if it went directly to the leader."""
     cancel: Callable[[], None] = do_nothing
@@ -145,7 +154,10 @@ class CommandSender:
             queue = self._queues[session] = _SessionQueue(session)
         queue.waiting[command] = None
 
-        if self._batches_in_flight:
+        if self._batches_in_flight or len(queue.waiting) > 1:
+            if session is not None:
+                command.queued_at = self._scheduler.now()
+                command.finish_by = refusal_deadline(deadline, command.queued_at)
             # The sender is busy, so let the commands of this iteration form a batch.
             self._alarm.check_by(deadline)
             self._flush_soon()
@@ -185,8 +197,18 @@ class CommandSender:
             return
 
         while queue.waiting and queue.in_flight < IN_FLIGHT_MAX:
+            now = self._scheduler.now()
+            first = next(iter(queue.waiting))
+            has_waited = now > first.queued_at + QUICK
+            if has_waited and first.finish_by - now < queue.window.time_needed:
+                self._cancel(queue, first)
+                first.waiter.settle(queue.window.refusal(now))
+                continue
+            if first.finish_by < inf and queue.bytes_in_flight >= queue.window.size:
+                return
+
             commands = self._take_batch(queue)
-            first = commands[0]
+            queue.bytes_in_flight += sum([len(command.body) for command in commands])
             batch = CommandBatch(
                 commands=_assign_sequences(commands, session),
                 deadline=first.deadline,
@@ -197,7 +219,7 @@ class CommandSender:
             )
 
             # Record the batch before posting it, because `_ended` may be called immediately.
-            sent = _SentBatch(batch, queue, commands, callers=len(commands))
+            sent = _SentBatch(batch, queue, commands, len(commands), now, queue.bytes_in_flight)
             self._batches_in_flight[batch] = sent
             queue.in_flight += len(commands)
             for command in commands:
@@ -225,6 +247,7 @@ class CommandSender:
             fits = (
                 len(commands) < limits.COMMAND_BATCH_SIZE
                 and size <= limits.COMMAND_BATCH_BYTES
+                and queue.bytes_in_flight + size <= queue.window.size
                 and not command.at_leader
                 and first.deadline <= command.deadline <= latest_deadline
             )
@@ -278,6 +301,9 @@ class CommandSender:
             self._complete(sent, outcome)
 
     def _complete(self, sent: _SentBatch, outcome: BatchOutcome) -> None:
+        if not isinstance(outcome, MicroosError):
+            now = self._scheduler.now()
+            sent.queue.window.record_answer(sent.sent_at, now, sent.bytes_in_flight)
         for number, command in enumerate(sent.commands):
             if command.sent is not None:
                 self._finish(sent, command)
@@ -303,6 +329,7 @@ class CommandSender:
         if queue.session is not None:
             queue.session.finish(command.sequence)
         queue.in_flight -= 1
+        queue.bytes_in_flight -= len(command.body)
         sent.callers -= 1
         if not sent.callers:
             del self._batches_in_flight[sent.batch]

@@ -1,0 +1,193 @@
+"""Writes that can't finish in time are refused before they are sent, and no others are."""
+
+from __future__ import annotations
+
+from collections import Counter
+from random import Random
+
+import pytest
+import trio
+
+import microos
+from tests.support.scenarios.backpressure import gather
+from tests.support.scenarios.clients import start_client
+from tests.support.simulator.scenario import Cluster, run_cluster
+from tests.support.tuning import set_limits
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+TIMEOUT = 5.0
+SIZE = 3900
+CAPACITY = 25
+"""The writes per second that fit through a throttled link, if it carries nothing else."""
+
+archive = microos.Service("archive")
+
+
+@archive.task
+async def store(data: bytes) -> None:
+    pass
+
+
+class Writer:
+    """Makes one kind of write, each with a key of its own, and records the outcomes."""
+
+    def __init__(self, cluster: Cluster, node: microos.Node, kind: str) -> None:
+        self.cluster = cluster
+        self.node = node
+        self.kind = kind
+        self.bucket = node.kv.bucket(kind, bytes, durable=kind == "durable")
+        self.outcomes: dict[str, str] = {}
+
+    async def write(self) -> str:
+        key = f"k{len(self.outcomes)}"
+        self.outcomes[key] = "ok"
+        data = Random(key).randbytes(SIZE)
+        try:
+            match self.kind:
+                case "enqueue":
+                    await self.node.tasks.with_options(id=key, timeout=TIMEOUT).enqueue(store, data)
+                case "publish":
+                    await self.node.events.topic("files", bytes).publish(data, timeout=TIMEOUT)
+                case "config":
+                    await self.node.config.set(f"{key}.data", data.hex()[:SIZE], timeout=TIMEOUT)
+                case "update":
+                    await self.bucket.update(key, lambda _: data, initial=b"", timeout=TIMEOUT)
+                case _:
+                    await self.bucket.put(key, data, timeout=TIMEOUT)
+        except microos.MicroosError as error:
+            self.outcomes[key] = type(error).__name__
+        return self.outcomes[key]
+
+    async def offer(self, rate: int, seconds: int) -> Counter[str]:
+        before = Counter(self.outcomes.values())
+        async with trio.open_nursery() as nursery:
+            for _ in range(rate * seconds):
+                nursery.start_soon(self.write)
+                await self.cluster.sleep(1 / rate)
+        return Counter(self.outcomes.values()) - before
+
+    async def burst(self, count: int) -> Counter[str]:
+        return Counter(await gather([self.write] * count))
+
+    async def check_refused_had_no_effect(self) -> None:
+        refused = {key for key, outcome in self.outcomes.items() if outcome == "OverloadedError"}
+        if self.kind in ("durable", "memory", "update"):
+            assert refused.isdisjoint(await self.bucket.list_keys())
+
+
+async def start_writer(cluster: Cluster, kind: str, role: str) -> Writer:
+    await cluster.ready()
+    if role == "client":
+        node = await start_client(cluster, 3)
+    else:
+        node = cluster[(cluster.leader() + (role == "follower")) % 3]
+    writer = Writer(cluster, node, kind)
+    await cluster.sleep(5.0)
+    assert await writer.offer(5, 1) == {"ok": 5}
+    return writer
+
+
+def throttle(cluster: Cluster, writes_per_second: int) -> None:
+    for number in range(3):
+        cluster.throttle(number, writes_per_second * SIZE)
+
+
+@pytest.mark.parametrize(
+    ("kind", "role"),
+    [
+        ("enqueue", "leader"),
+        ("publish", "client"),
+        ("config", "leader"),
+        ("durable", "follower"),
+        ("durable", "client"),
+        ("memory", "leader"),
+        ("update", "client"),
+    ],
+)
+def test_three_times_the_capacity_is_refused_rather_than_uncertain(kind: str, role: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        writer = await start_writer(cluster, kind, role)
+        throttle(cluster, CAPACITY)
+
+        async def release_midway() -> None:
+            async with writer.node.sync.lock("released"):
+                await cluster.sleep(8.0)
+
+        async with writer.node.sync.lock("held", ttl=10.0), trio.open_nursery() as nursery:
+            nursery.start_soon(release_midway)
+            outcomes = await writer.offer(3 * CAPACITY, 10)
+
+        # A write that is passed on crosses two slow links.
+        is_relayed = kind == "update" or (role != "leader" and kind != "memory")
+        capacity = CAPACITY / 2 if is_relayed else CAPACITY
+        assert outcomes.pop("ok") >= 0.8 * capacity * 10
+        assert outcomes["OverloadedError"] >= 0.95 * outcomes.total()
+        assert await writer.offer(5, 2) == {"ok": 10}
+        assert writer.node.sync.owner("released") is None
+        await writer.check_refused_had_no_effect()
+
+    run_cluster(scenario, 4, first=3, settings=microos.Settings.lan(), data_paths=role == "client")
+
+
+@pytest.mark.parametrize("kind", ["enqueue", "durable"])
+def test_a_slow_disk_refuses_only_the_part_of_a_burst_that_cannot_finish(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_limits(monkeypatch, EVENT_BATCH_SIZE=8)
+    monkeypatch.setattr("microos._kernel.consensus.sessions.sender.IN_FLIGHT_MAX", 8)
+
+    async def scenario(cluster: Cluster) -> None:
+        writer = await start_writer(cluster, kind, "follower")
+        for machine in cluster.machines:
+            monkeypatch.setattr(machine, "sync_time", lambda: 200_000_000)
+
+        outcomes = await writer.burst(500)
+
+        finished = outcomes.pop("ok")
+        assert finished >= 60
+        assert outcomes["OverloadedError"] >= 0.95 * outcomes.total()
+        assert set(await writer.burst(finished // 2)) == {"ok"}
+        await writer.check_refused_had_no_effect()
+
+    run_cluster(scenario, 3)
+
+
+@pytest.mark.parametrize("kind", ["enqueue", "durable", "memory"])
+def test_an_outage_is_not_overload(kind: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        writer = await start_writer(cluster, kind, "follower")
+        leader = cluster.leader()
+
+        cluster.pause(leader, 2.0)
+        assert set(await writer.offer(20, 4)) == {"ok"}
+
+        cluster.partition([0], [1], [2])
+        outcomes = await writer.offer(10, 8)
+        assert outcomes.keys().isdisjoint({"ok", "OverloadedError"})
+
+        cluster.heal()
+        await cluster.ready(60.0)
+        assert await writer.burst(100) == {"ok": 100}
+
+    run_cluster(scenario, 3)
+
+
+def test_waiting_for_a_held_lock_is_not_overload() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        async def take_turn() -> None:
+            try:
+                async with cluster[0].sync.lock("ledger", wait=2.0):
+                    await cluster.sleep(0.1)
+            except microos.UnavailableError as error:
+                errors.add(type(error))
+
+        await cluster.ready()
+        errors: set[type[Exception]] = set()
+        async with trio.open_nursery() as nursery:
+            for _ in range(150):
+                nursery.start_soon(take_turn)
+                await cluster.sleep(0.03)
+        assert errors == {microos.UnavailableError}
+
+    run_cluster(scenario, 3)
