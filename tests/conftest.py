@@ -26,6 +26,7 @@ from microos._base import app_name
 from microos._base.platform import raise_descriptor_limit
 from microos._kernel.execution.current_node import lazy_nodes, nodes
 from microos.log import _output as output
+from microos.log._repeats import repeats
 from tests.support.log_events import forget_recent_lines
 from tests.support.parts import PARTS, part_of
 from tests.support.seeds import DEFAULT_SEED, use_seed
@@ -199,6 +200,12 @@ def forget_lazy_nodes() -> Iterator[None]:
     yield
     for node in set(lazy_nodes) - earlier:
         del lazy_nodes[node]
+
+
+@pytest.fixture(autouse=True)
+def forget_earlier_warnings() -> None:
+    """Keep a test's warnings from counting as repetitions of an earlier test's."""
+    repeats.reset()
 
 
 @pytest.fixture(autouse=True)

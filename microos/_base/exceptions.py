@@ -18,6 +18,7 @@ from microos.errors import (
     ShutdownError,
     UnavailableError,
     UncertainError,
+    root_cause,
 )
 
 E = TypeVar("E", bound="MicroosError")
@@ -75,6 +76,14 @@ def is_overload(error: BaseException | None) -> bool:
     if isinstance(error, OverloadedError):
         return error.reason not in ("rate_limit", "quota", "contention")
     return isinstance(error, RemoteError) and error.reason == "overloaded"
+
+
+def is_load_symptom(error: BaseException) -> bool:
+    """Return whether an error is of a kind with which overload can fail every request at once."""
+    error = unwrap_group(error)
+    if isinstance(error, RemoteError) and not is_overload(error):
+        error = root_cause(error)
+    return is_overload(error) or isinstance(error, UnavailableError | UncertainError)
 
 
 def importable_name(module: str) -> str:

@@ -109,7 +109,7 @@ class Kernel:
         self.members.on_change(self.access.forget_admitted)
         self.finder = ClusterFinder(local, self.transport, self.members)
         self.starvation = StarvationDetector(
-            self.runtime, self.telemetry, self.members.health, self.transport.links
+            self.runtime, self.telemetry, self.members, self.transport.links
         )
         self.tasks.on_start(self.starvation.run)
 

@@ -21,10 +21,13 @@ from typing import NamedTuple
 from microos._base.clock import next_second
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.metric import Histogram
-from microos._kernel.membership.health import CpuSupply, HealthAnnouncer
+from microos._base.types import NodeId
+from microos._kernel.membership.directory import MemberDirectory
+from microos._kernel.membership.health import CpuSupply, health_of
 from microos._kernel.net.links import LinkManager
 from microos._kernel.runtime import Runtime
 from microos._kernel.telemetry import NodeTelemetry
+from microos.gossip.members import MemberState
 
 STALL_MIN = 0.1
 """Shorter stalls, in seconds, are ordinary scheduling delays."""
@@ -54,12 +57,12 @@ class StarvationDetector:
         self,
         runtime: Runtime,
         telemetry: NodeTelemetry,
-        health: HealthAnnouncer,
+        members: MemberDirectory,
         links: LinkManager,
     ) -> None:
         self._runtime = runtime
         self._clock = runtime.clock
-        self._health = health
+        self._members = members
         self._links = links
         self._lag = Histogram(
             "microos_loop_delay_seconds",
@@ -71,11 +74,19 @@ class StarvationDetector:
         self._supply: CpuSupply = ""
         self.last_short_at = -inf
         """When the latest stall of a shortage ended. Durations from before then are inflated."""
+        links.watchdogs.cpu_supplies = self._supplies_with
 
     @property
     def is_short(self) -> bool:
         """Whether this process lacks CPU time, so that optional work should wait."""
         return bool(self._supply)
+
+    def _supplies_with(self, node_id: NodeId) -> tuple[CpuSupply, CpuSupply]:
+        peer = self._members.address_book.get(node_id)
+        # A peer that we have lost touch with can't withdraw its announcement.
+        if peer is None or peer.state > MemberState.SUSPECT:
+            return self._supply, ""
+        return self._supply, health_of(peer).cpu
 
     async def run(self) -> None:
         while True:
@@ -118,7 +129,7 @@ class StarvationDetector:
             return
 
         self._supply = supply
-        self._health.set_cpu(supply)
+        self._members.health.set_cpu(supply)
         self._links.is_cpu_short = self.is_short
         if supply == "starved":
             log_event(

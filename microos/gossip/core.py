@@ -88,6 +88,9 @@ If a timer fires later than this, the node assumes that it was stalled and disca
 probes.
 """
 
+DIRECT_MAX = 128
+"""In a larger cluster even hints are gossiped, because one node would have too much to send."""
+
 
 class Gossip:
     """One node's membership state machine."""
@@ -357,8 +360,12 @@ class Gossip:
         if not self._state.has_left and self._state.me.incarnation <= incarnation < 1 << 62:
             self._state.raise_incarnation(incarnation + 1, now)
 
-    def set_state(self, kind: int, body: bytes, now: float) -> None:
+    def set_state(self, kind: int, body: bytes, now: float, *, is_hint: bool = False) -> None:
         """Replace this node's user state of the given kind and disseminate it to all members.
+
+        Args:
+            is_hint: Whether a member that misses the change may wait for anti-entropy. It is then
+                sent to each member once, which among nine takes 8 datagrams instead of about 100.
 
         Raises:
             LimitError: If `kind` is outside 0..63 or `body` is longer than `limits.USER_STATE_MAX`.
@@ -382,10 +389,14 @@ class Gossip:
 
         # Each kind has a version of its own, so a change needs no new incarnation.
         version = me.state_version(kind) + 1
-        update = UserState(me.boot, kind, version, bytes(body))
+        is_direct = is_hint and not me.is_leaf and len(self._state.table.ring) <= DIRECT_MAX
+        update = UserState(me.boot, kind, version, bytes(body), is_direct)
         me.states[kind] = StoredUserState(version, update.body)
         self._state.table.changed(me)
         self._state.broadcast(("state", me.node_id, str(kind)), update, now)
+        if is_direct:
+            for member in self._state.pick(DIRECT_MAX, usable=lambda entry: True):
+                self._state.send(member, update)
 
     def set_cluster(self, hash: int, now: float) -> None:
         """Set the 32-bit hash of the cluster ID, or 0 if the ID isn't known yet."""

@@ -188,6 +188,8 @@ class UserState(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
     kind: Kind
     version: U64
     body: Annotated[bytes, Meta(max_length=limits.USER_STATE_MAX)]
+    is_direct: bool = False
+    """Whether its origin has sent it to every member, so that they needn't gossip it."""
 
 
 class DeadNotice(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):

@@ -47,6 +47,7 @@ from microos.gossip.messages import (
     LeftUpdate,
     Route,
     SuspectUpdate,
+    UserState,
 )
 from microos.gossip.outbox import DialRequest, GossipOutbox
 from microos.gossip.reconnect import JoinOutcome, Seed
@@ -278,7 +279,8 @@ class GossipState:
         self.changes += 1
         self._changed_at = now
         if not self.me.is_leaf:
-            self.queue.put(subject, encode(message))
+            if not (isinstance(message, UserState) and message.is_direct):
+                self.queue.put(subject, encode(message))
         elif not self._is_own_news(subject, message):
             return  # A leaf has heard everything else from its anchors.
         self._unflooded[subject] = message

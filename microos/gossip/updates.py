@@ -698,7 +698,7 @@ class UpdateHandler:
             # update by publishing our real state under a higher version.
             stored = entry.states.get(update.kind)
             body = b"" if stored is None else stored.body
-            update = replace(update, version=update.version + 1, body=body)
+            update = replace(update, version=update.version + 1, body=body, is_direct=False)
         entry.states[update.kind] = StoredUserState(update.version, update.body)
         self._state.table.changed(entry)
         self._state.broadcast(("state", entry.node_id, str(update.kind)), update, now)

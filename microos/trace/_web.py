@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMappi
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
-from http import HTTPMethod
+from http import HTTPMethod, HTTPStatus
 from typing import Any
 
 import msgspec
@@ -39,6 +39,8 @@ WsgiApp = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]
 
 WSGI_KEYS = {f"HTTP_{name.upper().replace('-', '_')}": name for name in TRACE_HEADERS}
 """The name of each trace header, by its key in a WSGI environment."""
+
+LOAD_STATUSES = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
 
 ASGI_NAMES = frozenset(name.encode() for name in TRACE_HEADERS)
 
@@ -117,7 +119,7 @@ class TracedRequest(msgspec.Struct, eq=False):
         self._status = int(status)  # It may be an `HTTPStatus`.
         span.fields["status"] = self._status
         if status >= SERVER_ERROR and not span.is_failure:
-            span.fail(f"status {status}")
+            span.fail(f"status {status}", is_symptom=status in LOAD_STATUSES)
             _record_handled_exception()  # Starlette's exception handlers respond in `except`.
 
     def end(self, route: str | None, error: BaseException | None = None) -> None:

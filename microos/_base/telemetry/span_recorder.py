@@ -16,13 +16,14 @@ A node buffers its most recent spans in memory and doesn't export them by defaul
 retained if it contains a failed or slow span, if it is selected by sampling, or if the application
 calls `OpenSpan.keep`. `trace/_traces.py` stores the retained traces. Retention is rate-limited, but
 a kind of error that hasn't been retained recently may overdraw the limit, so that a noisy error
-can't crowd out a rare one.
+can't crowd out a rare one. Overload makes every request slow or late, and storing a trace costs
+more than most requests, so only a few such traces are retained as examples.
 """
 
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar, Token
@@ -35,7 +36,7 @@ from typing import Any, Protocol, Self
 import msgspec
 
 from microos._base import limits
-from microos._base.exceptions import unwrap_group
+from microos._base.exceptions import is_load_symptom, unwrap_group
 from microos._base.telemetry.durations import SERVER_ERROR, SpanDurations, is_callers_fault
 from microos._base.telemetry.log_record import describe_error, safe_str
 from microos._base.telemetry.span import CANCELLED, Span, SpanEvent
@@ -87,6 +88,9 @@ OVERDRAFT = 30
 FAMILIAR_FOR = 60.0
 """Seconds for which a kind of trace counts as familiar after one has been retained."""
 
+EXAMPLES_MAX = 3
+"""The number of slow, shed or timed-out traces per span name to retain within `FAMILIAR_FOR`."""
+
 BUFFERED_HEADERS_MAX = 600
 """Longer propagated headers are released when a request ends, to bound the buffer's memory."""
 
@@ -124,6 +128,12 @@ class LocalTrace(msgspec.Struct, eq=False, gc=False):
     """Whether a span has failed or the application asked to retain the trace."""
     is_internal: bool = False
     """Whether the root span is of a kind in `NON_REQUEST_KINDS`."""
+    is_notable: bool = False
+    """Whether the trace is retained for something that overload doesn't explain."""
+
+    def retain(self, *, is_symptom: bool = False) -> None:
+        self.is_retained = True
+        self.is_notable |= not is_symptom
 
     def release_long_headers(self) -> None:
         """Shorten `propagated` when the request ends. Tasks that outlive it still need the rest."""
@@ -190,7 +200,7 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
             self.events = (*self.events, SpanEvent(now, safe_str(text)[: limits.SPAN_TEXT_MAX]))
 
     def keep(self) -> None:
-        self.trace.is_retained = True
+        self.trace.retain()
 
     def branch(self, propagated: Mapping[str, str]) -> None:
         """Make this new span and its descendants propagate other headers than its siblings do."""
@@ -233,8 +243,8 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
             is_failure = False
         else:
             text, is_failure = _describe(error)
-        if is_failure:
-            self.trace.is_retained = True
+            if is_failure:
+                self.trace.retain(is_symptom=is_load_symptom(error))
         is_rejected = _is_rejection(text, is_failure=is_failure)
         self.attempts += (CallAttempt(attempt_id, node, now - took, took, text, is_rejected),)
 
@@ -255,7 +265,7 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
                 self.error = text
             return
 
-        self.fail(text)
+        self.fail(text, is_symptom=is_load_symptom(error))
         if self.kind in WITHOUT_TRACEBACK:
             return
         if self.kind == "handler" and isinstance(error, RemoteError):
@@ -263,11 +273,11 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
         with suppress(RecursionError):  # The span may end just below the recursion limit.
             self.traceback = capture_traceback(error)
 
-    def fail(self, error: str) -> None:
-        """Mark the span as failed, which retains its trace."""
+    def fail(self, error: str, *, is_symptom: bool = False) -> None:
+        """Mark the span as failed, which retains its trace. See also `is_load_symptom`."""
         self.error = error
         self.is_failure = True
-        self.trace.is_retained = True
+        self.trace.retain(is_symptom=is_symptom)
 
     def __enter__(self) -> Self:
         self._context_token = _current.set(self)
@@ -463,16 +473,26 @@ class _RetentionBucket:
         self._refilled_at = now
         self._retained_at: dict[tuple[str, ...], float] = {}
         """When a trace of each kind was last retained. See `_kind_of_trace`."""
+        self._examples: Counter[str] = Counter()
+        """How many traces count toward `EXAMPLES_MAX`, by span name, since `_examples_since`."""
+        self._examples_since = now
 
     def refill(self, now: float) -> None:
         earned = (now - self._refilled_at) * self._rate
         self._tokens = min(BURST, self._tokens + earned)
         self._refilled_at = now
+        if now > self._examples_since + FAMILIAR_FOR:
+            self._examples = Counter()
+            self._examples_since = now
 
     def take(
         self, span: RecordedSpan, kind: tuple[str, ...], now: float, *, is_sample: bool
     ) -> bool:
         """Take a token for the trace of `span`, or return False if too few are left."""
+        is_example = not (span.trace.is_sampled or span.trace.is_notable)
+        if is_example and self._examples[span.name] >= EXAMPLES_MAX and self.is_familiar(kind, now):
+            return False
+
         if is_sample:
             needed = 1.0 + BURST / 2
         elif self.is_familiar(kind, now) or not self._rate:
@@ -485,6 +505,8 @@ class _RetentionBucket:
         if self._tokens < needed:
             return False
         self._tokens -= 1.0
+        if is_example:
+            self._examples[span.name] += 1
         return True
 
     def is_familiar(self, kind: tuple[str, ...], now: float) -> bool:

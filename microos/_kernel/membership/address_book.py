@@ -21,6 +21,9 @@ class AddressBook:
     def replace(self, members: Iterable[GossipMember]) -> None:
         self._by_id = {member.node_id: member for member in members}
 
+    def get(self, node_id: NodeId) -> GossipMember | None:
+        return self._by_id.get(node_id)
+
     def address_of(self, node_id: NodeId) -> Address | None:
         member = self._by_id.get(node_id)
         return member.address if member is not None else None

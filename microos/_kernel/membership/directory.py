@@ -9,7 +9,7 @@ from microos._base import limits
 from microos._base.types import Address, NodeId, is_in_region
 from microos._kernel.local_node import LocalNode
 from microos._kernel.membership.driver import GossipDriver
-from microos._kernel.membership.health import HealthAnnouncer, health_of
+from microos._kernel.membership.health import HealthAnnouncer, health_of, without_load
 from microos._kernel.membership.ring_membership import RingMembership, advert_of
 from microos.errors import LimitError
 from microos.gossip.members import GossipMember, MemberState
@@ -33,6 +33,8 @@ class MemberDirectory:
         self._clock = local.runtime.clock
 
         self._callbacks: list[Callable[[], None]] = []
+        self._compared: tuple[GossipMember, ...] = ()
+        """The member list as of the last change."""
         self._notified_at = -inf
         """When the `on_change` callbacks last ran."""
         self._is_notification_due = False
@@ -70,7 +72,7 @@ class MemberDirectory:
         return self.gossip.members
 
     def on_change(self, callback: Callable[[], None]) -> None:
-        """Call `callback` whenever anything but a health score changes in the member list."""
+        """Call `callback` whenever the members change, except in health scores or CPU supply."""
         self._callbacks.append(callback)
 
     def with_log(self) -> list[NodeId]:
@@ -153,6 +155,9 @@ class MemberDirectory:
 
     def _changed(self) -> None:
         """Run the `on_change` callbacks, which are throttled in large clusters."""
+        before, self._compared = self._compared, self.all()
+        if _equal_but_for_load(before, self._compared):
+            return  # Each callback scans the members, which would make scarce CPU time scarcer.
         excess = len(self.all()) - THROTTLE_ABOVE
         due = self._notified_at + THROTTLE_PER_MEMBER * excess
         if excess <= 0 or self._clock.now() >= due:
@@ -166,3 +171,10 @@ class MemberDirectory:
         self._is_notification_due = False
         for callback in self._callbacks:
             callback()
+
+
+def _equal_but_for_load(old: Sequence[GossipMember], new: Sequence[GossipMember]) -> bool:
+    return len(old) == len(new) and all(
+        before is after or without_load(before) == without_load(after)
+        for before, after in zip(old, new, strict=True)
+    )

@@ -19,7 +19,7 @@ from microos._base.codec import Decoder, encode
 from microos._base.hashing import u64
 from microos._kernel.membership.driver import GossipDriver
 from microos.errors import RemoteProtocolError
-from microos.gossip.members import GossipMember
+from microos.gossip.members import GossipMember, MemberState
 
 STATE_HEALTH = 3
 """The gossip user state that holds a `HealthAdvert`."""
@@ -86,6 +86,24 @@ def health_of(member: GossipMember) -> HealthAdvert:
     return HealthAdvert()
 
 
+def without_load(member: GossipMember) -> GossipMember:
+    """Return a member without its health score and CPU supply, for comparing it with another."""
+    advert = msgspec.structs.replace(health_of(member), cpu="")
+    return _with_advert(member, advert)
+
+
+def without_suspicions(member: GossipMember) -> GossipMember:
+    """Like `without_load`, but also omit suspicions of the member, and its own of others."""
+    advert = msgspec.structs.replace(health_of(member), cpu="", failing=())
+    state = MemberState.ALIVE if member.state is MemberState.SUSPECT else member.state
+    return _with_advert(member, advert, state=state, incarnation=0, since=0.0)
+
+
+def _with_advert(member: GossipMember, advert: HealthAdvert, **changes: object) -> GossipMember:
+    states = dict(member.states) | {STATE_HEALTH: encode(advert)}
+    return msgspec.structs.replace(member, states=tuple(sorted(states.items())), score=0, **changes)
+
+
 class HealthAnnouncer:
     """Announces the health of this node."""
 
@@ -127,7 +145,7 @@ class HealthAnnouncer:
         room = UNHEALTHY_MAX - len(advert.critical) - len(advert.warning)
         failing = tuple(instances[:room])
         if failing != advert.failing:
-            self._announce(failing=failing)
+            self._announce(failing=failing, is_hint=True)
 
     def set_has_events(self) -> None:
         """Announce that this client takes part in platform events (`monitor/_own_events.py`)."""
@@ -135,7 +153,7 @@ class HealthAnnouncer:
 
     def set_cpu(self, supply: CpuSupply) -> None:
         """Announce whether this process lacks CPU time."""
-        self._announce(cpu=supply)
+        self._announce(cpu=supply, is_hint=True)
 
     def record_exit(self, error: BaseException | None) -> None:
         """Record how the application left its block, for the announcement that it is draining.
@@ -150,10 +168,13 @@ class HealthAnnouncer:
         """Make the coming shutdown count as a crash, however graceful it is."""
         self._has_failed = True
 
-    def _announce(self, **changes: object) -> None:
+    def _announce(self, *, is_hint: bool = False, **changes: object) -> None:
+        """Announce changes. Those that overload causes are hints, which are cheaper to spread."""
         self._advert = msgspec.structs.replace(self._advert, **changes)
         body = encode(self._advert)
-        self._membership.update(lambda gossip, now: gossip.set_state(STATE_HEALTH, body, now))
+        self._membership.update(
+            lambda gossip, now: gossip.set_state(STATE_HEALTH, body, now, is_hint=is_hint)
+        )
 
 
 def name_hash(name: str) -> int:

@@ -14,8 +14,8 @@ beside the silent one, and the two ends compare their byte counts:
 Each end keeps what it has sent until the peer acknowledges it, and the receiver skips whatever it
 already has. Replacing a connection thus never loses, repeats or reorders a frame, and the layers
 above don't notice it. Because a false alarm only costs a handshake, the timeouts can be much
-shorter than the shortest lease. They grow if the peer is consistently slow, because handshakes add
-to its load. Links and data connections both work this way.
+shorter than the shortest lease. They grow if the peer is consistently slow or either end lacks CPU
+time, because handshakes add to the load. Links and data connections both work this way.
 
 Silence alone never closes a connection. It is only given up if
 
@@ -32,7 +32,7 @@ Source: the data-level acknowledgments and reinjection of Multipath TCP (RFC 868
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
 from math import inf
 from typing import Protocol
@@ -269,6 +269,8 @@ class Watchdogs:
         self.nursery: trio.Nursery | None = None
         self.has_siblings = False
         """Whether local links lead to a shared directory's processes, with no NAT in between."""
+        self.cpu_supplies: Callable[[NodeId], Collection[str]] = lambda node_id: ()
+        """Returns the `CpuSupply` of this node and of a peer (`_kernel/starvation.py`)."""
 
     def received_at(self, node_id: NodeId) -> float:
         """Return when bytes last arrived on any connection to a node. Cost: O(connections)."""
@@ -332,6 +334,8 @@ class ConnectionWatchdog:
         # Keepalives.
         self._keepalive_offset: int | None = None
         """The offset of the outstanding keepalive, or None if there is none."""
+        self._is_urgent = False
+        """Whether a lease or an election depends on the outstanding keepalive."""
         self._opened_at = self._clock.now()
         self._keepalive_at = self._opened_at
         """When we began to wait for the latest keepalive's acknowledgment."""
@@ -397,6 +401,7 @@ class ConnectionWatchdog:
         """
         if urgent and self._leads_to_sibling:
             return  # The sibling can only be busy, and a handshake would make it busier.
+        self._is_urgent = urgent or (self._is_urgent and self.is_waiting())
         timeouts = self._links.timeouts
         base_wait = timeouts.urgent_keepalive if urgent else timeouts.routine_keepalive
         # Allow two round trips, but cap that, because the last one may have included a pause. Only
@@ -429,6 +434,11 @@ class ConnectionWatchdog:
     def _patience(self) -> float:
         """Return the shortest wait before a dial, which only matters if the peer is slow."""
         if self._leads_to_sibling:
+            return KEEPALIVE_WAIT
+        # A lack of CPU time explains the silence, and a handshake would add to it. But one brief
+        # pause makes a node `short`, which is too little evidence to risk a lease on.
+        supplies = self._watchdogs.cpu_supplies(self.connection.node_id)
+        if "starved" in supplies or ("short" in supplies and not self._is_urgent):
             return KEEPALIVE_WAIT
         return min(4 * self._sustained_round_trip, KEEPALIVE_WAIT)
 

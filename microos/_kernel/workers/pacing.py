@@ -2,6 +2,9 @@
 
 Nothing signals that a registration has changed, or that its lock has been released. But a process
 that starts, stops, hangs or dies also shows in gossip, so frequent reads can wait for that.
+
+A suspicion isn't such news. Processes that lack CPU time suspect each other all the time, whereas
+one that has really ended loses its links, and is soon declared dead.
 """
 
 from __future__ import annotations
@@ -10,9 +13,10 @@ import trio
 
 from microos._base.clock import next_second
 from microos._kernel.kernel import Kernel
+from microos._kernel.membership.health import without_suspicions
 from microos._kernel.net.diagnostics import LinkLost
 from microos._kernel.workers.registry import Registrations
-from microos.gossip.members import GossipMember, MemberState
+from microos.gossip.members import MemberState
 
 SETTLE_TIME = 2.0
 """Seconds of frequent reads after news, because gossip may be ahead of the registrations."""
@@ -32,7 +36,7 @@ class ReadPacer:
         self._news = trio.Event()
         self._siblings: set[str] | None = None
         """The node IDs in the last read, or None if any node's news may matter."""
-        self._members: dict[str, GossipMember] = {}
+        self._members = {each.node_id: each for each in kernel.members.all()}
         kernel.members.on_change(self._on_members_changed)
         kernel.telemetry.subscribe(LinkLost, lambda lost: self._on_news_of(lost.node_id))
 
@@ -41,7 +45,9 @@ class ReadPacer:
         self._members = {each.node_id: each for each in self._kernel.members.all()}
         for node_id, member in self._members.items():
             old = before.get(node_id)
-            if member is not old:
+            if member is old:
+                continue
+            if old is None or without_suspicions(old) != without_suspicions(member):
                 self._on_news_of(node_id)
             if old is None or old.boot != member.boot:
                 self._news.set()  # A process registers before it joins, so one read will find it.
@@ -79,8 +85,8 @@ class ReadPacer:
         """Return whether no process is coming or going, and gossip would tell us if one did."""
         if seen.ended or self._clock.now() < self._news_at + SETTLE_TIME:
             return False
-        if self._kernel.log.is_stale:
+        if self._kernel.log.is_stale and not self._kernel.starvation.is_short:
             return False  # We may be cut off from the news.
         members = self._kernel.members.all()
-        alive = {each.node_id for each in members if each.state is MemberState.ALIVE}
+        alive = {each.node_id for each in members if each.state <= MemberState.SUSPECT}
         return all(each.phase == "open" and each.node_id in alive for each in seen.live)

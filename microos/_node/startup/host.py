@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from microos._base import forks, platform
-from microos._base.clock import SystemClock
+from microos._base.clock import SystemClock, next_second
 from microos._base.security.access import POLICY_LOAD_TIMEOUT
 from microos._base.security.user_credential import is_own_data_dir
 from microos._base.telemetry.identity import identify
@@ -60,6 +60,7 @@ from microos.errors import (
 )
 from microos.gossip.diagnostics import MemberReaped
 from microos.log._output import log_node_event
+from microos.log._repeats import SUMMARY_INTERVAL, repeats
 from microos.service._service import Service
 from microos.settings import Settings
 from microos.settings._settings import (
@@ -140,6 +141,7 @@ async def run_on_this_machine(plan: NodePlan, make_adapter: AdapterFactory) -> A
         _warn_if_not_on_volume(settings.data_dir, runtime)
 
     async with AsyncExitStack() as stack:
+        stack.callback(repeats.summarize, forget_after=0.0)
         # The exporters outlive the node, which stores traces until it has left.
         exporters = await _start_exporters(stack, settings, runtime)
 
@@ -160,6 +162,7 @@ async def run_on_this_machine(plan: NodePlan, make_adapter: AdapterFactory) -> A
             # This runs after the node has stopped, and before the directory is released.
             stack.callback(_keep_in_use_if_code_runs, kernel, plan)
             clock.run_timers_with(kernel.tasks.spawn)
+            kernel.tasks.spawn(partial(_summarize_repeats, clock))
             _attach_to_process(node, plan)
             if plan.registry is not None:
                 from microos._kernel.workers.sharing import DirectorySharing  # See `open._open`.
@@ -204,6 +207,13 @@ def make_observer(observe: Callable[[str, object], None] | None) -> Callable[[st
             converter.forget(event.node_id)
 
     return report
+
+
+async def _summarize_repeats(clock: SystemClock) -> None:
+    while True:
+        await clock.sleep_until(next_second(clock.now() + SUMMARY_INTERVAL - 1))
+        with suppress(Exception):  # A broken log handler must not stop the node.
+            repeats.summarize()
 
 
 def _tables_of(plan: NodePlan) -> TableDirectory | None:

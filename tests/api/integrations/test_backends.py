@@ -39,6 +39,7 @@ from microos.integrations import _windows, django
 from microos.integrations.cachelib import BucketCache
 from microos.integrations.fastapi import install
 from microos.integrations.limits import MicroosStorage
+from microos.log._repeats import repeats
 from tests.support.django_project import configure_django
 from tests.support.processes import TIMEOUT
 from tests.support.servers.programs import source_distribution
@@ -319,6 +320,7 @@ def test_each_backend_reports_an_outage_within_the_timeout(
         for operation, miss in misses:
             caplog.clear()
             assert operation(lenient) == miss
+            repeats.summarize()
             assert "ignoring an outage of the cache 'django.cache'" in caplog.text
         for strategy in STRATEGIES:
             with pytest.raises(StorageError):

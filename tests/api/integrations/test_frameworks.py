@@ -29,6 +29,7 @@ from microos._kernel.execution.portal.proxy import handle_of
 from microos.integrations.fastapi import BlockingNodeDep, NodeDep, get_node, install
 from microos.integrations.flask import Microos
 from microos.integrations.gunicorn import post_worker_init
+from microos.log._repeats import repeats
 from microos.testing import free_port
 from microos.trace import AsgiTracingMiddleware
 from tests.support.processes import TIMEOUT, eventually
@@ -172,8 +173,10 @@ def test_errors_become_responses_and_are_traced(
     assert found["shed"].headers["Microos-Outcome"] == "overloaded"
     assert found["open"].headers["Microos-Outcome"] == "failed"
     assert found["anonymous"].headers["WWW-Authenticate"] == "Bearer"
-    logged = [each for each in caplog.records if each.name == "microos.http" and each.exc_info]
-    assert len(logged) == sum(
+    repeats.summarize()
+    logged = [each for each in caplog.records if each.name == "microos.http"]
+    counts = [1 if each.exc_info else int(each.message.split("suppressed=")[1]) for each in logged]
+    assert sum(counts) == sum(
         status >= 500 for case, status in statuses.items() if "shed" not in case
     )
     recorder = handle_of(blocking.current_node())._kernel.telemetry.recorder

@@ -9,8 +9,10 @@ from random import Random
 from typing import Any
 
 import pytest
+import trio
 
 from microos import MicroosError, Service
+from microos.errors import OverloadedError
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -169,3 +171,67 @@ def test_writes_that_waited_for_a_cpu_are_not_held_against_the_disk() -> None:
         assert await doctor(cluster) == {}
 
     run_cluster(scenario, 3)
+
+
+def test_the_stalls_of_a_starved_node_cause_no_dials() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        def count_dials() -> int:
+            counters = [node.statistics().counters for node in cluster.nodes]
+            return sum(each.get("links.replacements_dialed", 0) for each in counters)
+
+        async def stall_repeatedly() -> None:
+            for _ in range(5):
+                cluster.pause(follower, 3.0)
+                await cluster.sleep(4.0)
+
+        await cluster.ready()
+        follower = (cluster.leader() + 1) % 3
+        await stall_repeatedly()
+        dials_at_onset = count_dials()
+
+        await stall_repeatedly()
+
+        assert count_dials() == dials_at_onset
+
+    run_cluster(scenario, 3)
+
+
+@pytest.mark.parametrize("symptom", ["slow", "late", "shed"])
+def test_a_symptom_of_overload_stores_few_traces_and_hides_no_rare_one(symptom: str) -> None:
+    service = Service("stock")
+
+    @service.rpc
+    async def take(outcome: str) -> None:
+        if outcome == "fine":
+            return
+        if outcome == "broken":
+            raise ValueError
+        if outcome == "shed":
+            raise OverloadedError("the database is full")
+        await trio.sleep(1.1)
+
+    @service.rpc
+    async def count() -> None:
+        await trio.sleep(1.1)
+
+    async def scenario(cluster: Cluster) -> None:
+        def count_dropped() -> int:
+            return cluster[0].statistics().counters["traces.dropped"]
+
+        await cluster.ready()
+        for _ in range(15):
+            with suppress(MicroosError):
+                await cluster[0].call(take, symptom, timeout=0.5 if symptom == "late" else 5.0)
+            for _ in range(2):  # Keep the circuit closed.
+                await cluster[0].call(take, "fine")
+            await cluster.sleep(1.5)
+        dropped = count_dropped()
+        assert 9 <= dropped <= 12
+
+        await cluster[0].call(count)
+        with suppress(MicroosError):
+            await cluster[0].call(take, "broken")
+        await cluster.sleep(1.5)
+        assert count_dropped() == dropped
+
+    run_cluster(scenario, 3, services=lambda number: [service] * (number == 1))

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 import trio
@@ -10,6 +12,8 @@ import trio
 from microos._base.types import parse_address
 from microos._kernel.membership.health import health_of
 from microos._kernel.net.links import HANDSHAKE_TIMEOUT
+from microos._kernel.workers.pacing import ReadPacer
+from microos._kernel.workers.registry import Registrations
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -35,3 +39,76 @@ def test_only_a_starved_node_waits_longer_for_a_handshake(blocked: float, supply
         assert waited.cancelled_caught == bool(supply)
 
     run_cluster(scenario, 1, seeds=1)
+
+
+@pytest.mark.parametrize("loss", [0.0, 1.0])
+def test_a_cpu_advert_reaches_every_member_without_running_callbacks(loss: float) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.sleep(15.0)
+        changes: list[float] = []
+        cluster[1]._kernel.members.on_change(lambda: changes.append(cluster.now))
+
+        cluster.set_fault_profile(loss=loss)
+        cluster[0]._kernel.members.health.set_cpu("short")
+        cluster.set_fault_profile(loss=0.0)
+        await cluster.sleep(15.0 if loss else 0.5)
+
+        for node in cluster.nodes:
+            assert [each.name for each in node.members() if health_of(each).cpu] == ["n0"]
+        assert not changes
+
+    run_cluster(scenario, 3)
+
+
+def test_an_advert_that_overload_causes_costs_one_datagram_per_member() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.sleep(5.0)
+        health = cluster[0]._kernel.members.health
+        traffic = cluster.capture()
+        await cluster.sleep(4.0)
+        idle = sum(each.kind == "datagram" for each in traffic)
+        traffic.clear()
+
+        for number in range(4):
+            health.set_cpu("short" if number % 2 else "starved")
+            await cluster.sleep(0.5)
+            health.set_failing([number])
+            await cluster.sleep(0.5)
+
+        extra = sum(each.kind == "datagram" for each in traffic) - idle
+        assert extra <= 8 * 2 + 6  # Each node may fit in another probe.
+
+    run_cluster(scenario, 3)
+
+
+def test_a_suspicion_causes_no_scans_of_the_directory_but_a_crash_does() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        own, other = (number for number in range(3) if number != cluster.leader())
+        sibling: Any = SimpleNamespace(node_id=cluster[other]._kernel.node_id, phase="open")
+        pacer = ReadPacer(cluster[own]._kernel, idle_interval=1000.0)
+        scans: list[float] = []
+
+        async def scan() -> None:
+            while True:
+                await pacer.pause(Registrations([sibling], {}), 0.1)
+                scans.append(cluster.now)
+
+        cluster.start_soon(scan)
+        await cluster.sleep(15.0)
+        scans.clear()
+
+        seconds = 0.5
+        while not cluster.logged("gossip.suspected"):
+            seconds += 0.2
+            cluster.pause(other, seconds)
+            await cluster.sleep(seconds + 3.0)
+        assert not cluster.logged("gossip.died")
+        assert not scans
+
+        cluster.crash(other)
+        await cluster.wait_until(lambda: bool(scans), within=2.0)
+
+    run_cluster(scenario, 3)
