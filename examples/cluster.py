@@ -23,7 +23,8 @@ Afterward, it checks that:
 - every node has every acknowledged write, exactly once,
 - no call failed on a running node.
 
-Finally, it deploys `demo/broken_stock.py` as a canary, which the cluster has to roll back.
+Finally, it deploys `demo/broken_stock.py` as a canary, which the cluster has to roll back, and
+sends `demo/sale.py` a spike of calls, which it has to shed.
 
 The exit status is 0 if all checks pass. Otherwise it is 1, and the output ends with a node's log.
 With `--keep` the cluster keeps running, with an occasional order, until Ctrl-C.

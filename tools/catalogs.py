@@ -31,9 +31,9 @@ These are all the built-in metrics, under the names that Prometheus sees. The [m
 guide](../packages/metrics.md) explains how to scrape them and how to add your own. A metric may be
 absent until the process first uses the feature that it measures.
 
-In the latency histograms, `outcome` is `ok`, `rejected`, `failed` or `cancelled`, and only `failed`
-[counts as an error](../packages/metrics.md#what-counts-as-a-failure). `error` is the name of the
-exception class, or the status code of an HTTP response.
+In the latency histograms, `outcome` is `ok`, `rejected`, `shed`, `failed` or `cancelled`. Only
+`failed` [counts as an error](../packages/metrics.md#what-counts-as-a-failure). `error` is the name
+of the exception class, or the status code of an HTTP response.
 
 ## Node metrics
 

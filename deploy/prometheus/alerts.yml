@@ -62,7 +62,7 @@ groups:
           severity: critical
         annotations:
           summary: Calls to {{ $labels.subject }} are failing.
-          description: Rejections and calls that succeeded after a retry don't count.
+          description: Rejections, shed calls and calls that succeeded after a retry don't count.
           runbook: docs/runbooks/alerts/high-error-rate.md
 
       - alert: MicroosSlowInstance

@@ -127,6 +127,9 @@ class Cluster:
         command = (MICROOS, "run", "--join", seeds, "demo.broken_stock:service")
         self.canary = Node("canary", free_port(), folder, *command, cwd=SHOP.parent)
         self.canary.stores_keys = False  # Moving keys would take longer than its rollback.
+        command = (MICROOS, "run", "--join", seeds, "demo.sale:tickets", "demo.sale:crowd")
+        self.sale = Node("sale", free_port(), folder, *command, cwd=SHOP.parent)
+        self.sale.stores_keys = False
 
     def __enter__(self) -> Self:
         return self
@@ -139,7 +142,7 @@ class Cluster:
 
     @property
     def all(self) -> list[Node]:
-        return [*self.nodes, *self.shops, self.late_shop, self.canary]
+        return [*self.nodes, *self.shops, self.late_shop, self.canary, self.sale]
 
     @property
     def running(self) -> list[Node]:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import itertools
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
 from demo.packages import PACKAGES, place_order
-from demo.processes import CLUSTER, CheckFailedError, Cluster, Node
+from demo.processes import CLUSTER, TIMEOUT, CheckFailedError, Cluster, Node
+from demo.sale import CAPACITY
 from demo.screen import Screen
 from demo.traffic import INITIAL_STOCK, ITEMS, Traffic, cart, check_order
 from microos.errors import MicroosError, RemoteError
@@ -298,6 +300,47 @@ def _stock_fails(node: Node) -> bool:
     return False
 
 
+def shed_spike(cluster: Cluster, screen: Screen) -> None:
+    """Send a service three times what it can serve, and then a normal load again."""
+    node = cluster.sale
+    outcomes: Counter[str] = Counter()
+
+    def send(rate: int, seconds: int) -> Counter[str]:
+        arguments = (rate, seconds)
+        return Counter(
+            node.ask("call", endpoint="crowd.arrive", arguments=arguments, timeout=TIMEOUT)
+        )
+
+    def serves_all() -> bool:
+        return send(CAPACITY // 2, seconds=1).keys() == {"served"}
+
+    def sheds() -> bool:
+        outcomes.update(send(3 * CAPACITY, seconds=4))
+        return outcomes["shed"] > outcomes["late"] and outcomes["served"] > 0
+
+    def diagnosis() -> str:
+        problems = (each["problem"] for each in cluster.nodes[0].ask("doctor"))
+        return next((each for each in problems if "tickets.buy sheds" in each), "")
+
+    with screen.step("a spike is shed") as row:
+        node.start()
+        cluster.wait_until(serves_all, "it sells tickets", node)
+        cluster.wait_until(sheds, "it sheds what it can't serve", node)
+        row.detail = (
+            f"{3 * CAPACITY} calls/s to a service that can handle {CAPACITY}: "
+            f"{outcomes['served']} served, {outcomes['shed']} refused at once, "
+            f"{outcomes['late']} timed out"
+        )
+    with screen.step("doctor names the bottleneck") as row:
+        # The finding soon clears, so a slow machine may need another spike to see it.
+        row.detail = cluster.wait_until(
+            lambda: diagnosis() or (diagnosis() if sheds() else ""), "doctor reports the overload"
+        )
+    with screen.step("the service recovers") as row:
+        cluster.wait_until(serves_all, "it serves every call again", node)
+        row.detail = f"back at {CAPACITY // 2} calls/s, every call succeeds"
+
+
 def keep_running(cluster: Cluster) -> None:
     """Keep the cluster running with a trickle of orders until Ctrl-C."""
     console = _console(cluster.nodes[0])
@@ -313,4 +356,4 @@ def keep_running(cluster: Cluster) -> None:
         time.sleep(ORDER_INTERVAL)
 
 
-SCENES = (form, use_packages, survive_failures, roll_back_canary)
+SCENES = (form, use_packages, survive_failures, roll_back_canary, shed_spike)

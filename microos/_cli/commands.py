@@ -299,7 +299,7 @@ def traces(target: CommandTarget, **query: Any) -> None:
 def top_command(target: CommandTarget, once: bool) -> None:
     """Show live statistics for services, endpoints and nodes.
 
-    Call statistics cover the last 10 to 20 seconds and are measured by the callers. Press 1 to 5 to
+    Call statistics cover the last 10 to 20 seconds and are measured by the callers. Press 1 to 6 to
     sort by a column, and q to quit. With --json, or if the output isn't a terminal, the statistics
     are printed once.
 

@@ -53,6 +53,7 @@ CALLS = (
     TopColumn("ERRORS", "error_rate", "{:.1%}".format),
     TopColumn("P99", "p99_ms", _format_latency),
     TopColumn("P50", "p50_ms", _format_latency),
+    TopColumn("SHED", "shed_rate", "{:.1%}".format),
 )
 # The sort columns count from the name, which precedes those of `CALLS`.
 RATE_COLUMN = 1
@@ -135,7 +136,8 @@ def fetch_statistics(target: CommandTarget) -> dict[str, Any]:
 
 
 def _row(name: str, series: CallSeries) -> Row:
-    return {"name": name, **msgspec.structs.asdict(CallRates(*rates_of(series)))}
+    rates = msgspec.structs.asdict(CallRates(*rates_of(series)))
+    return {"name": name, **rates, "shed_rate": series.shed_rate}
 
 
 # Formatting.

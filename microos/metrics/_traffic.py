@@ -266,6 +266,10 @@ class CallSeries:
         """Return the error rate at each point."""
         return [_ratio(point.errors, point.count) for point in self.points]
 
+    def shed_rates(self) -> list[float | None]:
+        """Return the fraction of calls that were shed at each point."""
+        return [_ratio(point.shed, point.count) for point in self.points]
+
     def quantiles(self, fraction: float) -> list[float | None]:
         """Return a latency quantile at each point, in milliseconds."""
         return [_milliseconds(point, fraction) for point in self.points]
@@ -432,10 +436,10 @@ class ClusterTraffic:
                 groups[group].points[position].add(calls)
         return groups
 
-    def of_kind(self, kind: str) -> CallSeries:
-        """Return a series of all calls of one kind."""
-        groups = self.group_by(lambda node, other, name: kind if other == kind else None)
-        return groups.get(kind, self.empty_series())
+    def of_kind(self, *kinds: str) -> CallSeries:
+        """Return a series of all calls of these kinds."""
+        groups = self.group_by(lambda node, kind, name: kinds if kind in kinds else None)
+        return groups.get(kinds, self.empty_series())
 
     def by_service(self, parts: Mapping[str, CallSeries]) -> dict[str, CallSeries]:
         """Add up the series of endpoints and routes for each service, as `service_total` does."""

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from microos.discovery._instance import Instance
-from microos.metrics._traffic import CallStatistics, service_of, service_total
+from microos.metrics._traffic import service_of, service_total
 from microos.monitor._findings import (
     LEVELS,
     Finding,
@@ -20,7 +20,7 @@ from microos.monitor._findings import (
     instance_link,
     subject_link,
 )
-from microos.monitor._recent_calls import WINDOW_MAX, Series
+from microos.monitor._recent_calls import WINDOW_MAX, within
 from microos.monitor._snapshot import ClusterSnapshot
 from microos.router._outliers import Ejection
 from microos.router._rollback import ALL_ENDPOINTS, Rollback
@@ -199,7 +199,7 @@ def _received_errors(
     names = set(map(_key, culprits))
     errors = 0
     for instance, series in snapshot.calls.by_caller.get(caller, {}).items():
-        calls = _last_minute(series, snapshot.time)
+        calls = within(series, snapshot.time, WINDOW_MAX)
         if instance in names:
             errors += calls.errors + calls.rejections  # Arguments that don't fit are rejected.
         elif instance.partition("@")[0] in victims:
@@ -209,7 +209,7 @@ def _received_errors(
 
 def _failed_calls(caller: str, services: Collection[str], snapshot: ClusterSnapshot) -> int:
     return sum(
-        _last_minute(series, snapshot.time).errors
+        within(series, snapshot.time, WINDOW_MAX).errors
         for endpoint, series in snapshot.calls.endpoints_by_caller.get(caller, {}).items()
         if service_of(endpoint) in services
     )
@@ -219,7 +219,7 @@ def _own_errors(service: str, snapshot: ClusterSnapshot) -> int:
     calls = snapshot.calls
     own = {name: each for name, each in calls.endpoints.items() if service_of(name) == service}
     own |= {name: each for name, each in calls.routes.items() if name.startswith(f"{service} ")}
-    recent = {name: _last_minute(series, snapshot.time) for name, series in own.items()}
+    recent = {name: within(series, snapshot.time, WINDOW_MAX) for name, series in own.items()}
     return service_total(recent).errors
 
 
@@ -244,7 +244,7 @@ def _with_location(finding: Finding, snapshot: ClusterSnapshot) -> Finding:
     failing = []
     has_working = False
     for instance in snapshot.instances.get(finding.subject, ()):
-        calls = _last_minute(snapshot.calls.instances.get(_key(instance), {}), snapshot.time)
+        calls = within(snapshot.calls.instances.get(_key(instance), {}), snapshot.time, WINDOW_MAX)
         if calls.errors:
             failing.append(instance)
         elif calls.count:
@@ -256,11 +256,3 @@ def _with_location(finding: Finding, snapshot: ClusterSnapshot) -> Finding:
 
 def _key(instance: Instance) -> str:
     return f"{instance.service}@{instance.name}"
-
-
-def _last_minute(series: Series, now: float) -> CallStatistics:
-    total = CallStatistics()
-    for begin, calls in series.items():
-        if begin > now - WINDOW_MAX:
-            total.add(calls)
-    return total

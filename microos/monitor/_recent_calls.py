@@ -70,7 +70,7 @@ def recent_calls(history: TrafficHistory) -> RecentCalls:
 
 
 def _has_errors(series: Series) -> bool:
-    return any(point.errors for point in series.values())
+    return any(point.errors or point.shed for point in series.values())
 
 
 def _join(
@@ -129,6 +129,15 @@ def _by_caller(traffic: ClusterTraffic, wanted: str) -> dict[str, dict[str, Seri
 def _by_start(series: CallSeries, traffic: ClusterTraffic) -> Series:
     points = zip(traffic.starts, series.points, strict=True)
     return {start: calls for start, calls in points if calls.count}
+
+
+def within(series: Series, now: float, window: float) -> CallStatistics:
+    """Return the calls of the data points that began in the last `window` seconds."""
+    total = CallStatistics()
+    for begin, calls in series.items():
+        if begin > now - window:
+            total.add(calls)
+    return total
 
 
 def latest(series: Series, now: float, enough: int) -> CallStatistics:

@@ -274,7 +274,7 @@ def _check_slow_instances(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             judged = {begin: point for begin, point in series.items() if begin >= warm_at}
             calls = latest(judged, snapshot.time, SLOW_CALLS_MIN)
             sibling_tails = [tail for other, tail in tails.items() if other != name]
-            if calls.count < SLOW_CALLS_MIN or not sibling_tails:
+            if calls.durations.count < SLOW_CALLS_MIN or not sibling_tails:
                 continue
             median = calls.durations.quantile(0.5)
             sibling_tail = median_low(sibling_tails)
@@ -310,7 +310,7 @@ def _tail_latencies(instances: dict[str, Series], now: float) -> dict[str, float
     for name, series in instances.items():
         calls = latest(series, now, CALLS_MIN)
         # An instance that fails at once would make the healthy ones look slow.
-        works = 2 * (calls.errors + calls.rejections) < calls.count
+        works = 2 * (calls.errors + calls.rejections + calls.shed) < calls.count
         if calls.count >= CALLS_MIN and works:
             tails[name] = calls.durations.quantile(0.9)
     return tails

@@ -82,6 +82,8 @@ class TrafficSummary:
 
         self.kinds = {kind: traffic.of_kind(kind) for kind in ("rpc", "kv", "commit")}
         """The cluster's totals of RPC calls, KV operations and Raft commits."""
+        self.requests = traffic.of_kind("rpc", "http")
+        """The cluster's total of calls and HTTP requests."""
         self.routes = traffic.group_by(traffic_keys.by_route)
         """The HTTP requests, keyed by `APPLICATION METHOD ROUTE`."""
         self.endpoints = traffic.group_by(traffic_keys.by_endpoint)
@@ -109,6 +111,7 @@ class TrafficSummary:
 
     def _precompute_totals(self) -> None:
         """Cache each total while we are in a worker thread, so as not to block the event loop."""
+        _ = self.requests.total
         groups = self.services, self.endpoints, self.kinds, self.instances, self.handlers
         for group in (*groups, self.routes):
             for series in group.values():

@@ -46,6 +46,9 @@ STEPS = (
     "no event or delayed task was lost",
     "a broken version is deployed as a canary",
     "the canary is rolled back automatically",
+    "a spike is shed",
+    "doctor names the bottleneck",
+    "the service recovers",
 )
 
 

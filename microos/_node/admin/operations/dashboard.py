@@ -163,6 +163,9 @@ class CallTotals(Struct):
     rate_history: list[float | None]
     error_rate_history: list[float | None]
     p99_history: list[float | None]
+    shed_rate: float | None
+    """The fraction of all calls and HTTP requests that were shed."""
+    shed_rate_history: list[float | None]
 
 
 class SlotCounts(Struct):
@@ -280,6 +283,8 @@ async def overview(node: Node, span: Period = 900, *, caller: AdminCaller) -> Cl
             rate_history=calls.rates(),
             error_rate_history=calls.error_rates(),
             p99_history=calls.quantiles(0.99),
+            shed_rate=cluster.traffic.requests.shed_rate,
+            shed_rate_history=cluster.traffic.requests.shed_rates(),
         ),
         store=SlotCounts(
             slots=RING_SLOTS, fully_replicated=RING_SLOTS - node.kv.statistics().under_replicated

@@ -182,6 +182,8 @@ class CallHistory(CallRates):
     error_rate_history: list[float | None]
     rejection_rate: float | None
     """The fraction of calls that were rejected, which `error_rate` doesn't include."""
+    shed_rate: float | None
+    """The fraction of calls that were shed, which `error_rate` doesn't include either."""
     name: str
 
 
@@ -191,6 +193,7 @@ def _history_of(name: str, calls: CallSeries) -> CallHistory:
         rate_history=calls.rates(),
         error_rate_history=calls.error_rates(),
         rejection_rate=calls.rejection_rate,
+        shed_rate=calls.shed_rate,
         name=name,
     )
 

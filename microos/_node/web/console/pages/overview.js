@@ -129,6 +129,13 @@ function KeyMetrics({ metrics, store: { slots, fully_replicated }, raft }) {
         min=${0.004}
       />
       <${Metric}
+        label="Shed"
+        value=${formatPercent(metrics.shed_rate)}
+        history=${metrics.shed_rate_history}
+        level=${errorLevel(metrics.shed_rate) && "error"}
+        min=${0.004}
+      />
+      <${Metric}
         label="p99 latency"
         value=${formatMs(metrics.p99_ms)}
         history=${metrics.p99_history}

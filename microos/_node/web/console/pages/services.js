@@ -22,6 +22,7 @@ function CallStatsHeaders() {
     <th class="n wide" title="Business errors and 4xx responses, which aren't failures">
       Rejected
     </th>
+    <th class="n mid" title="Requests that were refused because of overload">Shed</th>
     <th class="n">Error rate</th>
   `;
 }
@@ -38,6 +39,7 @@ function CallStatsCells({ stats }) {
     <td class="n mid">${formatMs(stats.p50_ms)}</td>
     <td class="n mid ${stats.p99_ms > SLOW_P99_MS ? "error" : ""}">${formatMs(stats.p99_ms)}</td>
     <td class="n wide">${formatPercent(stats.rejection_rate)}</td>
+    <td class="n mid ${errorLevel(stats.shed_rate)}">${formatPercent(stats.shed_rate)}</td>
     <td class="n">
       <span class="row" style="justify-content:flex-end">
         <${Sparkline}
