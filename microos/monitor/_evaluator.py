@@ -31,7 +31,7 @@ from microos.monitor._event_rules import EVENT_RULES
 from microos.monitor._findings import LEVELS, UNKNOWN_TIME, Finding, subject_link
 from microos.monitor._lock_rules import check_locks
 from microos.monitor._network_rules import check_network
-from microos.monitor._overload_rules import blame_bottlenecks
+from microos.monitor._overload_rules import blame_bottlenecks, with_hangs_as_failures
 from microos.monitor._reachability import ReachabilityReport, current_reports, without_targets
 from microos.monitor._recent_calls import WINDOW_MAX
 from microos.monitor._root_causes import ROOT_CHECKS, fold_consequences, without_explained_symptoms
@@ -102,7 +102,7 @@ NETWORK_TEST_WAIT_FACTOR = 3
 
 def diagnose(snapshot: ClusterSnapshot) -> list[Finding]:
     """Return the problems in a snapshot, most urgent first."""
-    unexplained = without_explained_symptoms(snapshot)
+    unexplained = with_hangs_as_failures(without_explained_symptoms(snapshot))
     found = [each for rule in RULES for each in rule(unexplained)]
     folded = list(fold_consequences(found, snapshot))
     findings = blame_cpu(blame_culprits(folded, unexplained), snapshot)

@@ -25,6 +25,34 @@ _Calls = dict[str, CallStatistics]
 """The calls to one service, by endpoint or route."""
 
 
+def with_hangs_as_failures(snapshot: ClusterSnapshot) -> ClusterSnapshot:
+    """Count what an endpoint sheds as failed if it completes nothing.
+
+    A hung endpoint sheds nearly everything, but more instances wouldn't help it.
+    """
+
+    def recount(series: Series) -> Series:
+        if not _is_broken(within(series, snapshot.time, WINDOW_MIN)):
+            return series
+        return {at: replace(each, errors=each.errors + each.shed) for at, each in series.items()}
+
+    def recount_all(history: Mapping[str, Series]) -> dict[str, Series]:
+        return {name: recount(series) for name, series in history.items()}
+
+    by_caller = snapshot.calls.endpoints_by_caller
+    calls = replace(
+        snapshot.calls,
+        endpoints=recount_all(snapshot.calls.endpoints),
+        routes=recount_all(snapshot.calls.routes),
+        endpoints_by_caller={caller: recount_all(sent) for caller, sent in by_caller.items()},
+    )
+    return replace(snapshot, calls=calls)
+
+
+def _is_broken(calls: CallStatistics) -> bool:
+    return calls.errors >= max(1, EXPLAINED_MIN * calls.durations.count)
+
+
 def blame_bottlenecks(findings: list[Finding], snapshot: ClusterSnapshot) -> list[Finding]:
     """Add a finding for each bottleneck, in place of the errors and the slowness that it causes."""
     current = _CallGraph(snapshot, WINDOW_MIN)
@@ -60,16 +88,9 @@ class _CallGraph:
         """The endpoints and routes that shed enough to be reported, by service."""
         for service, received in self._received.items():
             for name, calls in received.items():
-                if self._is_notable(calls.shed, calls) and not self._is_broken(calls):
+                is_notable = calls.shed >= max(1, snapshot.thresholds.error_rate * calls.count)
+                if is_notable and not _is_broken(calls):
                     self.shedding.setdefault(service, {})[name] = calls
-
-    def _is_notable(self, count: int, calls: CallStatistics) -> bool:
-        return count > 0 and count >= self._snapshot.thresholds.error_rate * calls.count
-
-    def _is_broken(self, calls: CallStatistics) -> bool:
-        """A hung endpoint sheds too, but it completes nothing, so more instances wouldn't help."""
-        fails_all = calls.errors >= EXPLAINED_MIN * calls.durations.count
-        return fails_all and self._is_notable(calls.errors, calls)
 
     def _by_service(self, histories: Iterable[Mapping[str, Series]]) -> dict[str, _Calls]:
         services: dict[str, _Calls] = {}
@@ -116,13 +137,13 @@ class _CallGraph:
         while overloaded and (
             found := {
                 service
-                for service in self._received.keys() - victims
+                for service in sorted(self._received.keys() - victims)
                 if self._has_only_overload_errors(service, overloaded | victims)
             }
         ):
             victims |= found
-        slow = {("slow_instance", service) for service in overloaded | victims}
-        return slow | {("error_rate", service) for service in victims}
+        slow = {("slow_instance", service) for service in sorted(overloaded | victims)}
+        return slow | {("error_rate", service) for service in sorted(victims)}
 
     def _has_only_overload_errors(self, service: str, causes: set[str]) -> bool:
         received = self._received[service]
@@ -132,7 +153,7 @@ class _CallGraph:
         queued = set(self.shedding.get(service, ()))
         if service in causes and not queued:  # Its callers shed for it.
             busiest = max(received, key=lambda name: _seconds({name: received[name]}))
-            if not self._is_broken(received[busiest]):
+            if not _is_broken(received[busiest]):
                 queued.add(busiest)
         others = {name: calls for name, calls in received.items() if name not in queued}
         if queued:

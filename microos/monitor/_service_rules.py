@@ -377,7 +377,7 @@ def _check_circuits(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             subject=service,
             problem=(
                 f"circuit open for {format_names(endpoints)} on {format_names(instances)}: calls "
-                f"from {format_names(callers)} timed out or were shed"
+                f"from {format_names(callers)} timed out or were refused"
             ),
             advice=(
                 f"check whether {format_names(instances)} is overloaded or stuck; the circuit "

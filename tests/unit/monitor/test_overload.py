@@ -58,7 +58,8 @@ def test_overload_does_not_hide_a_broken_endpoint() -> None:
 
 
 def test_a_hung_service_is_not_merely_overloaded() -> None:
-    assert blamed(chain(took(1), took(1), took(1, shed=100, errors=100))) == ["error_rate stock"]
+    hung = took(1, shed=100_000, errors=100)
+    assert blamed(chain(took(1), took(1), hung)) == ["error_rate stock"]
 
 
 def test_a_machine_is_the_bottleneck_only_of_what_runs_on_it() -> None:
