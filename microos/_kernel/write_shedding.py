@@ -32,7 +32,7 @@ KINDS_MAX = 1024
 QUICK = 0.05
 """A window has no limit until an answer takes this many seconds."""
 
-DELAY_MAX = 0.25
+DELAY_MAX = 0.15
 """The seconds of queueing that a window aims for, which is too short to cause an election."""
 
 WINDOW_MIN = 12 * limits.KIB
