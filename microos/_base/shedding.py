@@ -229,26 +229,32 @@ class LoadShedder:
         self._overload = _Overload(now)
 
     def _look_for_queue(self) -> None:
-        rounds = self._rounds
         self._delay = 0.0
-        if len(rounds) < 2:
+        recent = self._rounds[-2:]
+        latency = min(each.latency for each in recent)
+        if len(recent) < 2 or not (self._has_queued(recent, latency) or self._is_timing_out()):
             return
-        latency = min(each.latency for each in rounds[-2:])
-        # A latency that has settled at a higher level is no reason to refuse a burst.
-        is_rising = latency > 1.1 * min(each.latency for each in rounds)
-        is_unsettled = is_rising or latency > LATE_SHARE * self._budget
-        if (latency > 2 * self._usual and is_unsettled) or self._is_timing_out():
-            self._delay = latency - self._usual
+        self._delay = latency - self._usual
+        self._rate = _drain_rate(recent)
+        if latency <= self._budget:
             # When a dependency slows down, responses pause and the backlog grows, although nothing
             # queues. By the rate from before that pause, the backlog is still harmless.
-            best_throughput = max(_throughput([each]) for each in rounds)
-            self._rate = _drain_rate(rounds[-2:])
-            if latency <= self._budget or any(each.long_polls for each in rounds):
-                self._rate = max(self._rate, best_throughput)
+            self._rate = max(self._rate, *(_throughput([each]) for each in self._rounds))
+
+    def _has_queued(self, recent: Sequence[_Round], latency: float) -> bool:
+        if latency <= 2 * self._usual:
+            return False
+        if any(each.late and each.finished < each.count for each in recent):
+            return True
+        # A latency that has settled at a higher level is no reason to refuse a burst.
+        is_rising = latency > 1.1 * min(each.latency for each in self._rounds)
+        # In a queue, the requests ahead leave first. Those that wait for news just stay.
+        has_line_moved = _throughput(recent) > _drain_rate(recent) / 2
+        return has_line_moved and (is_rising or latency > LATE_SHARE * self._budget)
 
     def _learn_usual(self, last: _Round) -> None:
         """Follow a falling latency quickly, but a rising one slowly, since that may be a queue."""
-        if not self._usual or last.long_polls:
+        if not self._usual or any(each.long_polls for each in self._rounds[-2:]):
             weight = 1.0
         elif last.latency < self._usual:
             weight = 0.25

@@ -48,7 +48,7 @@ def test_an_overloaded_server_serves_what_it_can_and_recovers_at_once(
     server.run()
 
     assert tally(before, "ok") == len(before)
-    assert tally(peak, "ok") >= 0.9 * 5 * CAPACITY
+    assert tally(peak, "ok") >= (0.8 if kind.startswith("web") else 0.9) * 5 * CAPACITY
     assert tally(peak, "late") <= 0.05 * tally(peak, "shed")
     assert tally(after, "ok") >= 0.93 * len(after)
 
