@@ -19,7 +19,7 @@ Once we do, we accept much less, so that the requests that we take finish with t
 Each endpoint is judged on its own, so a slow one never causes a quick one to be shed. Endpoints
 that share a queue all slow down, and then each sheds its part.
 
-This module is sans-I/O. Calls, web requests and the HTTP API all use it.
+This module is sans-I/O. Calls, web requests, the HTTP API and writes all use it.
 
 Source: Maurer, "Fail at Scale" (ACM Queue, 2015), for allowing a long queue only while it is a
 burst; Cardwell et al., "BBR" (ACM Queue, 2016), for taking the best recent rate as the capacity.
@@ -35,8 +35,10 @@ import msgspec
 from microos.errors import OverloadedError
 
 ROUND_REQUESTS = 5
+"""A round has at least this many requests, so that one slow request is never evidence."""
+
 ROUND_SHARE = 0.05
-"""A round has at least that many requests, and lasts at least this share of their budget."""
+"""A round lasts at least this share of its requests' budget."""
 
 ROUNDS = 8
 """The number of recent rounds from which the rate of completions is estimated."""
@@ -66,6 +68,7 @@ TIME_MIN = 1e-6
 """Shorter times are rounded up to this many seconds, so that we can divide by them."""
 
 RETRY_AFTER = 1.0
+"""The seconds that we ask a caller to wait after its request has been shed."""
 
 
 class _Round(msgspec.Struct, gc=False):

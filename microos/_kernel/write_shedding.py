@@ -36,6 +36,7 @@ DELAY_MAX = 0.15
 """The seconds of queueing that a window aims for, which is too short to cause an election."""
 
 WINDOW_MIN = 12 * limits.KIB
+"""This many bytes may always be in flight, however slow the answers are."""
 
 SILENCE_MAX = 1.0
 """If answers are overdue by this many seconds, the cause is an outage rather than overload."""
@@ -69,7 +70,11 @@ def _overloaded(kind: str) -> OverloadedError:
 
 
 class SendWindow:
-    """What a queue has learned from its answers since it was last idle."""
+    """Works out from a queue's latencies how much it may send, and when it is too late to send.
+
+    The queue enforces both. It starts with a new window whenever it has been idle, so that an
+    overload that has ended doesn't hold back the next burst.
+    """
 
     size = inf
     """The number of bytes that may be in flight."""
@@ -160,6 +165,8 @@ class WriteShedder:
 
 
 class _Write(msgspec.Struct):
+    """An admitted write. Inside its block, `refusal_deadline` lets the queues below refuse it."""
+
     shedder: WriteShedder | None
     """None once the write has ended."""
     admission: Admission
