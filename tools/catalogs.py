@@ -149,6 +149,12 @@ def _metrics(families: list[MetricFamily]) -> str:
     return "\n\n".join(parts)
 
 
+def _status_for(kind: type[errors.MicroosError], reason: str) -> int:
+    error = kind.__new__(kind)
+    error.reason = reason
+    return classify(error)[1]
+
+
 def error_catalog() -> str:
     """Return the text of docs/reference/error-catalog.md."""
     parts = []
@@ -157,6 +163,11 @@ def error_catalog() -> str:
             category, status = classify(kind.__new__(kind))
             text = description(kind)
             overrides = [f"{code} for `{key}`" for key, code in STATUSES.items() if key in text]
+            overrides += [
+                f"{code} for `{reason}`"
+                for reason in dict.fromkeys(re.findall(r"`(\w+)`", text))
+                if (code := _status_for(kind, reason)) != status
+            ]
             bases = [
                 f"[`{base.__name__}`](#{base.__name__.lower()})"
                 if is_ours(base)

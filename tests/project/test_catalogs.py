@@ -54,6 +54,13 @@ def test_anchors_are_unique(page: str) -> None:
     assert sorted(anchors) == sorted(set(anchors))
 
 
+def test_the_error_catalog_tells_overload_from_rate_limits() -> None:
+    text = (ROOT / "docs/reference/error-catalog.md").read_text(encoding="utf-8")
+
+    assert "kind `unavailable`, status 503; 429 for `rate_limit`" in text
+    assert "kind `remote`, status 502; 503 for `overloaded`" in text
+
+
 def test_every_declared_metric_is_in_the_catalog() -> None:
     """The catalog comes from a running node, so it could miss a feature that loads lazily."""
     sources = (path.read_text(encoding="utf-8") for path in (ROOT / "microos").rglob("*.py"))
