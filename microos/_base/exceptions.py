@@ -79,7 +79,11 @@ def is_overload(error: BaseException | None) -> bool:
 
 
 def is_load_symptom(error: BaseException) -> bool:
-    """Return whether an error is of a kind with which overload can fail every request at once."""
+    """Return whether overload could have caused an error, such as a timeout or a lost quorum.
+
+    Unlike `is_overload`, this proves nothing. But such errors tend to hit every request at once,
+    so logs and traces keep only a few examples of them.
+    """
     error = unwrap_group(error)
     if isinstance(error, RemoteError) and not is_overload(error):
         error = root_cause(error)

@@ -28,6 +28,7 @@ from microos.errors import OverloadedError
 from microos.trace._web import SHED_SCOPE_KEY, Message
 
 ROUTES_MAX = 4096
+"""Beyond this many routes, the oldest is forgotten, since a visitor can make up a `target`."""
 
 TRIVIAL_LATENCY = 0.0005
 """Rejecting a request that takes fewer seconds than this costs almost as much as serving it."""

@@ -27,7 +27,9 @@ class _RoutePattern(NamedTuple):
     regex: re.Pattern[str]
     methods: Collection[str]
     template: str
+    """The route's own path, by which the metrics name it."""
     target: str
+    """Its full path, which tells it from a route with the same template under another prefix."""
     reject: ASGIApp
     children: list[_RoutePattern] | None = None
     is_host: bool = False

@@ -394,7 +394,7 @@ class Bucket(Handle, Generic[T]):
     # Writing.
 
     def _kind(self, operations: str) -> str | None:
-        """Return the `kind` for `WriteShedder.admit`."""
+        """Return the name under which these writes are shed, or None if they never are."""
         return f"{operations} in bucket {self.name}"
 
     def _encode_value(self, key: str | bytes, value: T) -> bytes:

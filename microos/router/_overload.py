@@ -37,6 +37,7 @@ class Backlog:
         """The latency of the last completed call, or 0 if there was no queue."""
         self._avoided_until = -inf
         self._avoidances = 0
+        """The number of `AVOIDANCE` periods since the instance last completed a call."""
 
     def completed(self, sent_at: float, now: float, others: int) -> None:
         """Record that a handler has finished in time, while `others` calls were still waiting."""
@@ -67,7 +68,9 @@ class Backlog:
 
     def explains_wait(self, sent_at: float, now: float) -> bool:
         """Return whether a request without a response is in a queue that is still moving."""
-        if min(self._shed_at, self._completed_at) >= sent_at - MEMORY:
+        has_shed = self._shed_at >= sent_at - MEMORY
+        has_completed = self._completed_at >= sent_at - MEMORY
+        if has_shed and has_completed:
             return True
         # A sudden spike makes calls late before any is shed. The calls that complete have then
         # waited about as long, whereas they are as quick as ever if some handlers simply hang.

@@ -133,7 +133,7 @@ class Router(Handle):
                 endpoint.service.budget.record_call(now)
             else:
                 earlier = (*after._earlier, after)
-                if not after._was_shed:
+                if not after._was_shed:  # That retry only counts if we find room for it below.
                     _charge_retry(endpoint, earlier, now)
 
             # A traffic split may restrict the request to some of the instances.
@@ -198,11 +198,12 @@ def _charge_retry(
     service = endpoint.service
     # As with RPC, a request that was shed gets one retry, which the budget doesn't pay for.
     has_spilled = any(each._was_shed for each in earlier[:-1])
+    is_free = earlier[-1]._was_shed
     if (
         retry is None
         or len(earlier) >= retry.attempts
         or has_spilled
-        or not (earlier[-1]._was_shed or service.budget.take(now, retry.budget))
+        or not (is_free or service.budget.take(now, retry.budget))
     ):
         raise UnavailableError(
             f"the request to {service.name!r} was not retried: the retry limit or retry "

@@ -41,6 +41,7 @@ WSGI_KEYS = {f"HTTP_{name.upper().replace('-', '_')}": name for name in TRACE_HE
 """The name of each trace header, by its key in a WSGI environment."""
 
 LOAD_STATUSES = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
+"""The status codes that overload can cause. See `is_load_symptom`."""
 
 ASGI_NAMES = frozenset(name.encode() for name in TRACE_HEADERS)
 
@@ -130,7 +131,7 @@ class TracedRequest(msgspec.Struct, eq=False):
         """
         span = self._span
         method = self._method
-        route = route or _django_route(self._path)
+        route = route or django_route(self._path)
 
         if route is None:
             span.name = safe_str(f"{method} {self._path}")[: limits.SPAN_NAME_LENGTH]
@@ -160,7 +161,7 @@ class TracedRequest(msgspec.Struct, eq=False):
             requests.add_response(label, status, span.duration)
 
 
-def _django_route(path: str) -> str | None:
+def django_route(path: str) -> str | None:
     """Resolve the path, for a request that a Django middleware has responded to before its view.
 
     This also serves our own middleware around a Django handler, which can't see the match.

@@ -132,6 +132,7 @@ class LocalTrace(msgspec.Struct, eq=False, gc=False):
     """Whether the trace is retained for something that overload doesn't explain."""
 
     def retain(self, *, is_symptom: bool = False) -> None:
+        """Ask for the trace to be stored. `EXAMPLES_MAX` applies to mere symptoms of overload."""
         self.is_retained = True
         self.is_notable |= not is_symptom
 

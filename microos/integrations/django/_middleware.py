@@ -34,8 +34,8 @@ from microos.task._loaded_code import remember_code
 from microos.trace._web import (
     METHODS,
     TracedRequest,
-    _django_route,
     connect_exception_signals,
+    django_route,
     wsgi_parent,
 )
 
@@ -84,7 +84,7 @@ def _route_to_shed(request: HttpRequest) -> str | None:
     # `i18n_patterns` only match in the active language, and `LocaleMiddleware` hasn't run yet.
     language = translation.get_language_from_path(path)
     with translation.override(language) if language else nullcontext():
-        return _django_route(path)
+        return django_route(path)
 
 
 class NodeMiddleware:

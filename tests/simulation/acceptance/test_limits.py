@@ -1,4 +1,4 @@
-"""Acceptance tests for rate limits and sheds load shedding on simulated clusters."""
+"""Acceptance tests for rate limits and load shedding on simulated clusters."""
 
 from __future__ import annotations
 

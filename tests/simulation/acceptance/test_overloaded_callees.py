@@ -81,6 +81,7 @@ def test_a_burst_that_times_out_opens_no_circuit_and_is_not_hedged() -> None:
     run_cluster(scenario, 3, services=Api({1: 0.05, 2: 0.05}))
 
 
+@pytest.mark.guarantee("calls", "Overloaded instances")
 @pytest.mark.parametrize("shares", [{}, {"2": 0.5}])
 def test_instances_that_all_shed_stay_busy_and_recover_at_once(shares: dict[str, float]) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -120,6 +121,7 @@ def test_a_canary_that_is_merely_the_first_to_shed_is_kept() -> None:
     assert analysis.verdict is None
 
 
+@pytest.mark.guarantee("calls", "Overloaded instances")
 def test_calls_spill_over_to_another_region_and_return() -> None:
     async def scenario(cluster: Cluster) -> None:
         for machine, zone in enumerate(["eu/a", "us/a"]):

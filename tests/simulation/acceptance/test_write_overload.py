@@ -93,6 +93,7 @@ def throttle(cluster: Cluster, writes_per_second: int) -> None:
         cluster.throttle(number, writes_per_second * SIZE)
 
 
+@pytest.mark.guarantee("backpressure", "Overloaded writes")
 @pytest.mark.parametrize(
     ("kind", "role"),
     [
@@ -130,6 +131,7 @@ def test_three_times_the_capacity_is_refused_rather_than_uncertain(kind: str, ro
     run_cluster(scenario, 4, first=3, settings=microos.Settings.lan(), data_paths=role == "client")
 
 
+@pytest.mark.guarantee("backpressure", "Overloaded writes")
 @pytest.mark.parametrize("kind", ["enqueue", "durable"])
 def test_a_slow_disk_refuses_only_the_part_of_a_burst_that_cannot_finish(
     kind: str, monkeypatch: pytest.MonkeyPatch

@@ -1,4 +1,4 @@
-"""A service's rate limits and its adaptive concurrency limit, without a cluster."""
+"""A service's rate limits, without a cluster."""
 
 from __future__ import annotations
 

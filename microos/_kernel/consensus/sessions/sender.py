@@ -84,7 +84,7 @@ class _SentBatch(msgspec.Struct, eq=False):
     """The number of commands whose callers are still waiting."""
     sent_at: float
     bytes_in_flight: int
-    """Those of its queue, just after the batch was sent."""
+    """The bytes that its queue had in flight just after this batch was sent."""
     log: LogAccess | None = None
     """The group to which the batch was last posted, or None if it went directly to the leader."""
     cancel: Callable[[], None] = do_nothing
@@ -204,7 +204,9 @@ class CommandSender:
                 self._cancel(queue, first)
                 first.waiter.settle(queue.window.refusal(now))
                 continue
-            if first.finish_by < inf and queue.bytes_in_flight >= queue.window.size:
+            # Holding a command back only helps if we may still refuse it. A renewal must go now.
+            is_refusable = first.finish_by < inf
+            if is_refusable and queue.bytes_in_flight >= queue.window.size:
                 return
 
             commands = self._take_batch(queue)
