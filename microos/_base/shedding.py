@@ -59,7 +59,7 @@ MEMORY = 20.0
 """The number of budgets that it takes for a higher latency to become the usual one."""
 
 EVIDENCE_LIFETIME = 5.0
-"""An endpoint forgets that it had a queue once it has been idle for this many budgets."""
+"""An endpoint forgets that it had a queue once no request has ended for this many budgets."""
 
 LIMIT_MIN = 2
 """This many requests are always admitted, so that we notice when the endpoint recovers."""
@@ -130,20 +130,32 @@ class Admission(msgspec.Struct, gc=False):
     arrival: float
     budget: float
     backlog: int
+    _generation: int
 
     def end(self, now: float, is_finished: bool = True) -> None:
         """Record that the request has a response, or that it was cancelled before it had one."""
         shedder = self._shedder
         if shedder is not None:
             self._shedder = None
-            shedder.running -= 1
+            if self._generation == shedder._generation:
+                shedder.running -= 1
             shedder._measure(self, now, is_finished)
 
     def discard(self) -> None:
         """Stop counting the request, because its latency says nothing about our load."""
-        if self._shedder is not None:
+        self.pause()
+        self._shedder = None
+
+    def pause(self) -> None:
+        """Take the request out of the backlog. Call `resume` before it ends."""
+        if self._shedder is not None and self._generation == self._shedder._generation:
             self._shedder.running -= 1
-            self._shedder = None
+
+    def resume(self) -> None:
+        """Put the request back into the backlog."""
+        if self._shedder is not None:
+            self._generation = self._shedder._generation
+            self._shedder.running += 1
 
 
 class LoadShedder:
@@ -157,6 +169,8 @@ class LoadShedder:
         self.name = name
         self.running = 0
         """The backlog, which includes the requests that have yet to start."""
+        self._generation = 0
+        """How often the backlog has been written off. Earlier requests are no longer part of it."""
         self._usual = 0.0
         """The mean latency without a queue, or 0 until that is known."""
         self._budget = inf
@@ -186,6 +200,8 @@ class LoadShedder:
         """Admit a request that has `budget` seconds, or return None if it must be shed."""
         if budget < TIME_MIN:
             budget = TIME_MIN
+        if self._delay:
+            self._expire_evidence(now)
         if self._overload is not None:
             if self._exceeds_limit(self._overload, now, budget):
                 return None
@@ -193,7 +209,7 @@ class LoadShedder:
             self._begin_shedding(now, budget)
             return None
         self.running += 1
-        return Admission(self, now, budget, self.running)
+        return Admission(self, now, budget, self.running, self._generation)
 
     def rejection(self) -> OverloadedError:
         """Return the error for a request that has been shed."""
@@ -209,8 +225,6 @@ class LoadShedder:
     def _would_be_late(self, now: float, budget: float) -> bool:
         """Return whether a new request would miss its deadline, given that there is a queue."""
         last = self._rounds[-1]
-        if not self.running and now > self._ended + EVIDENCE_LIFETIME * self._budget:
-            self._start_over(now)  # That queue has drained, and says nothing about the next burst.
         if self.running < ROUND_REQUESTS:
             return False
         if self._is_timing_out() and last.longest > LATE_SHARE * budget:
@@ -312,6 +326,16 @@ class LoadShedder:
             self._proven_throughput = max(self._proven_throughput, _throughput(self._rounds))
 
     # Measuring.
+
+    def _expire_evidence(self, now: float) -> None:
+        """Forget a queue that nothing has left for long, since it says nothing about the next."""
+        if now <= self._ended + EVIDENCE_LIFETIME * max(self._budget, self._usual):
+            return
+        self._start_over(now)
+        # Nothing cancels a web request that is stuck, for example on a dead connection. If those
+        # filled the limit, we would admit no others, and never learn that the route has recovered.
+        self.running = 0
+        self._generation += 1
 
     def _start_over(self, now: float) -> None:
         """Drop the limit and the evidence, and only go by the requests that arrive from now on."""

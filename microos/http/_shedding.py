@@ -70,7 +70,7 @@ class AdmittedRequest(msgspec.Struct):
         if not self._expects_body or self._has_ended or self._paused_at is not None:
             return await self.server_receive()
         self._paused_at = self._now()
-        self.route.shedder.running -= 1
+        self._admission.pause()
         try:
             message = await self.server_receive()
         finally:
@@ -102,7 +102,7 @@ class AdmittedRequest(msgspec.Struct):
             return 0.0
         waited = self._now() - self._paused_at
         self._paused_at = None
-        self.route.shedder.running += 1
+        self._admission.resume()
         self._admission.arrival += waited
         if waited > TRIVIAL_LATENCY:
             self._admission.backlog = self.route.shedder.running  # It rejoins the queue at the end.

@@ -22,6 +22,8 @@ class Request:
     sent: float
     budget: float
     cost: float
+    fails: bool = False
+    """Whether it ends like a web request with status 500."""
     admission: Admission | None = None
     outcome: str = ""
     """Either `ok`, `shed` or `late`, once the request has ended."""
@@ -111,7 +113,7 @@ class Server:
     def _end(self, request: Request, is_finished: bool = True) -> None:
         if not request.outcome:
             assert request.admission is not None
-            request.admission.end(self.now, is_finished)
+            request.admission.end(self.now, is_finished and not request.fails)
             is_in_time = is_finished and self.now <= request.sent + request.budget
             request.outcome = "ok" if is_in_time else "late"
             self._active.discard(request)

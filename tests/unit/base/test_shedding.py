@@ -146,3 +146,20 @@ def test_a_request_without_a_deadline_is_never_shed(seed: int) -> None:
 
     assert tally(others, "shed") > 0
     assert tally(patient, "ok") == len(patient)
+
+
+@pytest.mark.parametrize("stuck", [10, 50, 300])
+def test_requests_that_never_end_do_not_use_up_the_limit_for_good(stuck: int, seed: int) -> None:
+    server = Server(seed, cancels=False)
+    server.offer(0, 4, 30, cost=0.02)
+    server.offer(0, 1, stuck, cost=1000.0)
+    outage = server.offer(4, 10, 50, cost=1.0)
+    for request in outage:
+        request.fails = True
+    server.offer(10, 17, 20, cost=0.02)
+    after = server.offer(17, 40, 20, cost=0.02)
+
+    server.run()
+
+    assert tally(outage, "shed") > 0
+    assert tally(after, "ok") == len(after)
