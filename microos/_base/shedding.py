@@ -80,6 +80,8 @@ class _Round(msgspec.Struct, gc=False):
     finished: int = 0
     """How many of them got a response, rather than being cancelled or timing out."""
     late: int = 0
+    overdue: int = 0
+    """How many got their response after their budget had run out."""
     long_polls: int = 0
     longest: float = 0.0
     total_latency: float = 0.0
@@ -237,7 +239,11 @@ class LoadShedder:
 
     def _is_timing_out(self) -> bool:
         last = self._rounds[-1]
-        return self._lateness >= LATE_REQUESTS and last.finished < last.count
+        if self._lateness < LATE_REQUESTS or last.finished == last.count:
+            return False
+        # If most requests outlast their budget and succeed, the odd failure is no timeout.
+        overdue = sum(each.overdue for each in self._rounds)
+        return 2 * overdue <= sum(each.count for each in self._rounds)
 
     def _begin_shedding(self, now: float, budget: float) -> None:
         if budget < self._budget / 2:
@@ -361,6 +367,7 @@ class LoadShedder:
         current.total_backlog += request.backlog
         if share > LATE_SHARE:
             current.late += 1
+            current.overdue += is_finished and share > 1.0
             current.long_polls += is_finished and share > 1.0 and self._is_out_of_turn(request)
         if share > HARMLESS_SHARE and is_finished:
             self._latest_served = max(self._latest_served, request.arrival)

@@ -163,3 +163,14 @@ def test_requests_that_never_end_do_not_use_up_the_limit_for_good(stuck: int, se
 
     assert tally(outage, "shed") > 0
     assert tally(after, "ok") == len(after)
+
+
+def test_a_few_errors_do_not_get_a_slow_web_route_shed(seed: int) -> None:
+    server = Server(seed, cancels=False)
+    requests = server.offer(0, 100, 20, lambda random: random.uniform(1.0, 1.4))
+    for request in requests[::10]:
+        request.fails = True
+
+    server.run()
+
+    assert tally(requests, "shed") == 0
