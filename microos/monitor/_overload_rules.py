@@ -21,6 +21,9 @@ from microos.monitor._recent_calls import WINDOW_MAX, WINDOW_MIN, Series, within
 from microos.monitor._service_rules import ERRORS_CRITICAL
 from microos.monitor._snapshot import ClusterSnapshot
 
+CERTAIN_FAILURES = 20
+"""Fewer calls than this may all have met an overloaded service by chance."""
+
 _Calls = dict[str, CallStatistics]
 """The calls to one service, by endpoint or route."""
 
@@ -158,6 +161,9 @@ class _CallGraph:
         others = {name: calls for name, calls in received.items() if name not in queued}
         if queued:
             others.pop(f"{service}.*", None)  # These are its routes, as their callers see them.
+        # An overloaded service still serves some calls, so it doesn't explain why all would fail.
+        if any(calls.errors >= max(CERTAIN_FAILURES, calls.count) for calls in others.values()):
+            return False
         passed_on = 0
         for callee, calls in self._sent(service).items():
             if callee in causes:

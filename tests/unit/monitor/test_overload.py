@@ -68,3 +68,10 @@ def test_a_machine_is_the_bottleneck_only_of_what_runs_on_it() -> None:
     assert (finding.check, finding.level) == ("cpu_starved", "critical")
     assert "web POST /buy sheds 50%" in finding.problem
     assert "overloaded web" in blamed(replace(snapshot, shortages={"d": "starved"}))
+
+
+def test_overload_does_not_hide_a_broken_route_of_a_caller() -> None:
+    snapshot = chain(took(1, errors=50), took(1, shed=900), took(0.01))
+    routes = {**snapshot.calls.routes, "web POST /login": took(0.01, errors=100)}
+    snapshot = replace(snapshot, calls=replace(snapshot.calls, routes=routes))
+    assert blamed(snapshot) == ["error_rate web", "overloaded shop"]
