@@ -14,19 +14,22 @@ handlers share one, so a frequent error would hide a rare one.
 
 from __future__ import annotations
 
+import atexit
 import logging
 import os
 import re
+import sys
 import threading
 from copy import copy
 from dataclasses import dataclass
 from time import monotonic
+from traceback import walk_tb
 
 from microos._base import limits
-from microos._base.exceptions import is_load_symptom
+from microos._base.exceptions import is_load_symptom, unwrap_group
 from microos._base.telemetry.log_record import describe_error, safe_str
 from microos._base.telemetry.tracebacks import capture_traceback, stacks_of
-from microos.errors import RemoteError
+from microos.errors import NoMemberError, RemoteError
 from microos.log._formats import NODE_LOGGER, message_of
 from microos.log._logger import StructuredMessage
 
@@ -40,13 +43,14 @@ FORGET_AFTER = 60.0
 """Seconds without a repetition after which a record is logged in full again."""
 
 KINDS_MAX = 1000
-"""Records of any further kinds are logged as they come."""
+"""Any further kind takes the place of the oldest one."""
 
 IDS_LENGTH = 4000
 """A count is logged early once its IDs have this many characters, so that no output cuts them."""
 
 _OCCURRENCE_FIELDS = ("id", "trace", "attempt")
 _PROSE_FIELDS = ("error", "reason")
+_RUNTIME_PACKAGES = sys.stdlib_module_names | {"microos", "trio", "outcome"}
 _NUMBER = re.compile(r"\b[0-9a-f]{12,}\b|\d[\d.]*")
 
 
@@ -64,6 +68,9 @@ class _Repetitions:
         if "id" in message.fields:
             self.ids += f"{message.fields['id']},"
         # Keep no exception, because its frames would keep the whole request alive.
+        if record.exc_info and (error := record.exc_info[1]) and "error" not in message.fields:
+            described = describe_error(error, limits.LOG_TEXT_MAX)
+            message = StructuredMessage(message.text, {**message.fields, "error": described})
         self.latest = copy(record)
         vars(self.latest).update(msg=message, args=(), exc_info=None, exc_text="", stack_info=None)
 
@@ -101,19 +108,22 @@ class RepeatFilter:
             self.summarize()  # No node is open to do it for us.
 
         kind = _kind_of(record, message)
+        summary = None
         with self._lock:
             repetitions = self._kinds.get(kind)
             if repetitions is None:
-                if len(self._kinds) < KINDS_MAX:
-                    self._kinds[kind] = _Repetitions(now)
+                if len(self._kinds) >= KINDS_MAX:
+                    summary = self._kinds.pop(next(iter(self._kinds))).take_summary()
+                self._kinds[kind] = _Repetitions(now)
                 _shorten_traceback(record)
-                return True
-            repetitions.seen_at = now
-            repetitions.add(record, message)
-            summary = repetitions.take_summary() if len(repetitions.ids) > IDS_LENGTH else None
+            else:
+                repetitions.seen_at = now
+                repetitions.add(record, message)
+                if len(repetitions.ids) > IDS_LENGTH:
+                    summary = repetitions.take_summary()
         if summary is not None:
             logging.getLogger(summary.name).handle(summary)
-        return False
+        return repetitions is None
 
     def summarize(self, forget_after: float = FORGET_AFTER) -> None:
         """Log one line for each kind that has been repeated since its last line."""
@@ -154,13 +164,26 @@ def _kind_of(record: logging.LogRecord, message: StructuredMessage) -> tuple[obj
     # An exception's message often quotes the request, so go by where it was raised instead.
     template = record.msg if record.args else message.text
     if is_load_symptom(error):
-        return (*kind, template)  # It makes no difference at which step the time ran out.
+        # It makes no difference at which step the time ran out, but a missing service is news.
+        is_missing = isinstance(unwrap_group(error), NoMemberError)
+        return (*kind, template, is_missing, _failed_function(error))
     remote_class = error.facts.get("type") if isinstance(error, RemoteError) else None
     stacks = stacks_of(capture_traceback(error))
     return (*kind, template, type(error).__qualname__, remote_class, *stacks)
 
 
+def _failed_function(error: BaseException) -> str:
+    """Return the application's innermost function in a traceback, which tells routes apart."""
+    function = ""
+    for frame, _ in walk_tb(error.__traceback__):
+        module = str(frame.f_globals.get("__name__"))
+        if module.partition(".")[0] not in _RUNTIME_PACKAGES:
+            function = f"{module}.{frame.f_code.co_qualname}"
+    return function
+
+
 repeats = RepeatFilter()
 for _name in LOGGERS:
     logging.getLogger(_name).addFilter(repeats)
+atexit.register(repeats.summarize)  # A process may exit without closing a node.
 os.register_at_fork(after_in_child=repeats.reset)

@@ -1,6 +1,8 @@
 """Repeated warnings and errors become one line with a count, and hide nothing new."""
 
 import re
+import subprocess
+import sys
 
 import pytest
 import trio
@@ -8,9 +10,9 @@ import trio
 import microos
 from microos._base.telemetry.log_record import log_event
 from microos._node.startup.host import make_observer
-from microos.errors import NoQuorumError, RemoteError, UncertainError
+from microos.errors import NoMemberError, NoQuorumError, RemoteError, UncertainError
 from microos.integrations._frameworks import public_response
-from microos.log._repeats import repeats
+from microos.log._repeats import KINDS_MAX, repeats
 
 
 def count_suppressed(text: str) -> int:
@@ -72,3 +74,52 @@ def test_each_subject_is_counted_separately_in_lines_of_bounded_length(
     assert max(map(len, caplog.messages)) < 5000
     assert count_suppressed(caplog.text) == 998
     assert all(id in caplog.text for id in ids)
+
+
+def test_timeouts_hide_neither_another_route_nor_a_missing_service(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    def browse(error: Exception) -> None:
+        raise error
+
+    def pay(error: Exception) -> None:
+        raise error
+
+    for route, failure in [
+        (browse, UncertainError("stock is late")),
+        (pay, UncertainError("the card may have been charged")),
+        (browse, NoMemberError("offers has no instances")),
+        (browse, NoQuorumError("the voters are late")),
+    ]:
+        try:
+            route(failure)
+        except microos.MicroosError as error:
+            public_response(error, "GET", "/")
+    repeats.summarize()
+
+    assert "the card may have been charged" in caplog.text
+    assert "offers has no instances" in caplog.text
+    assert "the voters are late" in caplog.messages[-1]
+    assert count_suppressed(caplog.text) == 1
+
+
+def test_many_different_warnings_leave_room_for_a_storm(caplog: pytest.LogCaptureFixture) -> None:
+    observe = make_observer(None)
+    for number in range(2 * KINDS_MAX):
+        log_event(observe, "warning", "auth.wrong_secret", account=f"user{number // 2}")
+    for _ in range(100):
+        log_event(observe, "error", "http.request_failed", reason="too late")
+    repeats.summarize()
+
+    assert caplog.text.count("too late") == 2
+    assert count_suppressed(caplog.text) == KINDS_MAX + 99
+
+
+@pytest.mark.parametrize("setup", ["pass", "microos.log.setup()"])
+def test_the_count_is_logged_at_exit_although_no_node_closes(setup: str) -> None:
+    program = (
+        f"import logging, microos.log._repeats; {setup}\n"
+        "for _ in range(3): logging.getLogger('microos.http').error('too late')"
+    )
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+    assert count_suppressed(ended.stderr.decode()) == 2
