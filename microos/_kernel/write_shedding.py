@@ -107,7 +107,9 @@ class SendWindow:
     def _resize(self, latency: float, in_flight: int) -> None:
         # A slow disk or a distant leader takes as long for any amount, so there the window grows.
         growth = (1.5 * self._baseline + DELAY_MAX) / latency
-        if growth > 1 and self.size < inf:
+        if self.size == inf and in_flight < WINDOW_MIN:
+            return  # So little can't have caused the delay, and a limit would hold up a burst.
+        if growth > 1:
             # One lucky answer must not release the whole queue.
             self.size = max(self.size, in_flight * min(growth, 2))
             return
