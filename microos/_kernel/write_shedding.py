@@ -13,8 +13,8 @@ platform's own writes don't pass through a `WriteShedder`, and are therefore nev
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import lru_cache
 from math import inf
@@ -45,6 +45,17 @@ MARGIN = 1.5
 """A queued write is only sent if it has time for this many round trips."""
 
 _current_write: ContextVar[_Write | None] = ContextVar("current_write", default=None)
+_is_exempt: ContextVar[bool] = ContextVar("is_exempt", default=False)
+
+
+@contextmanager
+def never_refused() -> Iterator[None]:
+    """Exempt the writes with which the platform releases or renews a key in an ordinary bucket."""
+    token = _is_exempt.set(True)
+    try:
+        yield
+    finally:
+        _is_exempt.reset(token)
 
 
 def refusal_deadline(deadline: float, now: float) -> float:
@@ -110,7 +121,7 @@ class SendWindow:
         if self.size == inf and in_flight < WINDOW_MIN:
             return  # So little can't have caused the delay, and a limit would hold up a burst.
         if growth > 1:
-            # One lucky answer must not release the whole queue.
+            # One lucky answer must not release the whole queue. An unlimited window stays so.
             self.size = max(self.size, in_flight * min(growth, 2))
             return
         if self.size == WINDOW_MIN and in_flight <= WINDOW_MIN + limits.SMALL_WRITE_MAX:
@@ -144,7 +155,7 @@ class WriteShedder:
             kind: Such as "enqueues". Each kind is judged on its own, like an endpoint. None stands
                 for a write that must never be refused.
         """
-        if kind is None or not 0 < timeout < inf:
+        if kind is None or _is_exempt.get() or not 0 < timeout < inf:
             return nullcontext()
         with shared_state.lock:
             admission = self._shedder_of(kind).admit(self._now(), timeout)

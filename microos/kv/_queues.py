@@ -12,6 +12,7 @@ from __future__ import annotations
 from contextlib import aclosing
 
 from microos._kernel.runtime import Runtime
+from microos._kernel.write_shedding import never_refused
 from microos.kv._kv import Kv
 
 _Index = list[tuple[str, float]]
@@ -74,7 +75,8 @@ class BucketQueues:
             return None
         [(message_id, _)] = taken
         message = await self._messages.get(f"{name}/{message_id}")
-        await self._messages.delete(f"{name}/{message_id}")
+        with never_refused():  # The message has left the index, so an error would lose it.
+            await self._messages.delete(f"{name}/{message_id}")
         return message
 
     async def clear(self) -> None:

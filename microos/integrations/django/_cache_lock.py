@@ -15,6 +15,7 @@ from math import inf
 from types import SimpleNamespace
 from typing import Any, NamedTuple, Self
 
+from microos._kernel.write_shedding import never_refused
 from microos.errors import LeaseLostError, UnavailableError, UncertainError
 from microos.integrations._signed_bucket import SignedBucket
 
@@ -153,7 +154,9 @@ class CacheLock:
         def keep_if_ours(payload: bytes) -> bytes | None:
             return payload if payload == ownership.payload else None
 
-        if self._bucket.replace(self._name, keep_if_ours, ttl) is None:
+        with never_refused():
+            kept = self._bucket.replace(self._name, keep_if_ours, ttl)
+        if kept is None:
             raise LeaseLostError(
                 f"the cache lock {self._name!r} has expired or been released, and may have another "
                 "owner; raise its timeout, or omit that so that the lock is renewed"

@@ -52,6 +52,7 @@ import trio
 from microos._base.types import Version
 from microos._kernel.execution.handle import current_deadline, in_caller, in_node
 from microos._kernel.kernel import Kernel
+from microos._kernel.write_shedding import never_refused
 from microos.errors import (
     ConflictError,
     LimitError,
@@ -294,7 +295,7 @@ class CacheLookup:
         cache = self._cache
         try:
             # The condition is what keeps a load that predates an invalidation out of the cache.
-            with suppress(ConflictError):
+            with suppress(ConflictError), never_refused():
                 await cache.values.put(self._key, VALUE + data, ttl=cache.ttl, if_version=claim)
         except MicroosError as error:
             self.has_failed = True
@@ -417,7 +418,8 @@ class CacheLookup:
                     claim = await self._find_claim(token, Version(replaced))
                 if self.has_failed:
                     ttl = self._cache.timeout
-                    await self._cache.values.put(self._key, FAILED, ttl=ttl, if_version=claim)
+                    with never_refused():
+                        await self._cache.values.put(self._key, FAILED, ttl=ttl, if_version=claim)
                 else:
                     await self._cache.claims.delete(self._key, if_version=claim)
                 return

@@ -37,6 +37,7 @@ from microos.integrations.django._middleware import NodeMiddleware
 from microos.integrations.django._sessions import check_sessions
 from tests.support.django_project import configure_django
 from tests.support.processes import TIMEOUT, eventually
+from tests.support.refusals import refuse_writes
 from tests.support.servers.caches import private
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
@@ -256,6 +257,12 @@ class TestCache:
             assert cache.ttl("job") in range(1, 31)
             cache.expire("job", 1000)
             eventually(lambda: cache.ttl("job") in range(1, 31), "the lock is renewed")
+
+    def test_overload_refuses_no_release_of_a_lock(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        with MicroosCache("overloaded", {}).lock("job", timeout=1000) as lock:
+            refuse_writes(monkeypatch, "updates")
+            assert lock.reacquire()
+        assert not lock.locked()
 
     def test_delete_pattern_follows_django_redis(self) -> None:
         cache = MicroosCache("patterns", {"KEY_PREFIX": "[shop]"})

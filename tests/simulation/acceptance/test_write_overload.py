@@ -9,6 +9,7 @@ import pytest
 import trio
 
 import microos
+from tests.support.refusals import refuse_writes
 from tests.support.scenarios.backpressure import gather
 from tests.support.scenarios.clients import start_client
 from tests.support.simulator.scenario import Cluster, run_cluster
@@ -193,3 +194,112 @@ def test_waiting_for_a_held_lock_is_not_overload() -> None:
         assert errors == {microos.UnavailableError}
 
     run_cluster(scenario, 3)
+
+
+@pytest.mark.parametrize("load", ["enqueue", "durable"])
+def test_steps_outcomes_offsets_and_releases_are_never_refused(load: str) -> None:
+    shop = microos.Service("shop")
+    runs: Counter[str] = Counter()
+
+    async def charge() -> None:
+        await trio.sleep(0.5)
+
+    @shop.task
+    async def ship(number: int) -> int:
+        runs[f"task {number}"] += 1
+        await trio.sleep(2.0 + number)
+        await microos.current_task().step("charge", charge)
+        return number
+
+    @shop.on("placed", group="shop", durable=True)
+    async def confirm(number: int) -> None:
+        runs[f"event {number}"] += 1
+        await trio.sleep(1.5)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        observer = cluster[1]
+        writer = Writer(cluster, node, load)
+        await cluster.sleep(5.0)
+        await node.events.topic("placed", int).publish_many(list(range(5)))
+        tasks = [await observer.tasks.enqueue(ship, number) for number in range(5)]
+
+        async with trio.open_nursery() as nursery:
+            async with node.sync.lock("ledger"):
+                throttle(cluster, CAPACITY)
+                nursery.start_soon(writer.offer, 3 * CAPACITY, 20)
+                ends_at = cluster.now + 20
+                await cluster.sleep(7.0)
+                assert "OverloadedError" in writer.outcomes.values()
+
+            assert [await task.result() for task in tasks] == list(range(5))
+            while any(group.lag for group in await observer.events.groups()):
+                await cluster.sleep(0.5)
+            assert observer.sync.owner("ledger") is None
+            assert cluster.now < ends_at
+        assert list(runs.values()) == [1] * 10
+
+    settings = microos.Settings.lan()
+    run_cluster(scenario, 3, settings=settings, services=lambda number: [shop] * (number == 0))
+
+
+@pytest.mark.parametrize("kind", ["enqueue", "durable", "memory"])
+def test_a_write_is_refused_if_it_would_miss_its_handlers_deadline(kind: str) -> None:
+    shop = microos.Service("shop")
+    writers: list[Writer] = []
+
+    @shop.rpc
+    async def order() -> str:
+        return await writers[0].write()
+
+    async def scenario(cluster: Cluster) -> None:
+        async def call() -> None:
+            try:
+                outcomes[await writer.node.call(order, timeout=1.0)] += 1
+            except microos.MicroosError as error:
+                outcomes[type(error).__name__] += 1
+
+        outcomes: Counter[str] = Counter()
+        writer = await start_writer(cluster, kind, "leader")
+        writers.append(writer)
+        throttle(cluster, CAPACITY)
+        async with trio.open_nursery() as nursery:
+            for _ in range(3 * CAPACITY * 4):
+                nursery.start_soon(call)
+                await cluster.sleep(1 / (3 * CAPACITY))
+
+        # The writes' own timeout is too long to explain a refusal.
+        assert "OverloadedError" in writer.outcomes.values()
+        assert outcomes["ok"] >= 0.5 * CAPACITY * 4
+        await writer.check_refused_had_no_effect()
+
+    run_cluster(scenario, 3, settings=microos.Settings.lan(), services=lambda _: [shop])
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_overload_leaves_no_claim_of_a_cached_function_behind(
+    fails: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = microos.Service("shop")
+
+    @microos.cached(ttl=60.0)
+    async def load_price() -> int:
+        refuse_writes(monkeypatch, "puts")
+        if fails:
+            raise ValueError
+        return 5
+
+    @shop.rpc
+    async def price() -> int:
+        try:
+            return await load_price()
+        except ValueError:
+            return 0
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        for _ in range(2):
+            assert await cluster[0].call(price, timeout=2.0) == (0 if fails else 5)
+
+    run_cluster(scenario, 1, services=lambda _: [shop])

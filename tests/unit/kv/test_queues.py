@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from microos.kv._queues import BucketQueues
+from tests.support.refusals import refuse_writes
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -33,5 +34,18 @@ def test_a_message_is_delivered_once_and_an_unread_one_leaves_nothing_behind() -
 
         await cluster.sleep(EXPIRY + 1.0)
         assert [item async for item in node.kv.bucket("mail").scan()] == []
+
+    run_cluster(scenario, 1)
+
+
+def test_overload_loses_no_message_that_was_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        queues = BucketQueues(cluster[0].kv, cluster[0]._kernel.runtime, "mail", EXPIRY)
+        assert await queues.put("ann", b"1", capacity=2)
+
+        refuse_writes(monkeypatch, "deletes")
+
+        assert await queues.take("ann") == b"1"
 
     run_cluster(scenario, 1)

@@ -1,0 +1,17 @@
+"""Overload without the load."""
+
+from __future__ import annotations
+
+import pytest
+
+from microos._base.shedding import Admission, LoadShedder
+
+
+def refuse_writes(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+    """Shed all of the application's writes of one kind, such as "puts", from now on."""
+    admit = LoadShedder.admit
+
+    def admit_others(shedder: LoadShedder, now: float, budget: float) -> Admission | None:
+        return None if shedder.name.startswith(kind) else admit(shedder, now, budget)
+
+    monkeypatch.setattr(LoadShedder, "admit", admit_others)
