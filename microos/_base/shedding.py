@@ -28,6 +28,7 @@ burst; Cardwell et al., "BBR" (ACM Queue, 2016), for taking the best recent rate
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import pairwise
 from math import inf, sqrt
 
 import msgspec
@@ -48,6 +49,9 @@ HARMLESS_SHARE = 0.1
 
 TARGET_SHARE = 0.3
 """While we shed, a request may spend this share of its spare time in the queue."""
+
+RAMP_SHARE = 0.02
+"""In a ramp, each round is slower than the one before by at least this share of the budget."""
 
 LATE_SHARE = 0.9
 """A request that uses more than this share of its budget is late, or about to be."""
@@ -190,6 +194,8 @@ class LoadShedder:
         """Requests that arrived before this time met another limit, and are ignored."""
         self._delay = 0.0
         """The seconds by which the last two rounds took longer than usual, if that was by much."""
+        self._is_ramp = False
+        """Whether all requests are steadily getting slower, which leaves no room for doubt."""
         self._lateness = 0
         """The count toward `LATE_REQUESTS`."""
         self._rate = inf
@@ -232,10 +238,11 @@ class LoadShedder:
         if self._is_timing_out() and last.longest > LATE_SHARE * budget:
             return True  # Timeouts keep the backlog from growing, so the test below would miss it.
 
-        # Random arrivals make a backlog of n vary by up to twice the square root of n.
-        backlog = self.running - 2 * sqrt(self.running)
         is_growing = self.running > last.backlog + 1
-        return is_growing and backlog > self._rate * max(budget, 2 * self._usual)
+        limit = self._rate * max(budget, 2 * self._usual)
+        # Random arrivals make a backlog of n vary by up to twice the square root of n.
+        margin = 0.0 if self._is_ramp else 2 * sqrt(self.running)
+        return is_growing and self.running > limit + margin
 
     def _is_timing_out(self) -> bool:
         last = self._rounds[-1]
@@ -259,7 +266,12 @@ class LoadShedder:
             return
         self._delay = latency - self._usual
         self._rate = _drain_rate(recent)
-        if latency <= self._budget:
+        is_even = all(each.longest < 1.3 * each.latency for each in recent)
+        steps = [b.latency - a.latency for a, b in pairwise(self._rounds[-4:])]
+        self._is_ramp = len(steps) == 3 and min(steps) > RAMP_SHARE * self._budget and is_even
+        if self._is_ramp:
+            self._rate = max(self._rate, _throughput(recent))
+        elif latency <= self._budget:
             # When a dependency slows down, responses pause and the backlog grows, although nothing
             # queues. By the rate from before that pause, the backlog is still harmless.
             self._rate = max(self._rate, *(_throughput([each]) for each in self._rounds))
@@ -296,6 +308,8 @@ class LoadShedder:
         # A very low limit yields too few responses to show that it is wrong, so it is tried anew.
         is_very_low = self._rate * self._accepted_wait(self._budget) <= 2 * ROUND_REQUESTS
         is_due = is_very_low and now > overload.start + MEMORY * self._budget
+        if is_due and not self._usual:
+            self._start_over(now)  # It has been shed before it ever worked.
         if is_over or is_due:
             self._overload = None  # The evidence stays, until the next round replaces it.
             return False
@@ -335,6 +349,9 @@ class LoadShedder:
 
     def _expire_evidence(self, now: float) -> None:
         """Forget a queue that nothing has left for long, since it says nothing about the next."""
+        last = self._rounds[-1]
+        if not (self.running or last.has_mostly_finished) and now > last.end + 2 * self._budget:
+            self._start_over(now)  # It has hung, so we don't know what it can do now.
         if now <= self._ended + EVIDENCE_LIFETIME * max(self._budget, self._usual):
             return
         self._start_over(now)

@@ -174,3 +174,27 @@ def test_a_few_errors_do_not_get_a_slow_web_route_shed(seed: int) -> None:
     server.run()
 
     assert tally(requests, "shed") == 0
+
+
+@pytest.mark.parametrize("trickle", [0.001, 0.4])
+def test_a_burst_is_not_shed_once_a_hang_is_over(trickle: float, seed: int) -> None:
+    server = Server(seed)
+    server.offer(0, 3, 50, COST)
+    server.offer(3, 8, 50, cost=100.0)
+    server.offer(8, 12, trickle, COST)
+    burst = server.offer(13, 13.001, 100_000, COST)
+
+    server.run()
+
+    assert tally(burst, "ok") == len(burst)
+
+
+def test_an_endpoint_that_hung_from_its_start_gets_its_traffic_in_the_end(seed: int) -> None:
+    server = Server(seed)
+    server.offer(0, 6, 50, cost=100.0)
+    server.offer(6, 30, 50, cost=0.6)
+    after = server.offer(30, 35, 50, cost=0.6)
+
+    server.run()
+
+    assert tally(after, "ok") == len(after)
