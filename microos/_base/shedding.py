@@ -266,15 +266,21 @@ class LoadShedder:
             return
         self._delay = latency - self._usual
         self._rate = _drain_rate(recent)
-        is_even = all(each.longest < 1.3 * each.latency for each in recent)
-        steps = [b.latency - a.latency for a, b in pairwise(self._rounds[-4:])]
-        self._is_ramp = len(steps) == 3 and min(steps) > RAMP_SHARE * self._budget and is_even
+        self._is_ramp = self._has_ramped_up(recent)
         if self._is_ramp:
             self._rate = max(self._rate, _throughput(recent))
         elif latency <= self._budget:
             # When a dependency slows down, responses pause and the backlog grows, although nothing
             # queues. By the rate from before that pause, the backlog is still harmless.
             self._rate = max(self._rate, *(_throughput([each]) for each in self._rounds))
+
+    def _has_ramped_up(self, recent: Sequence[_Round]) -> bool:
+        steps = [after.latency - before.latency for before, after in pairwise(self._rounds[-4:])]
+        is_steady = len(steps) == 3 and min(steps) > RAMP_SHARE * self._budget
+        is_even = all(each.longest < 1.3 * each.latency for each in recent)
+        # The first responses from a dependency that has slowed down also get later, but are few.
+        is_busy = _throughput(recent) > self._proven_throughput
+        return is_steady and is_even and is_busy
 
     def _has_queued(self, recent: Sequence[_Round], latency: float) -> bool:
         if latency <= 2 * self._usual:

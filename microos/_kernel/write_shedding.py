@@ -58,7 +58,7 @@ def never_refused() -> Iterator[None]:
         _is_exempt.reset(token)
 
 
-def refusal_deadline(deadline: float, now: float) -> float:
+def rejection_deadline(deadline: float, now: float) -> float:
     """Return by when the caller's write must finish, or `inf` if it must never be refused."""
     write = _current_write.get()
     # A task that was spawned during a write keeps the variable after that write has ended.
@@ -129,7 +129,7 @@ class SendWindow:
             self._baseline = (1.2 * latency - DELAY_MAX) / 1.5  # It may now grow by a fifth.
         self.size = max(WINDOW_MIN, in_flight * growth)
 
-    def refusal(self, now: float) -> UnavailableError:
+    def rejection(self, now: float) -> UnavailableError:
         """Return the error for a write whose turn has come too late."""
         if now < self._answered_at + self.time_needed + SILENCE_MAX:
             return _overloaded("writes")
@@ -178,7 +178,7 @@ class WriteShedder:
 
 
 class _Write(msgspec.Struct):
-    """An admitted write. Inside its block, `refusal_deadline` lets the queues below refuse it."""
+    """An admitted write. Inside its block, `rejection_deadline` lets the queues below refuse it."""
 
     shedder: WriteShedder | None
     """None once the write has ended."""

@@ -137,10 +137,13 @@ class SQLBackend(SQLConnections):
     def identify(self, proposed: str) -> str:
         """Return the database's ID, storing `proposed` if it has none."""
         # Every health check calls this, to learn which database the URL leads to *now*.
+        # Look at the file first. If it were deleted while we read, we would otherwise remember that
+        # it is missing, see no change from then on, and keep writing to the deleted file.
+        file = self._file_identity()
         self._drop_outdated_connections()
         existing = self._ensure_id_table()
         row = existing if existing is not None else self._propose_id(proposed)
-        self._file = self._file_identity()
+        self._file = file or self._file_identity()
         return row.data
 
     def _drop_outdated_connections(self) -> None:

@@ -51,7 +51,8 @@ IDS_LENGTH = 4000
 _OCCURRENCE_FIELDS = ("id", "trace", "attempt")
 _PROSE_FIELDS = ("error", "reason")
 _RUNTIME_PACKAGES = sys.stdlib_module_names | {"microos", "trio", "outcome"}
-_NUMBER = re.compile(r"\b[0-9a-f]{12,}\b|\d[\d.]*")
+_NUMBER = re.compile(r"\b[0-9a-f]{12,}\b|(?<!status )(?<!HTTP )(?<!\d)\d[\d.]*")
+"""Matches the IDs and numbers in which repetitions differ, but no HTTP status."""
 
 
 @dataclass

@@ -27,7 +27,7 @@ QUEUE_MIN = 2
 """A slow call only suggests a queue if it leaves at least this many others behind."""
 
 
-class Backlog:
+class InstanceQueue:
     """What one caller knows about the queue of one endpoint on one instance."""
 
     def __init__(self) -> None:

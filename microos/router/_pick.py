@@ -48,7 +48,7 @@ from microos._base.backoff import Backoff
 from microos._base.callbacks import do_nothing
 from microos._base.hashing import u64
 from microos._base.types import NodeId, RandomSource
-from microos.router._overload import Backlog
+from microos.router._overload import InstanceQueue
 from microos.rpc.messages import DRAINING, LoadReport
 
 CANDIDATES_MAX = 32
@@ -129,7 +129,7 @@ class EndpointLatency:
         """Round-trip time in seconds as measured by this node, or 0 before the first response."""
         self.sampled_at = -math.inf
         """The time at which `latency` was last updated."""
-        self.backlogs: defaultdict[str, Backlog] = defaultdict(Backlog)
+        self.backlogs: defaultdict[str, InstanceQueue] = defaultdict(InstanceQueue)
         """Keyed by node ID."""
 
     def add_latency(self, latency: float, now: float) -> None:

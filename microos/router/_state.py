@@ -47,7 +47,7 @@ from microos.errors import (
 from microos.router._breaker import NO_PENALTIES, CircuitPermit, CircuitState, EndpointCircuits
 from microos.router._budget import RetryBudget
 from microos.router._outliers import InstanceEjected, Outliers
-from microos.router._overload import Backlog
+from microos.router._overload import InstanceQueue
 from microos.router._pick import Candidate, EndpointLatency, LoadBalancer
 from microos.router._policy import LeastLoad, Policy, RoundRobin
 from microos.router._retry import has_declined, lacks_endpoint, refuses_repeats
@@ -302,7 +302,7 @@ class RoutedEndpoint:
         self.averages = EndpointLatency()
         """The mean handler time and round-trip time, across all instances."""
         self.outliers = Outliers(random, report)
-        self.overloaded: dict[str, Backlog] = {}
+        self.overloaded: dict[str, InstanceQueue] = {}
         """The backlogs that have recently overflowed, keyed by node ID. Usually empty."""
 
         # Statistics.
@@ -649,7 +649,7 @@ class RoutedEndpoint:
             return None
         return candidate if self._may_take_overflow(candidate, now) else None
 
-    def full_nodes(self, now: float) -> Mapping[str, Backlog]:
+    def full_nodes(self, now: float) -> Mapping[str, InstanceQueue]:
         """Return the backlogs of the instances that have no room, keyed by node ID."""
         self.overloaded = {
             node: backlog for node, backlog in self.overloaded.items() if backlog.is_full(now)
@@ -951,7 +951,7 @@ class RoutedAttempt(msgspec.Struct, eq=False):
     instance: Instance
     since: float
     """The time at which the request was sent."""
-    _backlog: Backlog
+    _backlog: InstanceQueue
     _endpoint: RoutedEndpoint
     _candidate: Candidate
     _permit: CircuitPermit | None

@@ -104,6 +104,8 @@ def test_an_optional_distribution_has_one_importer_in_each_package() -> None:
     for path in MODULES:
         if module(path).startswith("microos.integrations.django."):
             continue  # None of them can be imported before the package has checked for Django.
+        if module(path) == "microos.http._shedding_middleware":
+            continue  # The API and the integration share it, and each checks for Starlette first.
         for top in {name.split(".")[0] for name in imports(path)}:
             if top not in sys.stdlib_module_names | REQUIRED | {"microos"}:
                 package = module(path) if module(path) in INTEGRATIONS else unit(path)

@@ -35,7 +35,7 @@ from microos._kernel.execution.handle import current_front_end, in_caller
 from microos._kernel.execution.scheduler import Cancellable, TaskScheduler, Waiter
 from microos._kernel.kernel import Kernel
 from microos._kernel.statistics import QueueStatistics
-from microos._kernel.write_shedding import SendWindow, refusal_deadline
+from microos._kernel.write_shedding import SendWindow, rejection_deadline
 from microos.errors import (
     MicroosError,
     NoQuorumError,
@@ -90,7 +90,7 @@ class _BatchedRequest(msgspec.Struct, Generic[T, R], eq=False):
     encoded: Sequence[bytes]
     deadline: float
     finish_by: float
-    """See `refusal_deadline`."""
+    """See `rejection_deadline`."""
     outcome: R | Exception | None = None
     has_timed_out: bool = False
     """Whether the request ran out of time while it was still queued."""
@@ -137,7 +137,7 @@ class BatchWriter(Generic[T, R]):
         now = self._clock.now()
         deadline = now + timeout
         request: _BatchedRequest[T, R] = _BatchedRequest(
-            items, encoded, deadline, refusal_deadline(deadline, now)
+            items, encoded, deadline, rejection_deadline(deadline, now)
         )
         target = _BatchTarget(self._clock.now, self._commit, session)
 
@@ -329,7 +329,7 @@ class _RequestQueue(Generic[T, R]):
         done_at = now + window.time_needed
         for request in [each for each in self._waiting if each.finish_by < done_at]:
             request.has_timed_out = True
-            self._fail(request, window.refusal(now))
+            self._fail(request, window.rejection(now))
 
     async def _let_next_batch_fill(self, last_size: int, last_started: float) -> None:
         """Pause after a batch, if that is likely to make the next one larger."""

@@ -271,6 +271,8 @@ class Watchdogs:
         """Whether local links lead to a shared directory's processes, with no NAT in between."""
         self.cpu_supplies: Callable[[NodeId], Collection[str]] = lambda node_id: ()
         """Returns the `CpuSupply` of this node and of a peer (`_kernel/starvation.py`)."""
+        self.shortest_lease: Callable[[], float] = lambda: inf
+        """Returns the shortest TTL among the leases that this node holds, in seconds."""
 
     def received_at(self, node_id: NodeId) -> float:
         """Return when bytes last arrived on any connection to a node. Cost: O(connections)."""
@@ -438,7 +440,10 @@ class ConnectionWatchdog:
         # A lack of CPU time explains the silence, and a handshake would add to it. But one brief
         # pause makes a node `short`, which is too little evidence to risk a lease on.
         supplies = self._watchdogs.cpu_supplies(self.connection.node_id)
-        if "starved" in supplies or ("short" in supplies and not self._is_urgent):
+        can_wait = not self._is_urgent or (
+            "starved" in supplies and self._watchdogs.shortest_lease() >= 3 * KEEPALIVE_WAIT
+        )
+        if any(supplies) and can_wait:
             return KEEPALIVE_WAIT
         return min(4 * self._sustained_round_trip, KEEPALIVE_WAIT)
 

@@ -25,7 +25,7 @@ from microos._kernel.calls.capacity import WeightedSemaphore
 from microos._kernel.calls.driver import BATCH_THRESHOLD, CallDriver
 from microos._kernel.calls.store_connection import RequestOutcome
 from microos._kernel.execution.scheduler import Waiter
-from microos._kernel.write_shedding import SendWindow, refusal_deadline
+from microos._kernel.write_shedding import SendWindow, rejection_deadline
 from microos.errors import (
     ConflictError,
     MicroosError,
@@ -122,7 +122,7 @@ class StoreCoordinator:
                 await self.capacity.acquire(deadline, units)
             try:
                 if self.capacity.used > units:  # A lone operation has no backlog.
-                    finish_by = refusal_deadline(deadline, self.scheduler.now())
+                    finish_by = rejection_deadline(deadline, self.scheduler.now())
                     if finish_by < inf:
                         return await self._write_in_turn(begin, deadline, finish_by, size)
                 return await self._start_operation(begin)
@@ -162,13 +162,13 @@ class StoreCoordinator:
             try:
                 await room.acquire(deadline, size)
             except OverloadedError:
-                raise window.refusal(now()) from None
+                raise window.rejection(now()) from None
         is_full = self.capacity.used >= limits.KV_OPERATIONS_MAX
         sent_at = now()
         in_flight = room.used
         try:
             if (must_wait or is_full) and finish_by - sent_at < self._window.time_needed:
-                raise self._window.refusal(sent_at)
+                raise self._window.rejection(sent_at)
             result = await self._start_operation(begin)
             self._window.record_answer(sent_at, now(), in_flight)
             return result

@@ -37,7 +37,7 @@ from microos.integrations.django._middleware import NodeMiddleware
 from microos.integrations.django._sessions import check_sessions
 from tests.support.django_project import configure_django
 from tests.support.processes import TIMEOUT, eventually
-from tests.support.refusals import refuse_writes
+from tests.support.rejections import refuse_writes
 from tests.support.servers.caches import private
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]

@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 import trio
 
-from microos import MicroosError, Service
+from microos import MicroosError, Service, Settings
 from microos.errors import OverloadedError
+from tests.support.scenarios.clients import start_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -235,3 +236,21 @@ def test_a_symptom_of_overload_stores_few_traces_and_hides_no_rare_one(symptom: 
         assert count_dropped() == dropped
 
     run_cluster(scenario, 3, services=lambda number: [service] * (number == 1))
+
+
+def test_a_node_that_was_starved_redials_in_time_to_keep_a_short_lease() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        client = await start_client(cluster, 3)
+        cluster.pause(3, 6.5)
+        await cluster.sleep(10.0)
+
+        async with client.sync.lock("report", ttl=5.0):  # This raises if the lock is lost.
+            for member in ("n0", "n1", "n2"):
+                cluster.hub.drop_connections("n3", member, acknowledged=False)
+                cluster.hub.drop_connections(member, "n3", acknowledged=False)
+            await cluster.sleep(7.0)
+
+        assert client.statistics().counters["links.replacements_dialed"]
+
+    run_cluster(scenario, 4, first=3, settings=Settings.lan())

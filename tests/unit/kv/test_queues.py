@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from microos.kv._queues import BucketQueues
-from tests.support.refusals import refuse_writes
+from tests.support.rejections import refuse_writes
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim

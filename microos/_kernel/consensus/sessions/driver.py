@@ -121,6 +121,7 @@ class SessionManager:
 
         self._own: dict[tuple[float, bool], NodeSession] = {}
         """This node's sessions, keyed by their TTL and by whether they are detached."""
+        parts.transport.links.watchdogs.shortest_lease = self._shortest_lease
         self._open_lock = trio.Lock()
         """Held while a session is opened, so that concurrent tasks share it."""
 
@@ -301,6 +302,9 @@ class SessionManager:
             if path.is_closed:  # The node has just stopped, so nothing would enforce a deadline.
                 sender.close()
         return sender
+
+    def _shortest_lease(self) -> float:
+        return min((each.ttl for each in self._own.values() if each.has_leases), default=inf)
 
     def _create_sender(self, calls: CallDriver, *, is_on_path: bool) -> CommandSender:
         return CommandSender(

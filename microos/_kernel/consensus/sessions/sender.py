@@ -31,7 +31,7 @@ from microos._kernel.consensus.sessions.expiry import LogAccess
 from microos._kernel.consensus.sessions.session import NodeSession, abandoned_error
 from microos._kernel.consensus.state_machines import StateMachineRegistry
 from microos._kernel.execution.scheduler import Waiter
-from microos._kernel.write_shedding import QUICK, SendWindow, refusal_deadline
+from microos._kernel.write_shedding import QUICK, SendWindow, rejection_deadline
 from microos.errors import (
     MicroosError,
     NoQuorumError,
@@ -60,7 +60,7 @@ class _Command(msgspec.Struct, eq=False):
     sent: _SentBatch | None = None
     queued_at: float = inf
     finish_by: float = inf
-    """See `refusal_deadline`."""
+    """See `rejection_deadline`."""
 
 
 class _SessionQueue:
@@ -157,7 +157,7 @@ class CommandSender:
         if self._batches_in_flight or len(queue.waiting) > 1:
             if session is not None:
                 command.queued_at = self._scheduler.now()
-                command.finish_by = refusal_deadline(deadline, command.queued_at)
+                command.finish_by = rejection_deadline(deadline, command.queued_at)
             # The sender is busy, so let the commands of this iteration form a batch.
             self._alarm.check_by(deadline)
             self._flush_soon()
@@ -202,7 +202,7 @@ class CommandSender:
             has_waited = now > first.queued_at + QUICK
             if has_waited and first.finish_by - now < queue.window.time_needed:
                 self._cancel(queue, first)
-                first.waiter.settle(queue.window.refusal(now))
+                first.waiter.settle(queue.window.rejection(now))
                 continue
             # Holding a command back only helps if we may still refuse it. A renewal must go now.
             is_refusable = first.finish_by < inf

@@ -21,6 +21,7 @@ async def watch(*others: WorkerRegistration) -> tuple[str, Any]:
     """Return why a companion has stopped, if it has, and its node's shutdown sequence."""
     kernel = Mock(settings=Settings())
     kernel.runtime.clock = SystemClock()
+    kernel.members.all.return_value = []
     kernel.shutdown.grace_period = 25.0
     registry = AsyncMock(own=replace(WORKER, role="runner"), is_server_running=lambda _: True)
     registry.read.return_value = Registrations(list(others), {})

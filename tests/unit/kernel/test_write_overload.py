@@ -9,7 +9,7 @@ import pytest
 import trio
 
 import microos
-from tests.support.refusals import refuse_writes
+from tests.support.rejections import refuse_writes
 from tests.support.scenarios.backpressure import gather
 from tests.support.scenarios.clients import start_client
 from tests.support.simulator.scenario import Cluster, run_cluster
@@ -269,7 +269,7 @@ def test_a_write_is_refused_if_it_would_miss_its_handlers_deadline(kind: str) ->
                 nursery.start_soon(call)
                 await cluster.sleep(1 / (3 * CAPACITY))
 
-        # The writes' own timeout is too long to explain a refusal.
+        # The writes' own timeout is too long to explain a rejection.
         assert "OverloadedError" in writer.outcomes.values()
         assert outcomes["ok"] >= 0.5 * CAPACITY * 4
         await writer.check_refused_had_no_effect()
