@@ -127,8 +127,8 @@ class Cluster:
         command = (MICROOS, "run", "--join", seeds, "demo.broken_stock:service")
         self.canary = Node("canary", free_port(), folder, *command, cwd=SHOP.parent)
         self.canary.stores_keys = False  # Moving keys would take longer than its rollback.
-        command = (MICROOS, "run", "--join", seeds, "demo.sale:tickets", "demo.sale:crowd")
-        self.sale = Node("sale", free_port(), folder, *command, cwd=SHOP.parent)
+        sale = (MICROOS, "run", "--join", seeds, "demo.sale:tickets", "demo.sale:crowd")
+        self.sale = Node("sale", free_port(), folder, *sale, cwd=SHOP.parent)
         self.sale.stores_keys = False
 
     def __enter__(self) -> Self:
