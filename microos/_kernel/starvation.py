@@ -41,6 +41,9 @@ SHORT_AFTER = 0.5
 STARVED_AFTER = 5.0
 """Seconds of stalls within `WINDOW` that are a problem in themselves."""
 
+CHRONIC_STALLS = 4
+"""This many stalls within `WINDOW` tell a busy host from a process that was paused once."""
+
 CLOSE_WATCH = 2.0
 """Seconds after a stall in which the timer runs every `STALL_MIN`, instead of every second."""
 
@@ -72,6 +75,8 @@ class StarvationDetector:
         self._stalls: deque[_Stall] = deque()
         """The stalls that ended within `WINDOW`, oldest first."""
         self._supply: CpuSupply = ""
+        self.is_chronic = False
+        """Whether this process stalls again and again, so that routine work should slow down."""
         self.last_short_at = -inf
         """When the latest stall of a shortage ended. Durations from before then are inflated."""
         links.watchdogs.cpu_supplies = self._supplies_with
@@ -125,6 +130,10 @@ class StarvationDetector:
         else:
             supply = "short" if total < STARVED_AFTER else "starved"
             self.last_short_at = self._stalls[-1].ended_at
+        is_chronic = bool(supply) and len(self._stalls) >= CHRONIC_STALLS
+        if is_chronic != self.is_chronic:
+            self.is_chronic = is_chronic
+            self._members.set_host_busy(is_chronic)
         if supply == self._supply:
             return
 

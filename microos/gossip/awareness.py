@@ -45,6 +45,8 @@ class Awareness:
         self._interval = interval
         self._late_timers: deque[_LateTimer] = deque()
         self.score = 0
+        self.minimum = 0
+        """A lower bound on the effective score, for delays that our few timers may miss."""
 
     def change(self, by: int) -> None:
         """Add `by` to the score, clamping the result to its range."""
@@ -67,7 +69,9 @@ class Awareness:
 
     def effective_score(self, now: float) -> int:
         """Return the score that scales timeouts, taking event loop lag into account."""
-        return max(self.score, lag_floor(self.lag(now), self._interval, self._highest))
+        return max(
+            self.score, self.minimum, lag_floor(self.lag(now), self._interval, self._highest)
+        )
 
     def check(self) -> None:
         """Assert the invariants."""

@@ -73,7 +73,7 @@ from microos.gossip.messages import (
     UserState,
 )
 from microos.gossip.outbox import GossipEffects
-from microos.gossip.prober import Prober
+from microos.gossip.prober import UNHEALTHY_SCORE, Prober
 from microos.gossip.reconnect import NO_RESPONSE, JoinOutcome
 from microos.gossip.records import RecordFetcher, record_hash
 from microos.gossip.rejoin import Rejoiner
@@ -260,6 +260,14 @@ class Gossip:
     def deadline(self) -> float:
         """When to call `wake` next."""
         return self._state.timers.deadline
+
+    def set_host_busy(self, is_busy: bool) -> None:
+        """Probe less often and wait longer while this process competes for the CPU.
+
+        Other members learn the score, and wait longer for us. It stays just low enough for this
+        node to verify deaths, because every node may be busy.
+        """
+        self._state.awareness.minimum = UNHEALTHY_SCORE - 1 if is_busy else 0
 
     def take(self) -> GossipEffects:
         """Return and clear the effects that the driver must perform, in order."""

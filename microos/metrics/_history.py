@@ -68,6 +68,9 @@ KINDS: tuple[CallKind, ...] = get_args(CallKind)
 STORE_TIMEOUT = 2.0
 """Seconds to wait for a member to archive a batch, and the limit for all attempts at shutdown."""
 
+BUSY_STORE_INTERVAL = 60
+"""Seconds between the writes to the archive while the process lacks CPU time."""
+
 
 class HistoryQuery(msgspec.Struct, frozen=True, array_like=True):
     """Requests the data points for one period."""
@@ -243,7 +246,11 @@ class History(Handle):
             left = SAMPLE_INTERVAL - self._clock.wall() % SAMPLE_INTERVAL
             await self._clock.sleep_until(self._clock.now() + left)
             self._sample()
-            await self._store()
+            if not self._kernel.starvation.is_chronic:
+                await self._store()
+            elif self._clock.wall() % BUSY_STORE_INTERVAL < SAMPLE_INTERVAL:
+                # Wait longer too. Giving up early would have a second member repeat the work.
+                await self._store(attempt_timeout=3 * STORE_TIMEOUT)
 
     async def _leave(self) -> None:
         self._sample()

@@ -6,10 +6,16 @@ from collections.abc import Callable, Sequence
 from math import inf
 
 from microos._base import limits
+from microos._base.callbacks import do_nothing
 from microos._base.types import Address, NodeId, is_in_region
 from microos._kernel.local_node import LocalNode
 from microos._kernel.membership.driver import GossipDriver
-from microos._kernel.membership.health import HealthAnnouncer, health_of, without_load
+from microos._kernel.membership.health import (
+    HealthAnnouncer,
+    health_of,
+    without_load,
+    without_suspicions,
+)
 from microos._kernel.membership.ring_membership import RingMembership, advert_of
 from microos.errors import LimitError
 from microos.gossip.members import GossipMember, MemberState
@@ -24,6 +30,9 @@ notifications.
 THROTTLE_PER_MEMBER = 0.0002
 """The minimum number of seconds between notifications, per member above `THROTTLE_ABOVE`."""
 
+SUSPICION_INTERVAL = 5.0
+"""On a busy host, the seconds between the notifications that only report suspicions."""
+
 
 class MemberDirectory:
     """The member table. Reading it involves no I/O."""
@@ -37,8 +46,10 @@ class MemberDirectory:
         """The member list as of the last change."""
         self._notified_at = -inf
         """When the `on_change` callbacks last ran."""
-        self._is_notification_due = False
-        """Whether a throttled notification has been scheduled."""
+        self._notify_at = inf
+        """When a throttled notification is due, if there is one."""
+        self._cancel_notification: Callable[[], None] = do_nothing
+        self._is_host_busy = False
 
         self.gossip = gossip
         self.address_book = gossip.address_book
@@ -153,28 +164,42 @@ class MemberDirectory:
         """Announce that another member has left. A live member will refute the announcement."""
         self.gossip.update(lambda gossip, now: gossip.forget(node_id, now))
 
+    def set_host_busy(self, is_busy: bool) -> None:
+        """Be slower to suspect, and to act on suspicions, since most are false on a busy host."""
+        self._is_host_busy = is_busy
+        self.gossip.update(lambda gossip, now: gossip.set_host_busy(is_busy))
+
     def _changed(self) -> None:
-        """Run the `on_change` callbacks, which are throttled in large clusters."""
+        """Run the `on_change` callbacks, which are throttled in large or busy clusters."""
         before, self._compared = self._compared, self.all()
-        if _equal_but_for_load(before, self._compared):
+        if _are_equal(before, self._compared, without_load):
             return  # Each callback scans the members, which would make scarce CPU time scarcer.
-        excess = len(self.all()) - THROTTLE_ABOVE
-        due = self._notified_at + THROTTLE_PER_MEMBER * excess
-        if excess <= 0 or self._clock.now() >= due:
+        interval = THROTTLE_PER_MEMBER * (len(self.all()) - THROTTLE_ABOVE)
+        if self._is_host_busy and _are_equal(before, self._compared, without_suspicions):
+            interval = SUSPICION_INTERVAL
+        due = self._notified_at + interval
+        if interval <= 0 or self._clock.now() >= due:
             self._notify()
-        elif not self._is_notification_due:
-            self._is_notification_due = True
-            self._clock.call_at(due, self._notify)
+        elif due < self._notify_at:
+            self._cancel_notification()
+            self._notify_at = due
+            self._cancel_notification = self._clock.call_at(due, self._notify)
 
     def _notify(self) -> None:
         self._notified_at = self._clock.now()
-        self._is_notification_due = False
+        self._notify_at = inf
+        self._cancel_notification()
+        self._cancel_notification = do_nothing
         for callback in self._callbacks:
             callback()
 
 
-def _equal_but_for_load(old: Sequence[GossipMember], new: Sequence[GossipMember]) -> bool:
+def _are_equal(
+    old: Sequence[GossipMember],
+    new: Sequence[GossipMember],
+    reduce: Callable[[GossipMember], GossipMember],
+) -> bool:
     return len(old) == len(new) and all(
-        before is after or without_load(before) == without_load(after)
+        before is after or reduce(before) == reduce(after)
         for before, after in zip(old, new, strict=True)
     )

@@ -14,6 +14,7 @@ from microos._kernel.membership.health import health_of
 from microos._kernel.net.links import HANDSHAKE_TIMEOUT
 from microos._kernel.workers.pacing import ReadPacer
 from microos._kernel.workers.registry import Registrations
+from microos.gossip.members import MemberState
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -110,5 +111,31 @@ def test_a_suspicion_causes_no_scans_of_the_directory_but_a_crash_does() -> None
 
         cluster.crash(other)
         await cluster.wait_until(lambda: bool(scans), within=2.0)
+
+    run_cluster(scenario, 3)
+
+
+def test_a_process_that_keeps_stalling_acts_on_suspicions_rarely_but_on_a_crash_soon() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        async def stall() -> None:
+            while True:
+                cluster.pause(0, 0.3)
+                await cluster.sleep(0.37)
+
+        await cluster.ready()
+        members = cluster[0]._kernel.members
+        cluster.start_soon(stall)
+        await cluster.sleep(20.0)
+        seen: list[set[MemberState]] = []
+        members.on_change(lambda: seen.append({each.state for each in members.all()}))
+
+        for number in range(20):
+            cluster[1]._kernel.members.health.set_failing([number])
+            await cluster.sleep(0.5)
+            assert members.gossip.core.score >= 3
+        assert 1 <= len(seen) <= 4
+
+        cluster.crash(2)
+        await cluster.wait_until(lambda: MemberState.DEAD in seen[-1], within=10.0)
 
     run_cluster(scenario, 3)
