@@ -73,6 +73,7 @@ def test_a_burst_that_times_out_opens_no_circuit_and_is_not_hedged() -> None:
         await offer(cluster, 10, seconds=1.0)
 
         assert (await offer(cluster, 100, seconds=0.01))["UncertainError"] > 20
+        await cluster.sleep(0.05)  # The instances' timers expire just after the caller's.
 
         assert not any(each.retries for each in cluster[0].router.statistics().endpoints)
         assert set(await offer(cluster, 20, seconds=1.0)) == {1, 2}
