@@ -347,7 +347,7 @@ def test_django_sheds_without_logging(others: list[str], caplog: pytest.LogCaptu
     with override_settings(ROOT_URLCONF=__name__, MIDDLEWARE=middleware):
         assert asyncio.run(spike(client_of(ASGIHandler()), "/compute/{}"))
 
-    assert "Service Unavailable" not in caplog.text
+    assert not [each for each in caplog.records if each.name == "django.request"]
 
 
 @pytest.mark.slow
