@@ -11,7 +11,12 @@ import trio
 import microos
 from microos._base import limits
 from microos._base.telemetry.span import Span
-from microos.errors import MicroosError, OverloadedError, RejectedError, RemoteError
+from microos.errors import (
+    MicroosError,
+    RejectedError,
+    RemoteError,
+    UnavailableError,
+)
 from microos.service._service import Service
 from microos.settings import Settings
 from microos.trace import span_tree
@@ -95,7 +100,7 @@ def test_a_call_that_succeeds_on_another_instance_has_not_failed(delay: float) -
         attempts.append(1)
         if len(attempts) == 1:
             await trio.sleep(delay)
-            raise OverloadedError("busy")
+            raise UnavailableError("busy")
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
