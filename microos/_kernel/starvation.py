@@ -107,6 +107,7 @@ class StarvationDetector:
             if stalled_for >= STALL_MIN:
                 self._stalls.append(_Stall(now, stalled_for))
             self._assess(now)
+            self._members.update_patience()
 
     def _next_sample_time(self) -> float:
         """Wake an idle process only once a second, although that misses most short stalls."""

@@ -96,11 +96,22 @@ class SendWindow:
     _round_began_at = _answered_at = -inf
     _this_round = _last_round = 0.0
     """The longest latencies. A round ends once something that was sent during it is answered."""
+    _filled_at = inf
+    """When an unanswered write brought the bytes in flight to `WINDOW_MIN` or more."""
+
+    def record_send(self, now: float, in_flight: int) -> None:
+        """Stop a backlog from growing while the answers that would reveal it are stuck in it."""
+        if self.size == inf and in_flight >= WINDOW_MIN:
+            self._filled_at = min(self._filled_at, now)
+            if now > self._filled_at + DELAY_MAX:
+                self.size = in_flight
 
     def record_answer(self, sent_at: float, now: float, in_flight: int) -> None:
         """Learn from a write that brought the bytes in flight to `in_flight` when it was sent."""
         latency = now - sent_at
         self._answered_at = now
+        if sent_at >= self._filled_at:
+            self._filled_at = inf
         if latency < self._baseline:
             self._baseline = latency
         if latency < QUICK and self.size == inf:

@@ -33,6 +33,8 @@ THROTTLE_PER_MEMBER = 0.0002
 SUSPICION_INTERVAL = 5.0
 """On a busy host, the seconds between the notifications that only report suspicions."""
 
+STARVED_PATIENCE = 4.0
+
 
 class MemberDirectory:
     """The member table. Reading it involves no I/O."""
@@ -50,6 +52,14 @@ class MemberDirectory:
         """When a throttled notification is due, if there is one."""
         self._cancel_notification: Callable[[], None] = do_nothing
         self._is_host_busy = False
+        self.patience = 1.0
+        """The factor by which a member may be slower than usual before we turn to another.
+
+        While most members are starved of CPU time, the next one would be just as slow. Starting
+        over there would waste the work done so far, and make the following requests later still.
+        """
+        self._assessed: tuple[GossipMember, ...] = ()
+        """The member list on which `patience` is based."""
 
         self.gossip = gossip
         self.address_book = gossip.address_book
@@ -168,6 +178,19 @@ class MemberDirectory:
         """Be slower to suspect, and to act on suspicions, since most are false on a busy host."""
         self._is_host_busy = is_busy
         self.gossip.update(lambda gossip, now: gossip.set_host_busy(is_busy))
+
+    def update_patience(self) -> None:
+        """Follow what the members with a Raft log announce about their CPU supply."""
+        if self.all() is self._assessed:
+            return
+        self._assessed = self.all()
+        supplies = [
+            health_of(member).cpu
+            for member in self._assessed
+            if member.state <= MemberState.SUSPECT and advert_of(member).has_log
+        ]
+        are_most_starved = 2 * supplies.count("starved") > len(supplies)
+        self.patience = STARVED_PATIENCE if are_most_starved else 1.0
 
     def _changed(self) -> None:
         """Run the `on_change` callbacks, which are throttled in large or busy clusters."""

@@ -195,17 +195,18 @@ class ConsumerGroups:
         """
         clock = self.kernel.runtime.clock
         reason = ""
-        with clock.timeout_at(clock.now() + ACCESS_CHECK_TIMEOUT):
+        timeout = ACCESS_CHECK_TIMEOUT * self.kernel.members.patience
+        with clock.timeout_at(clock.now() + timeout):
             while True:
                 try:
-                    await self.kernel.log.barrier(timeout=ACCESS_CHECK_TIMEOUT)
+                    await self.kernel.log.barrier(timeout=timeout)
                     await self.store.end()
                     return ""
                 except MicroosError as error:
                     reason = str(error)
                 await clock.sleep_until(clock.now() + RETRY_DELAY)
         timed_out = (
-            f"this node failed to catch up with the event log within {ACCESS_CHECK_TIMEOUT:g} s; "
+            f"this node failed to catch up with the event log within {timeout:g} s; "
             "check the node's disk and network connectivity"
         )
         return self.kernel.readiness.reason() or reason or timed_out

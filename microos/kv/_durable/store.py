@@ -280,7 +280,8 @@ class DurableStore:
                 if entry is None or not expiry_of(entry):
                     return entry
         elif path is not None and member is not None and self._is_in_touch_with(member):
-            until = min(deadline, self._clock.now() + TURN_WAIT + UPDATE_HOLD)
+            timeout = (TURN_WAIT + UPDATE_HOLD) * self._kernel.members.patience
+            until = min(deadline, self._clock.now() + timeout)
             with suppress(MicroosError):  # The query reports the error if it persists.
                 return await self._turn_query.ask_once(path.calls, turn, member, until)
         return await in_node(self._turn_query.query(turn, deadline, prefer=member))

@@ -166,6 +166,8 @@ class StoreCoordinator:
         is_full = self.capacity.used >= limits.KV_OPERATIONS_MAX
         sent_at = now()
         in_flight = room.used
+        self._window.record_send(sent_at, in_flight)
+        self._apply_window()
         try:
             if (must_wait or is_full) and finish_by - sent_at < self._window.time_needed:
                 raise self._window.rejection(sent_at)
@@ -176,12 +178,15 @@ class StoreCoordinator:
             self._window.record_answer(sent_at, now(), in_flight)
             raise
         finally:
-            if self._window.size < inf:
-                room.resize(int(self._window.size))
+            self._apply_window()
             room.release(size)
             if not room.used:
                 self._window = SendWindow()
                 room.resize(maxsize)
+
+    def _apply_window(self) -> None:
+        if self._window.size < inf:
+            self._write_bytes.resize(int(self._window.size))
 
     async def run_all(
         self, name: str, starters: Sequence[BeginOperation], deadline: float, size: int = 0

@@ -132,14 +132,18 @@ class StreamActivity:
     """What has arrived on one stream, which tells a slow link from a failed member."""
 
     _clock: Clock
-    timeout: float
-    """Seconds after which the client fails over if no data is arriving."""
+    _parts: GroupParts
     member: NodeId | None = None
     _feed: ItemReceiver[FeedResponse] | None = None
     message_at: float = -inf
     leader: NodeId | None = None
     """The leader according to the last message."""
     is_lagging: bool = False
+
+    @property
+    def timeout(self) -> float:
+        """Seconds after which the client fails over if no data is arriving."""
+        return self._parts.transport.links.timeouts.failover * self._parts.members.patience
 
     @property
     def received_at(self) -> float:
@@ -253,9 +257,10 @@ class ClientGroup:
         """The member that this client follows."""
         self._stream_scope = trio.CancelScope()
         """The scope of the current stream. Cancelling it makes the client fail over or move."""
-        self.stream = StreamActivity(self._clock, parts.transport.links.timeouts.failover)
+        self.stream = StreamActivity(self._clock, parts)
         """What has arrived on the current stream, and when."""
-        self.freshness = Freshness(self._clock, FRESHNESS_INTERVAL, self.stream.timeout)
+        failover_timeout = parts.transport.links.timeouts.failover
+        self.freshness = Freshness(self._clock, FRESHNESS_INTERVAL, failover_timeout)
         self._piggyback: Callable[[Sequence[RaftEntry]], None] = do_nothing
         """Applies entries that the current stream's member sent with a response."""
 
@@ -351,7 +356,7 @@ class ClientGroup:
 
     def _forget_stream(self) -> None:
         self.source = None
-        self.stream = StreamActivity(self._clock, self.stream.timeout)
+        self.stream = StreamActivity(self._clock, self._parts)
         self.freshness.reset()
         # A node that is joining the Raft group still needs the leader's ID for session keep-alives.
         if not self._must_begin_log:
@@ -412,7 +417,7 @@ class ClientGroup:
 
         self.stream = StreamActivity(
             self._clock,
-            self.stream.timeout,
+            self._parts,
             member=member,
             _feed=messages,
             is_lagging=self.stream.is_lagging,

@@ -62,6 +62,9 @@ class _Command(msgspec.Struct, eq=False):
     finish_by: float = inf
     """See `rejection_deadline`."""
 
+    def is_refusable(self) -> bool:
+        return self.finish_by < inf
+
 
 class _SessionQueue:
     """One sender's unfinished commands in one session."""
@@ -72,6 +75,13 @@ class _SessionQueue:
         self.in_flight = 0
         self.bytes_in_flight = 0
         self.window = SendWindow()
+        self.has_new_urgent = False
+        """Whether a command that is never refused may be waiting behind others that can be."""
+
+    def move_urgent_ahead(self) -> None:
+        """Reorder the waiting commands. The sort is stable, so each kind keeps its own order."""
+        self.waiting = dict.fromkeys(sorted(self.waiting, key=_Command.is_refusable))
+        self.has_new_urgent = False
 
 
 class _SentBatch(msgspec.Struct, eq=False):
@@ -158,6 +168,7 @@ class CommandSender:
             if session is not None:
                 command.queued_at = self._scheduler.now()
                 command.finish_by = rejection_deadline(deadline, command.queued_at)
+                queue.has_new_urgent |= not command.is_refusable()
             # The sender is busy, so let the commands of this iteration form a batch.
             self._alarm.check_by(deadline)
             self._flush_soon()
@@ -204,13 +215,17 @@ class CommandSender:
                 self._cancel(queue, first)
                 first.waiter.settle(queue.window.rejection(now))
                 continue
-            # Holding a command back only helps if we may still refuse it. A renewal must go now.
-            is_refusable = first.finish_by < inf
-            if is_refusable and queue.bytes_in_flight >= queue.window.size:
-                return
+            # Holding a command back only helps if we may still refuse it. A renewal must go now,
+            # even if it has to overtake the application's writes.
+            if queue.bytes_in_flight >= queue.window.size and first.is_refusable():
+                if not queue.has_new_urgent:
+                    return
+                queue.move_urgent_ahead()
+                continue
 
             commands = self._take_batch(queue)
             queue.bytes_in_flight += sum([len(command.body) for command in commands])
+            queue.window.record_send(now, queue.bytes_in_flight)
             batch = CommandBatch(
                 commands=_assign_sequences(commands, session),
                 deadline=first.deadline,
