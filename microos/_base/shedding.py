@@ -59,6 +59,10 @@ LATE_SHARE = 0.9
 LATE_REQUESTS = 10
 """An endpoint is timing out after this many late requests. A timely one makes up for two."""
 
+SLOW_SHARE = 0.5
+SLOW_STREAK = 2
+"""On a starved machine, this many requests in a row that use that share of a budget show a queue."""
+
 MEMORY = 20.0
 """The number of budgets that it takes for a higher latency to become the usual one."""
 
@@ -198,16 +202,24 @@ class LoadShedder:
         """Whether all requests are steadily getting slower, which leaves no room for doubt."""
         self._lateness = 0
         """The count toward `LATE_REQUESTS`."""
+        self._slow_streak = 0
+        """The count toward `SLOW_STREAK`."""
         self._rate = inf
         """The requests per second that we expect the endpoint to complete."""
         self._proven_throughput = 0.0
         """The requests per second that it has completed before, or under, the current limit."""
         self._overload: _Overload | None = None
 
-    def admit(self, now: float, budget: float) -> Admission | None:
-        """Admit a request that has `budget` seconds, or return None if it must be shed."""
+    def admit(self, now: float, budget: float, *, is_starved: bool = False) -> Admission | None:
+        """Admit a request that has `budget` seconds, or return None if it must be shed.
+
+        Args:
+            is_starved: Whether this process keeps waiting for a CPU.
+        """
         if budget < TIME_MIN:
             budget = TIME_MIN
+        if is_starved and self._must_run_alone(now, budget):
+            return None
         if self._delay:
             self._expire_evidence(now)
         if self._overload is not None:
@@ -227,6 +239,21 @@ class LoadShedder:
             reason="shed",
             retry_after=RETRY_AFTER,
         )
+
+    # With thin traffic.
+
+    def _must_run_alone(self, now: float, budget: float) -> bool:
+        """Return whether a starved machine has no room for a second request.
+
+        Many processes and routes can overload a machine with only a few requests each. None of them
+        then has a backlog to go by, so we take one request at a time until one is quick again.
+        """
+        is_recent = now < self._ended + 2 * budget  # The running request may be stuck for good.
+        return self._slow_streak >= SLOW_STREAK and self.running > 0 and is_recent
+
+    def _extends_streak(self, request: Admission, latency: float, is_finished: bool) -> bool:
+        is_thin = request.backlog < 2 * ROUND_REQUESTS
+        return is_thin and (not is_finished or latency > 2 * self._usual > 0)
 
     # Without a limit.
 
@@ -388,6 +415,10 @@ class LoadShedder:
         current.finished += is_finished
         current.total_latency += latency
         current.total_backlog += request.backlog
+        if share > SLOW_SHARE and self._extends_streak(request, latency, is_finished):
+            self._slow_streak += 1
+        elif is_finished:
+            self._slow_streak = 0
         if share > LATE_SHARE:
             current.late += 1
             current.overdue += is_finished and share > 1.0

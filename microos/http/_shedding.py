@@ -149,7 +149,8 @@ class RouteShedders:
 
         recorder = self._kernel.telemetry.recorder
         now = recorder.now()
-        admission = route.shedder.admit(now, self._kernel.settings.rpc.timeout)
+        budget = self._kernel.settings.rpc.timeout
+        admission = route.shedder.admit(now, budget, is_starved=self._kernel.starvation.is_chronic)
         if admission is not None:
             return AdmittedRequest(route, admission, recorder.now)
         scope[SHED_SCOPE_KEY] = True

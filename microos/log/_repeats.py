@@ -83,7 +83,9 @@ class _Repetitions:
             if self.ids:
                 fields["ids"] = self.ids.removesuffix(",")
             summary.msg = StructuredMessage(message.text, fields)
-        self.latest, self.count, self.ids = None, 0, ""
+        self.latest = None
+        self.count = 0
+        self.ids = ""
         return summary
 
 

@@ -11,6 +11,7 @@ from microos._base.types import Address, NodeId, is_in_region
 from microos._kernel.local_node import LocalNode
 from microos._kernel.membership.driver import GossipDriver
 from microos._kernel.membership.health import (
+    CpuSupply,
     HealthAnnouncer,
     health_of,
     without_load,
@@ -59,7 +60,8 @@ class MemberDirectory:
         over there would waste the work done so far, and make the following requests later still.
         """
         self._assessed: tuple[GossipMember, ...] = ()
-        """The member list on which `patience` is based."""
+        self._cpu_supplies: list[CpuSupply] = []
+        """What the members with a Raft log announce, as of the member list `_assessed`."""
 
         self.gossip = gossip
         self.address_book = gossip.address_book
@@ -181,16 +183,17 @@ class MemberDirectory:
 
     def update_patience(self) -> None:
         """Follow what the members with a Raft log announce about their CPU supply."""
-        if self.all() is self._assessed:
-            return
-        self._assessed = self.all()
-        supplies = [
-            health_of(member).cpu
-            for member in self._assessed
-            if member.state <= MemberState.SUSPECT and advert_of(member).has_log
-        ]
-        are_most_starved = 2 * supplies.count("starved") > len(supplies)
-        self.patience = STARVED_PATIENCE if are_most_starved else 1.0
+        if self.all() is not self._assessed:
+            self._assessed = self.all()
+            self._cpu_supplies = [
+                health_of(member).cpu
+                for member in self._assessed
+                if member.state <= MemberState.SUSPECT and advert_of(member).has_log
+            ]
+        slow = self._cpu_supplies.count("starved")
+        if self._is_host_busy:  # Otherwise, a shortage is more likely to have been a single pause.
+            slow += self._cpu_supplies.count("short")
+        self.patience = STARVED_PATIENCE if 2 * slow > len(self._cpu_supplies) else 1.0
 
     def _changed(self) -> None:
         """Run the `on_change` callbacks, which are throttled in large or busy clusters."""

@@ -236,7 +236,7 @@ def test_steps_outcomes_offsets_and_releases_are_never_refused(load: str) -> Non
             assert [await task.result() for task in tasks] == list(range(5))
             while any(group.lag for group in await observer.events.groups()):
                 await cluster.sleep(0.5)
-            assert observer.sync.owner("ledger") is None
+            await cluster.wait_until(lambda: observer.sync.owner("ledger") is None, within=1.0)
             assert cluster.now < ends_at
         assert list(runs.values()) == [1] * 10
 

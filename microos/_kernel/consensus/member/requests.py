@@ -63,6 +63,7 @@ class PendingCommands:
         "keys",
         "results",
         "retry_at",
+        "sent_at",
         "unapplied",
     )
 
@@ -84,6 +85,8 @@ class PendingCommands:
         self.is_overloaded = False
         """Whether the last proposal was dropped because of a backlog of uncommitted entries."""
         self.retry_at = -inf
+        self.sent_at = -inf
+        """When the commands were first proposed."""
 
 
 class PendingBarrier(msgspec.Struct, eq=False):
@@ -294,6 +297,8 @@ class RaftRequests:
             retry_at = now + patience * self._raft.election_timeout
         for pending in due:
             pending.retry_at = retry_at
+            if not pending.is_sent:
+                pending.sent_at = now
             pending.is_sent = True  # From now on, a timeout leaves the outcome uncertain.
             pending.is_overloaded = False
 
@@ -365,7 +370,20 @@ class RaftRequests:
                 self.remove(pending)
                 pending.done([pending.results[key] for key in pending.keys])
                 has_local_caller |= pending.has_local_caller
+        if applied:
+            self._postpone_retries(applied[-1].sent_at)
         return has_local_caller
+
+    def _postpone_retries(self, sent_after: float) -> None:
+        """Don't repeat the forwarded commands that stand in line behind one that has committed.
+
+        The leader would append each repetition too, so a backlog of one second would double the
+        load. A command that has been overtaken was probably lost, and keeps its time.
+        """
+        retry_at = self._clock.now() + self._raft.election_timeout
+        for pending in self._admitted:
+            if pending.sent_at > sent_after and -inf < pending.retry_at < retry_at:
+                pending.retry_at = retry_at
 
     def request_read(self, read: PendingBarrier) -> None:
         """Request a read index for a new barrier."""
