@@ -61,7 +61,7 @@ LATE_REQUESTS = 10
 
 SLOW_SHARE = 0.5
 SLOW_STREAK = 2
-"""On a starved machine, this many requests in a row that use that share of a budget show a queue."""
+"""On a starved machine, so many requests in a row that use this much of a budget show a queue."""
 
 MEMORY = 20.0
 """The number of budgets that it takes for a higher latency to become the usual one."""
@@ -114,6 +114,10 @@ class _Round(msgspec.Struct, gc=False):
 def _throughput(rounds: Sequence[_Round]) -> float:
     """Return the number of responses per second in consecutive rounds."""
     return sum(each.finished for each in rounds) / (rounds[-1].end - rounds[0].start)
+
+
+def _latency(rounds: Sequence[_Round]) -> float:
+    return sum(each.total_latency for each in rounds) / sum(each.count for each in rounds)
 
 
 def _drain_rate(rounds: Sequence[_Round]) -> float:
@@ -292,6 +296,11 @@ class LoadShedder:
         if len(recent) < 2 or not (self._has_queued(recent, latency) or self._is_timing_out()):
             return
         self._delay = latency - self._usual
+        if self._has_grown_for_long():
+            # Requests that share a commit end together, so only many rounds show the real rate.
+            self._rate = _throughput(self._rounds[2:])
+            self._is_ramp = True
+            return
         self._rate = _drain_rate(recent)
         self._is_ramp = self._has_ramped_up(recent)
         if self._is_ramp:
@@ -301,9 +310,24 @@ class LoadShedder:
             # queues. By the rate from before that pause, the backlog is still harmless.
             self._rate = max(self._rate, *(_throughput([each]) for each in self._rounds))
 
+    def _has_grown_for_long(self) -> bool:
+        """Return whether the latency has risen throughout, while we completed more than before."""
+        if len(self._rounds) < ROUNDS:
+            return False
+        pairs = [self._rounds[start : start + 2] for start in range(0, ROUNDS, 2)]
+        means = [_latency(pair) for pair in pairs]
+        # The mean alone also rises if a growing share of the requests misses a cache.
+        maxima = [max(each.longest for each in pair) for pair in pairs]
+        is_steady = self._rises(means) and self._rises(maxima) and means[1] > 2 * self._usual
+        return is_steady and _throughput(self._rounds) > self._proven_throughput
+
+    def _rises(self, latencies: Sequence[float]) -> bool:
+        step = RAMP_SHARE * self._budget
+        return all(after > before + step for before, after in pairwise(latencies))
+
     def _has_ramped_up(self, recent: Sequence[_Round]) -> bool:
-        steps = [after.latency - before.latency for before, after in pairwise(self._rounds[-4:])]
-        is_steady = len(steps) == 3 and min(steps) > RAMP_SHARE * self._budget
+        latencies = [each.latency for each in self._rounds[-4:]]
+        is_steady = len(latencies) == 4 and self._rises(latencies)
         is_even = all(each.longest < 1.3 * each.latency for each in recent)
         # The first responses from a dependency that has slowed down also get later, but are few.
         is_busy = _throughput(recent) > self._proven_throughput
@@ -322,7 +346,9 @@ class LoadShedder:
 
     def _learn_usual(self, last: _Round) -> None:
         """Follow a falling latency quickly, but a rising one slowly, since that may be a queue."""
-        if not self._usual or any(each.long_polls for each in self._rounds[-2:]):
+        # A few requests get overtaken in any long queue, for example because they had to retry.
+        has_long_polls = any(10 * each.long_polls > each.count for each in self._rounds[-2:])
+        if not self._usual or has_long_polls:
             weight = 1.0
         elif last.latency < self._usual:
             weight = 0.25

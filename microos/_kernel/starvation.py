@@ -107,7 +107,7 @@ class StarvationDetector:
             if stalled_for >= STALL_MIN:
                 self._stalls.append(_Stall(now, stalled_for))
             self._assess(now)
-            self._members.update_patience()
+            self._members.patience.follow_adverts(self._members.all(), is_host_busy=self.is_chronic)
 
     def _next_sample_time(self) -> float:
         """Wake an idle process only once a second, although that misses most short stalls."""

@@ -11,12 +11,12 @@ from microos._base.types import Address, NodeId, is_in_region
 from microos._kernel.local_node import LocalNode
 from microos._kernel.membership.driver import GossipDriver
 from microos._kernel.membership.health import (
-    CpuSupply,
     HealthAnnouncer,
     health_of,
     without_load,
     without_suspicions,
 )
+from microos._kernel.membership.patience import Patience
 from microos._kernel.membership.ring_membership import RingMembership, advert_of
 from microos.errors import LimitError
 from microos.gossip.members import GossipMember, MemberState
@@ -33,8 +33,6 @@ THROTTLE_PER_MEMBER = 0.0002
 
 SUSPICION_INTERVAL = 5.0
 """On a busy host, the seconds between the notifications that only report suspicions."""
-
-STARVED_PATIENCE = 4.0
 
 
 class MemberDirectory:
@@ -53,15 +51,6 @@ class MemberDirectory:
         """When a throttled notification is due, if there is one."""
         self._cancel_notification: Callable[[], None] = do_nothing
         self._is_host_busy = False
-        self.patience = 1.0
-        """The factor by which a member may be slower than usual before we turn to another.
-
-        While most members are starved of CPU time, the next one would be just as slow. Starting
-        over there would waste the work done so far, and make the following requests later still.
-        """
-        self._assessed: tuple[GossipMember, ...] = ()
-        self._cpu_supplies: list[CpuSupply] = []
-        """What the members with a Raft log announce, as of the member list `_assessed`."""
 
         self.gossip = gossip
         self.address_book = gossip.address_book
@@ -73,6 +62,7 @@ class MemberDirectory:
             durable=local.settings.data_dir is not None,
         )
         """What each member, including this node, announces about its ring and Raft roles."""
+        self.patience = Patience(self._clock, local.settings.raft.election_timeout_max)
         self.former = local.remembered.members if local.remembered is not None else ()
         """The member list saved by this node's previous run."""
         self.nearest: NodeId | None = None
@@ -180,20 +170,6 @@ class MemberDirectory:
         """Be slower to suspect, and to act on suspicions, since most are false on a busy host."""
         self._is_host_busy = is_busy
         self.gossip.update(lambda gossip, now: gossip.set_host_busy(is_busy))
-
-    def update_patience(self) -> None:
-        """Follow what the members with a Raft log announce about their CPU supply."""
-        if self.all() is not self._assessed:
-            self._assessed = self.all()
-            self._cpu_supplies = [
-                health_of(member).cpu
-                for member in self._assessed
-                if member.state <= MemberState.SUSPECT and advert_of(member).has_log
-            ]
-        slow = self._cpu_supplies.count("starved")
-        if self._is_host_busy:  # Otherwise, a shortage is more likely to have been a single pause.
-            slow += self._cpu_supplies.count("short")
-        self.patience = STARVED_PATIENCE if 2 * slow > len(self._cpu_supplies) else 1.0
 
     def _changed(self) -> None:
         """Run the `on_change` callbacks, which are throttled in large or busy clusters."""

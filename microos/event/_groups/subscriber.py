@@ -195,7 +195,7 @@ class ConsumerGroups:
         """
         clock = self.kernel.runtime.clock
         reason = ""
-        timeout = ACCESS_CHECK_TIMEOUT * self.kernel.members.patience
+        timeout = ACCESS_CHECK_TIMEOUT * self.kernel.members.patience.factor
         with clock.timeout_at(clock.now() + timeout):
             while True:
                 try:

@@ -280,7 +280,7 @@ class DurableStore:
                 if entry is None or not expiry_of(entry):
                     return entry
         elif path is not None and member is not None and self._is_in_touch_with(member):
-            timeout = (TURN_WAIT + UPDATE_HOLD) * self._kernel.members.patience
+            timeout = (TURN_WAIT + UPDATE_HOLD) * self._kernel.members.patience.factor
             until = min(deadline, self._clock.now() + timeout)
             with suppress(MicroosError):  # The query reports the error if it persists.
                 return await self._turn_query.ask_once(path.calls, turn, member, until)

@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from microos.errors import MicroosError, OverloadedError
+from microos.errors import MicroosError, OverloadedError, UncertainError
 from tests.support import resource_usage as system
 from tests.support.processes import eventually, persistently
 from tests.system.soak import load, probe
@@ -107,10 +107,10 @@ class Faults:
             return [each["share"] for each in steady.ask("routes", service="stock")] == ["0%"]
 
         def is_served() -> bool:
-            """Repeat a call while it is shed, which says nothing about where it would have gone."""
+            """Repeat a call that is shed or times out. The canary would have answered with its bug."""
             deadline = time.monotonic() + RECOVERY_TIMEOUT
             while time.monotonic() < deadline:
-                with suppress(OverloadedError):
+                with suppress(OverloadedError, UncertainError):
                     return bool(steady.ask("call", endpoint="stock.products"))
                 time.sleep(POLL_INTERVAL)
             return False

@@ -113,7 +113,7 @@ class MemberAsker:
             if self._waits_for_join:
                 await self._kernel.log.wait_joined(deadline)
             member = self._choose(prefer, excluded)
-            timeout = self._timeouts.delay(timeout_count) * self._kernel.members.patience
+            timeout = self._timeouts.delay(timeout_count) * self._kernel.members.patience.factor
             attempt_deadline = min(deadline, self._clock.now() + self._long_poll_wait + timeout)
 
             try:

@@ -108,9 +108,14 @@ class MemberQuery(Generic[Q, R]):
         self._asker.forget_failures()
 
     async def _attempt(self, request: Q, member: NodeId, until: float) -> R:
+        sent_at = self._kernel.runtime.clock.now()
         if member == self._kernel.node_id:
-            return await self._confirm_and_respond(request, until)
-        return await self.ask_once(self._kernel.calls, request, member, until)
+            response = await self._confirm_and_respond(request, until)
+        else:
+            response = await self.ask_once(self._kernel.calls, request, member, until)
+        if not self._wait:
+            self._kernel.members.patience.record_response(sent_at)
+        return response
 
     async def ask_once(self, calls: CallDriver, request: Q, member: NodeId, until: float) -> R:
         """Send a query to one other member, from the node's thread or from a data path."""

@@ -143,7 +143,7 @@ class StreamActivity:
     @property
     def timeout(self) -> float:
         """Seconds after which the client fails over if no data is arriving."""
-        return self._parts.transport.links.timeouts.failover * self._parts.members.patience
+        return self._parts.transport.links.timeouts.failover * self._parts.members.patience.factor
 
     @property
     def received_at(self) -> float:
@@ -197,6 +197,7 @@ class RemoteCommit:
     """The scope of the stream that was current during the latest attempt."""
     piggyback: Callable[[Sequence[RaftEntry]], None] = do_nothing
     member: NodeId | None = None
+    sent_at: float = inf
     give_up_at: float = inf
     """When the latest attempt's member counts as unresponsive."""
     is_sent: bool = False
@@ -935,6 +936,7 @@ class ClientGroup:
             applied = self.state_machines.applied  # The response brings the entries after this.
         body = encode(CommitRequest([encode(each) for each in batch.commands], applied))
 
+        commit.sent_at = self._clock.now()
         commit.give_up_at = self._give_up_at(len(body), batch.deadline)
         until = min(batch.deadline, commit.give_up_at)
         self._in_flight[commit] = None
@@ -970,6 +972,7 @@ class ClientGroup:
         except RemoteProtocolError as error:
             commit.batch.finish(error)
         else:
+            self._parts.members.patience.record_response(commit.sent_at)
             self._committed(commit, response)
 
     def _attempt_failed(self, commit: RemoteCommit, error: MicroosError) -> None:

@@ -1,0 +1,69 @@
+"""Decides how long a node waits for a member's response before it turns to another member.
+
+Failing over gets around a member that has gone silent. But in an overloaded cluster, the next one
+is just as slow. Starting over there wastes the work done so far, which makes the following requests
+later still. With fixed timeouts, a cluster that once needs more than a second per request would
+therefore have to serve each of them two or three times, and would never catch up.
+
+Source: Jacobson, "Congestion Avoidance and Control" (SIGCOMM 1988), section 2.
+"""
+
+from math import inf
+
+from microos._base.clock import Clock
+from microos._kernel.membership.health import CpuSupply, health_of
+from microos._kernel.membership.ring_membership import advert_of
+from microos.gossip.members import GossipMember, MemberState
+
+FACTOR_MAX = 4.0
+
+ORDINARY_LATENCY = 0.3
+"""The ordinary timeouts suffice while responses take this share of an election timeout."""
+
+MEMORY = 10.0
+"""Seconds for which slow responses count, unless a quick one follows."""
+
+
+class Patience:
+    """The factor by which the timeouts for failing over are stretched. Thread-safe."""
+
+    def __init__(self, clock: Clock, election_timeout: float) -> None:
+        self._clock = clock
+        self._ordinary_latency = ORDINARY_LATENCY * election_timeout
+        self._sampled_at = -inf
+        self._latencies = (0.0, 0.0)
+        """Those of the last two samples."""
+        self._members: tuple[GossipMember, ...] = ()
+        self._cpu_supplies: list[CpuSupply] = []
+        """What those of `_members` announce that have a Raft log."""
+        self._are_most_starved = False
+
+    @property
+    def factor(self) -> float:
+        if self._are_most_starved:
+            return FACTOR_MAX
+        slowdown = min(self._latencies) / self._ordinary_latency
+        if slowdown <= 1.0 or self._clock.now() > self._sampled_at + MEMORY:
+            return 1.0
+        return min(slowdown, FACTOR_MAX)
+
+    def record_response(self, sent_at: float) -> None:
+        """Learn from a request that a member has just served."""
+        # Samples mustn't overlap, because an election delays everything in flight once.
+        if sent_at >= self._sampled_at:
+            self._sampled_at = self._clock.now()
+            self._latencies = (self._latencies[1], self._sampled_at - sent_at)
+
+    def follow_adverts(self, members: tuple[GossipMember, ...], *, is_host_busy: bool) -> None:
+        """Learn from gossip, which also reaches a node that has had no response in time."""
+        if members is not self._members:
+            self._members = members
+            self._cpu_supplies = [
+                health_of(member).cpu
+                for member in members
+                if member.state <= MemberState.SUSPECT and advert_of(member).has_log
+            ]
+        starved = self._cpu_supplies.count("starved")
+        if is_host_busy:  # Otherwise, a shortage is more likely to have been a single pause.
+            starved += self._cpu_supplies.count("short")
+        self._are_most_starved = 2 * starved > len(self._cpu_supplies)
