@@ -39,6 +39,7 @@ class Server:
     def __init__(self, seed: int, workers: int = 10**9, *, cancels: bool = True) -> None:
         self.random = Random(seed)
         self.now = 0.0
+        self.is_starved = False
         self.requests: list[Request] = []
         self._workers = workers
         self._cancels = cancels
@@ -90,7 +91,8 @@ class Server:
         if budget <= 0:
             request.outcome = "late"
             return
-        request.admission = self._shedders[request.endpoint].admit(self.now, budget)
+        shedder = self._shedders[request.endpoint]
+        request.admission = shedder.admit(self.now, budget, is_starved=self.is_starved)
         if request.admission is None:
             request.outcome = "shed"
         elif not request.cost:
@@ -156,6 +158,22 @@ class EventLoop(Server):
             for request in unread:
                 self._admit(request)
             super()._dispatch()
+
+
+class GroupCommit(Server):
+    """Serves web requests in batches of varying size, whose responses all leave together."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed, cancels=False)
+
+    def _dispatch(self) -> None:
+        if not self._active:
+            size = min(len(self._queue), self.random.randint(5, 30))
+            batch = [self._queue.popleft() for _ in range(size)]
+            self._active.update(batch)
+            done_at = self.now + sum(request.cost for request in batch)
+            for request in batch:
+                self._at(done_at, partial(self._end, request))
 
 
 def tally(requests: list[Request], outcome: str) -> int:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
-from random import Random
 from typing import Any
 
 import pytest
@@ -14,27 +12,13 @@ import trio
 from microos import MicroosError, Service, Settings
 from microos.errors import OverloadedError
 from tests.support.scenarios.clients import start_client
+from tests.support.scenarios.starvation import starve
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 RECOVERY_TIME = 30.0
 MISDIAGNOSES = {"network_path", "network_untested", "node_unresponsive", "slow_disk"}
-
-
-def starve(cluster: Cluster, numbers: Iterable[int], seconds: float, *, wait: float) -> None:
-    """Let each process run for only a moment at a time, after waiting about `wait` seconds."""
-    end = cluster.now + seconds
-
-    async def throttle(number: int) -> None:
-        random = Random(number)
-        while cluster.now < end:
-            pause = min(wait * random.uniform(0.5, 1.5), end - cluster.now)
-            cluster.pause(number, pause)
-            await cluster.sleep(pause + 0.002)
-
-    for number in numbers:
-        cluster.start_soon(partial(throttle, number))
 
 
 async def doctor(cluster: Cluster, number: int = 0) -> dict[str, Any]:

@@ -107,7 +107,7 @@ class Faults:
             return [each["share"] for each in steady.ask("routes", service="stock")] == ["0%"]
 
         def is_served() -> bool:
-            """Repeat a call that is shed or times out. The canary would have answered with its bug."""
+            """Repeat a call that is shed or late. The canary would have raised its error."""
             deadline = time.monotonic() + RECOVERY_TIMEOUT
             while time.monotonic() < deadline:
                 with suppress(OverloadedError, UncertainError):

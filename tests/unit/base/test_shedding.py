@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from tests.support.queueing import EventLoop, Server, TimeSharing, tally
+from tests.support.queueing import EventLoop, GroupCommit, Server, TimeSharing, tally
 
 CAPACITY = 200
 COST = 1 / CAPACITY
@@ -198,3 +198,47 @@ def test_an_endpoint_that_hung_from_its_start_gets_its_traffic_in_the_end(seed: 
     server.run()
 
     assert tally(after, "ok") == len(after)
+
+
+@pytest.mark.parametrize("is_starved", [False, True])
+def test_thin_traffic_that_times_out_is_only_shed_on_a_starved_machine(
+    is_starved: bool, seed: int
+) -> None:
+    server = Server(seed)
+    server.is_starved = is_starved
+    before = server.offer(0, 10, 3, cost=0.05)
+    during = server.offer(10, 60, 3, cost=2.0)
+    server.offer(60, 64, 3, cost=0.05)
+    after = server.offer(70, 80, 3, cost=0.05)
+
+    server.run()
+
+    assert tally(before + after, "ok") == len(before + after)
+    onset = during[:10]
+    if is_starved:
+        assert tally(during, "shed") > 1.5 * tally(during, "late")
+    else:
+        assert tally(onset, "shed") == 0
+
+
+@pytest.mark.parametrize("cost", [0.7, 6.0])
+def test_a_route_that_is_always_slow_is_not_shed_on_a_starved_machine(
+    cost: float, seed: int
+) -> None:
+    server = Server(seed, cancels=False)
+    server.is_starved = True
+    server.offer(0, 50, 1, cost)
+
+    server.run()
+
+    assert tally(server.requests, "shed") == 0
+
+
+def test_a_queue_is_noticed_in_time_although_requests_end_in_batches(seed: int) -> None:
+    server = GroupCommit(seed)
+    server.offer(0, 3, 0.6 * CAPACITY, COST)
+    peak = server.offer(3, 9, 2 * CAPACITY, COST)
+
+    server.run()
+
+    assert tally(peak, "late") <= 0.05 * tally(peak, "shed")

@@ -75,6 +75,10 @@ class Writer:
         refused = {key for key, outcome in self.outcomes.items() if outcome == "OverloadedError"}
         if self.kind in ("durable", "memory", "update"):
             assert refused.isdisjoint(await self.bucket.list_keys())
+        elif self.kind == "enqueue":
+            for key in sorted(refused)[::10]:
+                with pytest.raises(microos.RejectedError, match=key):
+                    await self.node.tasks.get(key, store).status()
 
 
 async def start_writer(cluster: Cluster, kind: str, role: str) -> Writer:
@@ -110,6 +114,11 @@ def throttle(cluster: Cluster, writes_per_second: int) -> None:
 def test_three_times_the_capacity_is_refused_rather_than_uncertain(kind: str, role: str) -> None:
     async def scenario(cluster: Cluster) -> None:
         writer = await start_writer(cluster, kind, role)
+        # A write that is passed on crosses several slow links, one after the other.
+        if role == "client":
+            links = 2 if cluster.followed(3) == cluster.leader() or kind == "update" else 3
+        else:
+            links = 2 if role == "follower" else 1
         throttle(cluster, CAPACITY)
 
         async def release_midway() -> None:
@@ -120,10 +129,7 @@ def test_three_times_the_capacity_is_refused_rather_than_uncertain(kind: str, ro
             nursery.start_soon(release_midway)
             outcomes = await writer.offer(3 * CAPACITY, 10)
 
-        # A write that is passed on crosses two slow links.
-        is_relayed = kind == "update" or (role != "leader" and kind != "memory")
-        capacity = CAPACITY / 2 if is_relayed else CAPACITY
-        assert outcomes.pop("ok") >= 0.8 * capacity * 10
+        assert outcomes.pop("ok") >= 0.8 * CAPACITY / links * 10
         assert outcomes["OverloadedError"] >= 0.95 * outcomes.total()
         assert await writer.offer(5, 2) == {"ok": 10}
         assert writer.node.sync.owner("released") is None
@@ -256,13 +262,15 @@ def test_a_write_is_refused_if_it_would_miss_its_handlers_deadline(kind: str) ->
     async def scenario(cluster: Cluster) -> None:
         async def call() -> None:
             try:
-                outcomes[await writer.node.call(order, timeout=1.0)] += 1
+                outcomes[await caller.call(order)] += 1
             except microos.MicroosError as error:
                 outcomes[type(error).__name__] += 1
 
         outcomes: Counter[str] = Counter()
         writer = await start_writer(cluster, kind, "leader")
         writers.append(writer)
+        # The handler writes through this node, so it must not run on another.
+        caller = writer.node.with_options(node=writer.node.name, timeout=1.0)
         throttle(cluster, CAPACITY)
         async with trio.open_nursery() as nursery:
             for _ in range(3 * CAPACITY * 4):
