@@ -26,6 +26,10 @@ store would queue them faster than it can refuse them, and the loader's result w
 them all. So each node writes only one claim per key at a time. Claims and values are written in the
 background, because cancelling a write would leave its outcome unknown and take more to clean up.
 
+In a slow store, a claim can use up so much of its caller's time that the load is cancelled. If each
+caller started over, the value would never be stored, and their writes would keep the store slow. So
+while the cluster is slow, an unused claim is kept briefly, as a *spare* for the node's next caller.
+
 A store whose replicas have just crashed doesn't fail, but stays silent. Inside a handler, each step
 therefore gets only part of the time that is left, so that the caller can still load and respond.
 
@@ -94,6 +98,7 @@ Without the minimum, a caller that is nearly out of time would give up on a heal
 the value alongside the claim's holder. It therefore doesn't apply once the value has been loaded.
 """
 
+
 CLEAR_CONCURRENCY = 32
 """How many keys `clear` invalidates concurrently."""
 
@@ -118,6 +123,7 @@ class ResultCache(msgspec.Struct, eq=False):
         ttl: Seconds until a value expires.
         timeout: Seconds until a claim expires, and the total time a caller waits for other loaders.
         claim_writes: The claims that this node is writing, by key.
+        spare_claims: The lookups that have ended without using their claim, by key and claim.
     """
 
     kernel: Kernel
@@ -128,6 +134,7 @@ class ResultCache(msgspec.Struct, eq=False):
     ttl: float
     timeout: float
     claim_writes: dict[bytes, _ClaimWrite] = {}
+    spare_claims: dict[tuple[bytes, Version], CacheLookup] = {}
     _reported: set[type] = set()
 
     def report_unstored(self, error: Exception) -> None:
@@ -317,10 +324,24 @@ class CacheLookup:
         claim = self._claim
         self._claim = None
         if claim is not None:
-            self._cache.kernel.tasks.spawn(partial(self._release, claim))
+            is_spare = self._cache.kernel.members.patience.factor > 1.0 and not self.has_failed
+            give_up = self._keep_as_spare if is_spare else self._release
+            self._cache.kernel.tasks.spawn(partial(give_up, claim))
+
+    async def _keep_as_spare(self, claim: Version) -> None:
+        """Offer a claim to this node's next caller, and release it if none comes."""
+        spares = self._cache.spare_claims
+        spares[self._key, claim] = self
+        await self._clock.sleep_until(self._clock.now() + self._cache.kernel.settings.kv.timeout)
+        if spares.get((self._key, claim)) is self:
+            del spares[self._key, claim]
+            await self._release(claim)
 
     async def _wait_for_loader(self, claim: Item[bytes]) -> bool:
         """Wait for another caller's claim to end, and return whether this caller must load."""
+        if self._cache.spare_claims.pop((self._key, claim.version), None):
+            self._claim = claim.version  # This load begins after the claim, so it may be stored.
+            return True
         if self._waiting_since is None:
             self._waiting_since = self._clock.now()
         deadline = self._waiting_since + self._cache.timeout
@@ -378,7 +399,7 @@ class CacheLookup:
         with self._clock.timeout_at(self._clock.now() + self._store_time()):
             await write.ended.wait()
             return self._claim is not None or write.has_failed
-        # Release the claim if it still arrives. A load that began before it could have missed an
+        # Give up the claim if it still arrives. A load that began before it could have missed an
         # invalidation, so its result must not be stored.
         self.close()
         return True
