@@ -208,6 +208,8 @@ class LoadShedder:
         """The count toward `LATE_REQUESTS`."""
         self._slow_streak = 0
         """The count toward `SLOW_STREAK`."""
+        self._timed_out_at = -inf
+        """When a request of that streak last ended without a response."""
         self._rate = inf
         """The requests per second that we expect the endpoint to complete."""
         self._proven_throughput = 0.0
@@ -222,7 +224,7 @@ class LoadShedder:
         """
         if budget < TIME_MIN:
             budget = TIME_MIN
-        if is_starved and self._must_run_alone(now, budget):
+        if is_starved and self._is_machine_full(now, budget):
             return None
         if self._delay:
             self._expire_evidence(now)
@@ -246,14 +248,18 @@ class LoadShedder:
 
     # With thin traffic.
 
-    def _must_run_alone(self, now: float, budget: float) -> bool:
-        """Return whether a starved machine has no room for a second request.
+    def _is_machine_full(self, now: float, budget: float) -> bool:
+        """Return whether a starved machine has no room for another request.
 
         Many processes and routes can overload a machine with only a few requests each. None of them
         then has a backlog to go by, so we take one request at a time until one is quick again.
         """
-        is_recent = now < self._ended + 2 * budget  # The running request may be stuck for good.
-        return self._slow_streak >= SLOW_STREAK and self.running > 0 and is_recent
+        if self._slow_streak < SLOW_STREAK:
+            return False
+        if self.running:
+            return now < self._ended + 2 * budget  # That request may be stuck for good.
+        # What a request has set in motion outlives its timeout, so let that drain first.
+        return now < self._timed_out_at + SLOW_SHARE * budget
 
     def _extends_streak(self, request: Admission, latency: float, is_finished: bool) -> bool:
         is_thin = request.backlog < 2 * ROUND_REQUESTS
@@ -443,6 +449,8 @@ class LoadShedder:
         current.total_backlog += request.backlog
         if share > SLOW_SHARE and self._extends_streak(request, latency, is_finished):
             self._slow_streak += 1
+            if not is_finished:
+                self._timed_out_at = now
         elif is_finished:
             self._slow_streak = 0
         if share > LATE_SHARE:

@@ -133,7 +133,7 @@ class SendWindow:
             return  # So little can't have caused the delay, and a limit would hold up a burst.
         if growth > 1:
             # One lucky answer must not release the whole queue. An unlimited window stays so.
-            self.size = max(self.size, in_flight * min(growth, 2))
+            self.size = max(self.size, in_flight * min(growth, 1.5))
             return
         if self.size == WINDOW_MIN and in_flight <= WINDOW_MIN + limits.SMALL_WRITE_MAX:
             # Even the smallest window is slow, so the destination itself has become slower.
