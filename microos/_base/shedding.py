@@ -263,7 +263,9 @@ class LoadShedder:
 
     def _extends_streak(self, request: Admission, latency: float, is_finished: bool) -> bool:
         is_thin = request.backlog < 2 * ROUND_REQUESTS
-        return is_thin and (not is_finished or latency > 2 * self._usual > 0)
+        # A request that succeeds after its budget is probably a long poll.
+        is_delayed = 0 < 2 * self._usual < latency < request.budget
+        return is_thin and (is_delayed or not is_finished)
 
     # Without a limit.
 

@@ -234,6 +234,17 @@ def test_a_route_that_is_always_slow_is_not_shed_on_a_starved_machine(
     assert tally(server.requests, "shed") == 0
 
 
+def test_long_polls_are_not_shed_on_a_starved_machine(seed: int) -> None:
+    server = Server(seed, cancels=False)
+    server.is_starved = True
+    server.offer(0, 10, 3, cost=0.01)
+    server.offer(10, 60, 0.7, cost=6.0)
+
+    server.run()
+
+    assert tally(server.requests, "shed") == 0
+
+
 def test_a_queue_is_noticed_in_time_although_requests_end_in_batches(seed: int) -> None:
     server = GroupCommit(seed)
     server.offer(0, 3, 0.6 * CAPACITY, COST)
