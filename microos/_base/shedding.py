@@ -19,6 +19,9 @@ Once we do, we accept much less, so that the requests that we take finish with t
 Each endpoint is judged on its own, so a slow one never causes a quick one to be shed. Endpoints
 that share a queue all slow down, and then each sheds its part.
 
+Thin traffic builds no backlog to go by. So on a starved machine, a web route whose last two
+requests were unusually slow takes one at a time, until one is quick again.
+
 This module is sans-I/O. Calls, web requests, the HTTP API and writes all use it.
 
 Source: Maurer, "Fail at Scale" (ACM Queue, 2015), for allowing a long queue only while it is a
@@ -60,8 +63,10 @@ LATE_REQUESTS = 10
 """An endpoint is timing out after this many late requests. A timely one makes up for two."""
 
 SLOW_SHARE = 0.5
+"""A request that uses more than this share of its budget is slow, unless that is usual."""
+
 SLOW_STREAK = 2
-"""On a starved machine, so many requests in a row that use this much of a budget show a queue."""
+"""On a starved machine, this many slow requests in a row show a queue."""
 
 MEMORY = 20.0
 """The number of budgets that it takes for a higher latency to become the usual one."""

@@ -5,7 +5,8 @@
 
 Each node keeps the last 30 data points at each resolution. That takes less than 2 MB on a node that
 calls 50 endpoints, and 30 kB on an idle node. After each sample, and once more at shutdown, a node
-also sends its new outgoing calls to the archive (`_archive.py`), where they outlive it.
+also sends its new outgoing calls to the archive (`_archive.py`), where they outlive it. While it
+lacks CPU time, it only sends them once a minute.
 """
 
 from __future__ import annotations

@@ -16,6 +16,7 @@ from microos._kernel.membership.ring_membership import advert_of
 from microos.gossip.members import GossipMember, MemberState
 
 FACTOR_MAX = 4.0
+"""Timeouts grow no further, because a member of a slow cluster can still fail for real."""
 
 ORDINARY_LATENCY = 0.3
 """The ordinary timeouts suffice while responses take this share of an election timeout."""
@@ -35,7 +36,7 @@ class Patience:
         """Those of the last two samples."""
         self._members: tuple[GossipMember, ...] = ()
         self._cpu_supplies: list[CpuSupply] = []
-        """What those of `_members` announce that have a Raft log."""
+        """The CPU supply that each live member with a Raft log has announced."""
         self._are_most_starved = False
 
     @property

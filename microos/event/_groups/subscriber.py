@@ -191,7 +191,7 @@ class ConsumerGroups:
         """Check that this node can read the newest events.
 
         Return an empty string on success. Otherwise, keep retrying for `ACCESS_CHECK_TIMEOUT`
-        seconds and then return the reason for the failure.
+        seconds, or longer in a slow cluster, and then return the reason for the failure.
         """
         clock = self.kernel.runtime.clock
         reason = ""

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from heapq import heappop, heappush
 from math import inf
 from random import Random
 
 import pytest
 
+from microos._base.shedding import Admission, LoadShedder
 from tests.support.queueing import EventLoop, GroupCommit, Server, TimeSharing, tally
 
 CAPACITY = 200
@@ -245,6 +247,7 @@ def test_long_polls_are_not_shed_on_a_starved_machine(seed: int) -> None:
     assert tally(server.requests, "shed") == 0
 
 
+@pytest.mark.seeds(10)  # Only some sequences of batch sizes hide the queue.
 def test_a_queue_is_noticed_in_time_although_requests_end_in_batches(seed: int) -> None:
     server = GroupCommit(seed)
     server.offer(0, 3, 0.6 * CAPACITY, COST)
@@ -253,3 +256,23 @@ def test_a_queue_is_noticed_in_time_although_requests_end_in_batches(seed: int) 
     server.run()
 
     assert tally(peak, "late") <= 0.05 * tally(peak, "shed")
+
+
+def test_a_few_overtaken_requests_do_not_make_a_queue_pass_for_long_polls() -> None:
+    shedder = LoadShedder("orders")
+    running: list[tuple[float, int, Admission]] = []
+    now = 0.0
+    drained_at = 0.0
+    for number in range(2400):
+        is_peak = number >= 300
+        now += COST / (1.6 if is_peak else 0.5)
+        while running and running[0][0] <= now:
+            ends_at, _, ended = heappop(running)
+            ended.end(ends_at)
+
+        if admission := shedder.admit(now, budget=1.0):
+            drained_at = max(drained_at, now) + COST
+            retry_delay = 1.0 if is_peak and number % 30 == 0 else 0.0
+            heappush(running, (drained_at + retry_delay, number, admission))
+
+    assert drained_at - now < 1.0

@@ -32,6 +32,8 @@ from microos.integrations import starlette
 from microos.integrations.django.apps import MIDDLEWARE, SHEDDING_MIDDLEWARE
 from tests.support.django_project import configure_django
 from tests.support.processes import TIMEOUT
+from tests.support.scenarios.backpressure import gather
+from tests.support.scenarios.starvation import starve
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 ORIGIN = "https://shop.example"
@@ -79,6 +81,7 @@ def shop() -> FastAPI:
 
 @dataclass
 class Visitors:
+    cluster: Cluster
     app: FastAPI
     random: random.Random
     rejection: dict[bytes, bytes] = field(default_factory=dict)
@@ -150,7 +153,7 @@ def simulate(monkeypatch: pytest.MonkeyPatch, seed: int) -> Simulate:
         app = shop()
         starlette.install(app)
         async with app.router.lifespan_context(app):
-            await scenario(Visitors(app, random.Random(seed)))
+            await scenario(Visitors(cluster, app, random.Random(seed)))
 
     def run(scenario: Any) -> None:
         run_cluster(partial(serve, scenario), 1, within=1000)
@@ -205,6 +208,27 @@ def test_slow_visitors_get_nothing_shed(
         await visitors.load(5, 40, quick, slow)
 
         assert not visitors.rejection
+
+    simulate(scenario)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("is_starved", [False, True])
+def test_two_slow_requests_get_a_route_shed_only_on_a_starved_machine(
+    simulate: Simulate, is_starved: bool
+) -> None:
+    async def scenario(visitors: Visitors) -> None:
+        quick = partial(visitors.visit, "/wait")
+        slow = partial(quick, 0.7 * BUDGET)
+        await visitors.load(5, 5, quick)
+        if is_starved:
+            starve(visitors.cluster, [0], 10.0, wait=0.5)
+        await trio.sleep(10.0)
+
+        assert await gather([slow, slow]) == ["ok", "ok"]
+        outcomes = await gather([quick, quick])
+        assert outcomes.count("shed") == (1 if is_starved else 0)
+        assert await gather([quick, quick]) == ["ok", "ok"]
 
     simulate(scenario)
 

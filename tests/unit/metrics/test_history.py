@@ -9,6 +9,7 @@ from functools import partial
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -39,6 +40,7 @@ from microos.metrics._traffic import (
     service_of,
 )
 from tests.support.scenarios.joining import is_ready
+from tests.support.scenarios.starvation import starve
 from tests.support.scenarios.work import AGAIN, ONCE, Work, fail_unavailable, hang
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -450,3 +452,21 @@ def test_recycled_workers_do_not_grow_the_archive() -> None:
     assert len(stored) < POINT_BYTES + 20_000
     assert archived.callers["web"].calls["rpc"]["shop.buy"].errors == length
     assert f"shop@{length - 1}" in archived.callers["web"].calls["attempt"]
+
+
+@pytest.mark.sim
+def test_a_starved_node_archives_once_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
+    store = AsyncMock()
+    monkeypatch.setattr(History, "_store", store)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        starve(cluster, [0], 140.0, wait=0.5)
+        await cluster.sleep(15.0)
+        store.reset_mock()
+
+        await cluster.sleep(125.0)
+
+        assert store.await_count in (2, 3)
+
+    run_cluster(scenario, 1, within=1000)

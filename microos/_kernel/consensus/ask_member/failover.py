@@ -55,6 +55,7 @@ class MemberAsker:
         endpoint: Names the request in error messages.
         is_final: Selects the errors that are raised instead of being retried on another member.
         timeouts: Seconds to wait for a member's response. Each expiry advances to the next value.
+            `Patience` stretches them while the cluster is slow.
         wait: Additional seconds for each attempt, if the request is a long poll.
         delays: Seconds between a failure and the next attempt.
         waits_for_join: Whether to hold requests back until this node has joined a cluster.

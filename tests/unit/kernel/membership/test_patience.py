@@ -7,7 +7,8 @@ import pytest
 
 from microos import Settings
 from microos._kernel.consensus.ask_member.queries import MemberQuery
-from microos._kernel.membership.patience import MEMORY
+from microos._kernel.consensus.client.group import ClientGroup
+from microos._kernel.membership.patience import FACTOR_MAX, MEMORY
 from tests.support.scenarios.backpressure import gather
 from tests.support.scenarios.clients import following
 from tests.support.scenarios.starvation import starve
@@ -68,5 +69,22 @@ def test_a_client_does_not_start_its_reads_over_on_another_starved_member(
             assert await shelves.get("book", timeout=30.0) == 1
 
         assert 20 <= attempts["microos.kv.durable"] <= 24  # A few may run into an election.
+
+    run_cluster(scenario, 4, first=3, settings=Settings.lan())
+
+
+@pytest.mark.slow
+def test_an_idle_client_learns_from_gossip_to_wait_for_starved_members() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        client, _ = await following(cluster, 3)
+        group = client._kernel.log.group
+        assert isinstance(group, ClientGroup)
+        ordinary = group.stream.timeout
+
+        starve(cluster, range(3), 20.0, wait=0.3)
+        await cluster.sleep(20.0)
+
+        assert group.stream.timeout == FACTOR_MAX * ordinary
 
     run_cluster(scenario, 4, first=3, settings=Settings.lan())

@@ -8,6 +8,7 @@ from unittest.mock import MagicMock
 import pytest
 import trio
 
+from microos._base.codec import encode
 from microos._base.types import NodeId
 from microos._kernel.consensus.member.driver import RaftDriver
 from microos._kernel.consensus.member.group import MemberGroup
@@ -126,3 +127,23 @@ def test_a_pending_command_is_resent_as_soon_as_there_is_a_new_leader() -> None:
     requests.propose(0.2)
 
     assert raft.propose.call_count == 2
+
+
+def test_an_overtaken_command_is_resent_but_not_one_that_stands_in_line() -> None:
+    raft = MagicMock(election_timeout=1.0)
+    clock = MagicMock()
+    other = MagicMock()
+    requests = RaftRequests(clock, other, raft, other, other, other, other)
+    overtaken, committed, in_line = (LogCommand(1, 1, number, 0, b"") for number in (1, 2, 3))
+    for now, command in [(0.0, overtaken), (0.1, committed), (0.2, in_line)]:
+        requests.add(PendingCommands([command], inf, other))
+        requests.propose(now)
+
+    clock.now.return_value = 0.9
+    requests.record_result((committed.session, committed.sequence), b"")
+    requests.complete_commands()
+
+    requests.propose(1.5)
+    raft.propose.assert_called_with([encode(overtaken)], 1.5)
+    requests.propose(2.0)  # The line has stopped moving.
+    raft.propose.assert_called_with([encode(in_line)], 2.0)
