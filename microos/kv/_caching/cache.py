@@ -98,6 +98,12 @@ Without the minimum, a caller that is nearly out of time would give up on a heal
 the value alongside the claim's holder. It therefore doesn't apply once the value has been loaded.
 """
 
+SPARE_TIME_RATIO = 8
+"""A spare claim is kept for this many times as long as it took to write, up to `kv.timeout`.
+
+The callers that are already waiting can't use a spare. If a new claim is quick to get, keeping the
+old one for seconds would make them time out for nothing.
+"""
 
 CLEAR_CONCURRENCY = 32
 """How many keys `clear` invalidates concurrently."""
@@ -211,6 +217,8 @@ class CacheLookup:
         """The version of the value that `find` last returned."""
         self._claim: Version | None = None
         """The version of the claim that this caller holds."""
+        self._claim_latency = 0.0
+        """The seconds that it took to write that claim."""
         self._marker: Version | None = None
         """The version of the failure marker that this caller treats as a shared claim."""
         self._waiting_since: float | None = None
@@ -332,14 +340,18 @@ class CacheLookup:
         """Offer a claim to this node's next caller, and release it if none comes."""
         spares = self._cache.spare_claims
         spares[self._key, claim] = self
-        await self._clock.sleep_until(self._clock.now() + self._cache.kernel.settings.kv.timeout)
+        longest = self._cache.kernel.settings.kv.timeout
+        duration = min(SPARE_TIME_RATIO * self._claim_latency, longest)
+        await self._clock.sleep_until(self._clock.now() + duration)
         if spares.get((self._key, claim)) is self:
             del spares[self._key, claim]
             await self._release(claim)
 
     async def _wait_for_loader(self, claim: Item[bytes]) -> bool:
         """Wait for another caller's claim to end, and return whether this caller must load."""
-        if self._cache.spare_claims.pop((self._key, claim.version), None):
+        previous_holder = self._cache.spare_claims.pop((self._key, claim.version), None)
+        if previous_holder is not None:
+            self._claim_latency = previous_holder._claim_latency
             self._claim = claim.version  # This load begins after the claim, so it may be stored.
             return True
         if self._waiting_since is None:
@@ -406,8 +418,10 @@ class CacheLookup:
 
     async def _write_claim(self, write: _ClaimWrite, replaced: Version, loader: bytes) -> None:
         token = CLAIM + self._cache.kernel.runtime.entropy(NONCE_LENGTH) + loader
+        sent_at = self._clock.now()
         try:
             self._claim = await self._put_claim(token, replaced)
+            self._claim_latency = self._clock.now() - sent_at
         except ConflictError:
             pass
         except MicroosError as error:

@@ -52,3 +52,44 @@ def test_the_next_caller_uses_a_claim_that_came_too_late() -> None:
         settings=microos.Settings.lan(),
         services=lambda number: [shop] * (number >= 3),
     )
+
+
+@pytest.mark.parametrize("waiter", [3, 4], ids=["same node", "another node"])
+def test_a_claim_that_came_quickly_is_not_kept_from_a_waiting_caller(waiter: int) -> None:
+    shop = microos.Service("shop")
+
+    @microos.cached(ttl=600.0, name="catalog")
+    async def catalog() -> int:
+        await trio.sleep(1.0)
+        return 5
+
+    @shop.rpc
+    async def products() -> int:
+        return await catalog()
+
+    async def scenario(cluster: Cluster) -> None:
+        async def browse(number: int, timeout: float) -> int:
+            client = cluster[number]
+            return await client.with_options(node=client.name, timeout=timeout).call(products)
+
+        async def give_up_while_loading() -> None:
+            with pytest.raises(microos.UncertainError):
+                await browse(3, timeout=0.9)
+
+        await cluster.ready()
+        for number in (3, 4):
+            await start_client(cluster, number)
+        starve(cluster, range(3), 14.0, wait=0.5)
+        await cluster.sleep(15.0)  # The members are quick again, but still announce the shortage.
+
+        cluster.start_soon(give_up_while_loading)
+        await cluster.sleep(0.7)
+        assert await browse(waiter, timeout=5.0) == 5
+
+    run_cluster(
+        scenario,
+        5,
+        first=3,
+        settings=microos.Settings.lan(),
+        services=lambda number: [shop] * (number >= 3),
+    )
